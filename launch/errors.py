@@ -10,7 +10,9 @@ import errno
 import os
 import sys
 import traceback
+import warnings
 from collections.abc import Iterator
+from typing import Any
 
 DONE, FAILED, INVALID_INPUT = 0, 1, 2
 UNSAVED = 74
@@ -39,6 +41,28 @@ def convert_path_errors() -> Iterator[None]:
         raise UserError(
             f"got {os.fsdecode(error.filename)}, which cannot be used ({error.strerror}); expected another path"
         ) from error
+
+
+@contextlib.contextmanager
+def deprecations_in_one_line() -> Iterator[None]:
+    """Print each deprecation warning of gosgd once, as a message without a line of source code."""
+    from gosgd.configs.deprecation import GosgdDeprecationWarning
+
+    show_other = warnings.showwarning
+    shown: set[str] = set()
+
+    def show(message: Warning | str, category: type[Warning], *place: Any, **options: Any) -> None:
+        if category is not GosgdDeprecationWarning:
+            show_other(message, category, *place, **options)
+        elif str(message) not in shown:
+            shown.add(str(message))
+            say(f"warning: {message}")
+
+    warnings.showwarning = show
+    try:
+        yield
+    finally:
+        warnings.showwarning = show_other
 
 
 def _has_working_directory() -> bool:

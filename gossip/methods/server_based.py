@@ -10,9 +10,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Literal
 
-from pydantic import Field
+from pydantic import Field, field_validator
 from torch import Tensor
 
+from gosgd.configs.deprecation import warn_deprecated
 from gosgd.gossip.central.client import CentralClient, LocalAddress, RemoteAddress
 from gosgd.gossip.central.protocol import check_socket_path
 from gosgd.gossip.central.server import Server
@@ -34,12 +35,21 @@ class ServerBasedConfig(MethodConfig):
             because w~ is in shared memory), or `stop` the job.
         snapshot_s: seconds between snapshots of w~ on disk, from which a later job can continue; with 0, the only
             snapshot is written at the end.
-        server: has no effect, because w~ is always in a server process.
+        server: has no effect, because w~ is always in a server process. The deprecated value `sharded` means
+            `process`.
     """
 
     server_loss: Literal["restart", "stop"] = "restart"
     snapshot_s: float = Field(default=30.0, ge=0)
     server: Literal["process"] | None = None
+
+    @field_validator("server", mode="before")
+    @classmethod
+    def _replace_sharded(cls, server: Any) -> Any:
+        if server == "sharded":
+            warn_deprecated("server: sharded", "server: process")
+            return "process"
+        return server
 
 
 class ServerBased(Exchange):

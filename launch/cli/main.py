@@ -12,7 +12,7 @@ import signal
 import sys
 from collections.abc import Sequence
 
-from gosgd.launch.errors import DONE, FAILED, convert_path_errors, exit_code, report, say
+from gosgd.launch.errors import DONE, FAILED, convert_path_errors, deprecations_in_one_line, exit_code, report, say
 from gosgd.launch.process_setup import ensure_utf8_mode, restore_standard_streams
 
 _FULL = (errno.ENOSPC, errno.EDQUOT)
@@ -43,7 +43,7 @@ def _run(arguments: Sequence[str] | None) -> int:
         from gosgd.launch.cli.parser import parse
 
         given = parse(arguments)
-        with convert_path_errors():
+        with deprecations_in_one_line(), convert_path_errors():
             return int(given.function(given))
     except KeyboardInterrupt:
         say("interrupted")

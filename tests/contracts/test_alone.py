@@ -129,7 +129,7 @@ def test_weights_that_were_moved_away_are_noticed_at_the_next_step(alone, method
         ("easgd", {"alpha": 0.1, "beta": 0.9}, "got alpha=0.1 and beta=0.9, expected one of them"),
         ("easgd", {"tau": 0}, "tau: got 0"),
         ("easgd", {"mode": "often"}, "mode: got 'often'"),
-        ("easgd", {"server": "sharded"}, "server: got 'sharded', expected"),
+        ("easgd", {"server": "thread"}, "server: got 'thread', expected"),
         ("downpour", {"n_push": 0}, "n_push: got 0"),
         ("nowhere:Method", {}, "cannot import 'nowhere'"),
     ],

@@ -1,0 +1,25 @@
+"""Warnings about names, options and values that an earlier release documented and that still work."""
+
+from __future__ import annotations
+
+import sys
+import warnings
+from types import FrameType
+
+_NOT_THE_CALLER = ("gosgd", "pydantic", "importlib")
+
+
+class GosgdDeprecationWarning(FutureWarning):
+    """Something has a replacement. Unlike a `DeprecationWarning`, Python shows this category by default."""
+
+
+def warn_deprecated(old: str, replacement: str) -> None:
+    """Warn that `old` is deprecated, and attribute the warning to the line of the user's program that uses it."""
+    frame: FrameType | None = sys._getframe()
+    level = 1
+    while frame is not None and frame.f_globals.get("__name__", "").partition(".")[0] in _NOT_THE_CALLER:
+        # The warnings module does not count the frames of the import machinery.
+        if not frame.f_code.co_filename.startswith("<frozen importlib._bootstrap"):
+            level += 1
+        frame = frame.f_back
+    warnings.warn(f"{old} is deprecated; use {replacement}", GosgdDeprecationWarning, stacklevel=level)
