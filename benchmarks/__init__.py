@@ -1,5 +1,8 @@
-"""Benchmarks, one script per claim: `python -m benchmarks.NAME [--json FILE] [--quick]`.
+"""Benchmarks, in one folder for each question: `python -m benchmarks.FOLDER.NAME [--json FILE] [--quick]`.
 
-Machines drift, so every figure is a ratio between variants that take turns in the same run. The targets are printed
-beside the measured figures; the scripts do not judge them.
+The speed of a machine varies over time, so the variants of a benchmark take turns and are compared within one run.
 """
+
+from benchmarks import earlier_names
+
+earlier_names.install()

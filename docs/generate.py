@@ -7,7 +7,7 @@ On every page, the text between one of these comments and the next `<!-- end -->
 
 <!-- options: exchange gosgd -->          section and name
 <!-- matrix: gosgd rho=0.1 -->            method and its options, for four workers
-<!-- results: comparison_cifar10 -->      recipe of benchmarks.thesis; empty without results in docs/results
+<!-- results: comparison_cifar10 -->      recipe of benchmarks.papers; empty without results in docs/results
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from typing import Any, cast
 
 import yaml
 
-from benchmarks.thesis import recipe, result_pages
+from benchmarks.papers import recipe, result_pages
 from docs.key_reference import Key, about, keys
 from gosgd.configs.component_registry import Registry
 from gosgd.configs.schema_base import Config

@@ -210,7 +210,11 @@ def test_commands_of_benchmarks_have_options_that_there_are(monkeypatch):
         with pytest.raises(Understood) as understood:
             whole.main(shlex.split(re.sub(r"[][]", "", words)))
         assert understood.value.args == ([],), f"{page}: python -m {module} {words}"
-    assert {module for module, _ in found} > {"benchmarks.exchange", "benchmarks.thesis", "benchmarks.other_libraries"}
+    assert {module for module, _ in found} > {
+        "benchmarks.speed.exchange",
+        "benchmarks.papers",
+        "benchmarks.other_libraries",
+    }
     for script in {name for page in PAGES for name in re.findall(r"\bbash (benchmarks/\S+\.sh)", page.read_text())}:
         assert subprocess.run(["bash", "-n", script], cwd=ROOT).returncode == 0, script
 

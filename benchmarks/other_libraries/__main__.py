@@ -22,13 +22,12 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
-from benchmarks import command_line, report
+from benchmarks.common import command_line, report, synthetic_files
+from benchmarks.common.training_loops import BATCH_SIZE, CLASSES, NETWORKS
 from benchmarks.other_libraries import environments, job_figures, job_processes, result_tables
 from benchmarks.other_libraries.engine_table import BY_NAME, ENGINES, EngineRow
 from benchmarks.other_libraries.job_files import Task
 from benchmarks.other_libraries.result_tables import KILLED, PLAIN, SLOW
-from benchmarks.thesis import synthetic_files
-from benchmarks.training_loops import BATCH_SIZE, CLASSES, NETWORKS
 from gosgd.configs.errors import UserError
 
 WORKERS = 2

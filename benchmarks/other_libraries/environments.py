@@ -14,7 +14,7 @@ from typing import NamedTuple
 import numpy as np
 import torch
 
-from benchmarks import report
+from benchmarks.common import report
 from benchmarks.other_libraries.engine_table import EngineRow
 
 _INSTALL_S = 900.0

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from benchmarks import report
+from benchmarks.common import report
+from benchmarks.common.report import Bar, Spread, grid, spread, table
 from benchmarks.other_libraries.engine_table import BY_NAME
 from benchmarks.other_libraries.job_processes import FINISHED
-from benchmarks.report import Bar, Spread, grid, spread, table
 
 PLAIN, SLOW, KILLED = "plain", "slow", "killed"
 SCENARIOS = {

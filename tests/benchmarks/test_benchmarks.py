@@ -10,19 +10,9 @@ from pathlib import Path
 import pytest
 from support.remote_objects import until
 
-from benchmarks import (
-    evaluation_curves,
-    exchange,
-    memory,
-    regularizers,
-    report,
-    slow_worker,
-    stopped_workers,
-    stress,
-    stress_workers,
-    train_command,
-    trainer,
-)
+from benchmarks.common import evaluation_curves, report, train_command
+from benchmarks.faults import stopped_workers, stress, stress_workers
+from benchmarks.speed import exchange, memory, regularizers, slow_worker, trainer
 from gosgd.gossip.membership.control_words import Member
 from gosgd.gossip.queue.message import MessageId
 
@@ -146,7 +136,7 @@ def test_a_benchmark_under_ctrl_c_leaves_no_process_and_no_shared_memory():
     shared = Path(os.environ.get("GOSGD_SHM_DIR", "/dev/shm"))
     before = set(shared.iterdir())
     process = subprocess.Popen(
-        [sys.executable, "-m", "benchmarks.slow_worker", "--rounds", "100000"],
+        [sys.executable, "-m", "benchmarks.speed.slow_worker", "--rounds", "100000"],
         cwd=ROOT,
         stdout=subprocess.DEVNULL,
         stderr=subprocess.PIPE,

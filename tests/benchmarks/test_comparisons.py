@@ -12,8 +12,8 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.nn.utils import parameters_to_vector
 
-from benchmarks import gap_to_fully_sync, maxmin, paired_training, small_sample, tabular_data
-from benchmarks.thesis import synthetic_files
+from benchmarks.accuracy import gap_to_fully_sync, maxmin, small_sample, tabular_data
+from benchmarks.common import paired_training, synthetic_files
 from gosgd.trainers import data as datasets
 from gosgd.trainers import models
 from gosgd.trainers.data.cifar import Cifar10Config

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from benchmarks import consensus
+from benchmarks.accuracy import consensus
 
 
 @pytest.mark.slow

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import gpu
+from benchmarks.gpu import __main__ as gpu
 
 ROOT = Path(__file__).parent.parent.parent
 
@@ -42,7 +42,7 @@ def test_without_a_gpu_the_script_says_so(monkeypatch, capsys):
 
 
 def test_the_suite_names_its_stages_and_refuses_others():
-    suite = ["bash", str(ROOT / "benchmarks" / "gpu_suite.sh")]
+    suite = ["bash", str(ROOT / "benchmarks" / "gpu" / "suite.sh")]
     shown = subprocess.run([*suite, "--list"], capture_output=True, text=True, check=True).stdout.split()
     assert shown == ["about", "transport", "hosts", "methods", "memory", "exchange", "steps", "training", "profile"]
     wrong = subprocess.run([*suite, "nonsense"], capture_output=True, text=True, check=False)

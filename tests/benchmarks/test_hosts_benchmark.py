@@ -5,8 +5,8 @@ import json
 import pytest
 from support.hosts import why_no_network
 
-from benchmarks import hosts, scaling
-from benchmarks.scaling_model import FULL, Net, Rates, cost, most_rho, slowest
+from benchmarks.speed import hosts, scaling
+from benchmarks.speed.scaling_model import FULL, Net, Rates, cost, most_rho, slowest
 from gosgd.gossip.methods.fully_sync import FullySyncConfig
 from gosgd.gossip.methods.gosgd_options import GoSGDConfig
 from gosgd.gossip.methods.persyn import PerSynConfig
@@ -30,7 +30,7 @@ def test_hosts_times_every_variant_and_every_method_gets_there_over_a_slow_link(
 def test_the_page_on_scaling_holds_what_the_script_computes():
     page = scaling.PAGE.read_text()
     assert all(f"<!-- {name} -->" in page for name in scaling.TABLES)
-    assert scaling.filled(page) == page, "python -m benchmarks.scaling --page"
+    assert scaling.filled(page) == page, "python -m benchmarks.speed.scaling --page"
 
 
 def test_gossip_costs_the_same_among_many_and_meeting_costs_more():

@@ -7,17 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import (
-    command_line,
-    exchange,
-    faults,
-    maxmin,
-    small_sample,
-    stopped_workers,
-    tabular_data,
-)
+from benchmarks.accuracy import maxmin, small_sample, tabular_data
+from benchmarks.common import command_line
+from benchmarks.faults import disturbed_job, stopped_workers
 from benchmarks.other_libraries import __main__ as peers
-from benchmarks.thesis import __main__ as thesis
+from benchmarks.papers import __main__ as thesis
+from benchmarks.speed import exchange
 
 WRONG = [
     (peers, "--page none.json", "none.json, which cannot be read"),
@@ -32,7 +27,7 @@ WRONG = [
     (thesis, "figure_2_3 --out some.json", "expected a folder that can be created"),
     (thesis, "figure_2_3 --pages .", "expected a folder without other JSON files"),
     (exchange, "--workers 2,x", "got 'x', expected a whole number of 2 or more"),
-    (faults, "--step 0", "got '0', expected a number above 0"),
+    (disturbed_job, "--step 0", "got '0', expected a number above 0"),
     (stopped_workers, "--workers 3 --stopped 2", "expected two or more to be left"),
     (tabular_data, "--results some.json", "expected runs that this benchmark wrote"),
     (maxmin, "--data-root none", "cifar10: found no data_batch_1.*\nget .* and name their folder with --data-root$"),

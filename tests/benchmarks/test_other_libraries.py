@@ -12,11 +12,11 @@ from support.commands import Command, environment
 from support.interpreters import python
 from support.remote_objects import until
 
+from benchmarks.common import synthetic_files
+from benchmarks.common.training_loops import NETWORKS
 from benchmarks.other_libraries import __main__ as peers
 from benchmarks.other_libraries import engine_table, environments, job_figures, job_processes, result_tables
 from benchmarks.other_libraries.job_files import StepLog, Task
-from benchmarks.thesis import synthetic_files
-from benchmarks.training_loops import NETWORKS
 
 ROOT = Path(__file__).parent.parent.parent
 

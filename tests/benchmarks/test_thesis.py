@@ -17,9 +17,9 @@ import pytest
 from support.commands import Command, environment
 from support.remote_objects import until
 
-from benchmarks import consensus_figure, evaluation_curves, train_command
-from benchmarks.thesis import __main__ as thesis
-from benchmarks.thesis import plots, recipe, recipe_runs, result_pages, synthetic_files
+from benchmarks.common import consensus_figure, evaluation_curves, synthetic_files, train_command
+from benchmarks.papers import __main__ as thesis
+from benchmarks.papers import plots, recipe, recipe_runs, result_pages
 from gosgd.trainers.config import Run
 from gosgd.trainers.run_directory import RunDirectory
 
@@ -238,7 +238,7 @@ def test_the_kept_results_are_made_again_at_their_scale(tmp_path, capsys, monkey
 def test_a_page_is_what_its_figures_say(name):
     found = json.loads((RESULTS / f"{name}.json").read_text())
     assert (RESULTS / f"{name}.md").read_text() == result_pages.render(name, recipe.read(name), found), (
-        "docs/results is made by `python -m benchmarks.thesis pages`, not by hand"
+        "docs/results is made by `python -m benchmarks.papers pages`, not by hand"
     )
     assert (RESULTS / f"{name}.png").is_file()
 

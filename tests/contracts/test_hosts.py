@@ -21,7 +21,7 @@ from support.hosts import (
 )
 from support.remote_objects import answers, ask_all, until
 
-from benchmarks.network_namespaces import network
+from benchmarks.common.network_namespaces import network
 from gosgd.gossip.membership.control_words import Member, State
 from gosgd.gossip.queue.mass import TOTAL, share_out
 

@@ -31,7 +31,7 @@ SLEEPY = """\
 name: sleepy
 data: {name: digits, batch_size: 16}
 model: {name: mlp, hidden: [16]}
-optimizer: {name: 'benchmarks.sleeping_optimizer:SleepingSGD', lr: 0.2, sleep_s: 0.04}
+optimizer: {name: 'benchmarks.common.sleeping_optimizer:SleepingSGD', lr: 0.2, sleep_s: 0.04}
 exchange: {method: gosgd, rho: 0.5}
 train: {steps: 60}
 run: {workers: 8, log_every: 10, eval_every: 25, tensorboard: false}

@@ -18,7 +18,7 @@ from support.hosts import Union, why_no_network, why_no_nixl
 from support.run_files import lines
 from support.train_workers import last_steps
 
-from benchmarks.network_namespaces import network, why_none
+from benchmarks.common.network_namespaces import network, why_none
 from gosgd.gossip.membership import control_words
 from gosgd.gossip.membership.control_words import Member
 from gosgd.gossip.membership.published_weights import newest

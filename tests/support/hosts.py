@@ -1,6 +1,6 @@
 """Emulated hosts on one machine, each with its own job directory and optionally its own network.
 
-`Hosts` distributes the members of a job over the hosts. The networks are those of benchmarks.network_namespaces.
+`Hosts` distributes the members of a job over the hosts. The networks are those of benchmarks.common.network_namespaces.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from support.members import Actor, Cluster
 from support.remote_objects import Handle, in_new_process, until
 from torch.distributed import HashStore
 
-from benchmarks import network_namespaces
-from benchmarks.network_namespaces import Network
+from benchmarks.common import network_namespaces
+from benchmarks.common.network_namespaces import Network
 from gosgd.gossip.membership.control_words import Member
 from gosgd.gossip.membership.job_directory import JobDirectory, root
 from gosgd.gossip.membership.members import JobMembers

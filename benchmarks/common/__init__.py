@@ -1,0 +1,1 @@
+"""Code that several benchmarks share: options, reports, training loops and emulated networks. It has no commands."""

@@ -1,0 +1,1 @@
+"""What happens to a job when its workers are killed or stopped?"""

@@ -1,0 +1,155 @@
+"""Step time of workers that share a GPU, with gossip, without exchange and with DDP.
+
+Each process holds one loop per variant, and all processes run the same variant at a time. Times include the work of the
+device.
+"""
+
+from __future__ import annotations
+
+import copy
+import statistics
+import time
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import torch
+from torch.nn.parallel import DistributedDataParallel
+
+import gosgd
+from benchmarks.common import report
+from benchmarks.common.report import Bar, spread
+from benchmarks.common.shared_memory import SharedCounters, job_directories
+from benchmarks.common.training_loops import NETWORKS, Loop
+from gosgd.gossip.job import Job
+from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.launch.worker_pool import WorkerPool
+
+RATES = {"gossip 0.01": 0.01, "gossip 0.1": 0.1, "gossip 0.4": 0.4, "gossip 1": 1.0}
+BARS = {"gossip 0.01": 1.01, "gossip 0.1": 1.03, "gossip 0.4": 1.08, "gossip 1": 1.20}
+_WARM_UP = 10
+
+
+class Round(NamedTuple):
+    """Result of one worker for one variant in one round: seconds per step, merged messages per step."""
+
+    step_s: float
+    merged: float
+
+
+class Worker:
+    """Process with one loop per variant.
+
+    Args:
+        directories: job directories of the process group and of gossip.
+    """
+
+    def __init__(
+        self, rank: int, workers: int, network: str, kind: str, batch: int, directories: list[JobDirectory]
+    ) -> None:
+        self._device = torch.device(kind, 0) if kind != "cpu" else torch.device("cpu")
+        jobs = [Job(rank, workers, rank, directory, supervised=True) for directory in directories]
+        self._rank, self._counters = rank, SharedCounters(directories[0].path / "counters", workers)
+        chosen = NETWORKS[network]
+        model = chosen.build().to(self._device)
+        none, parallel, gossiped = (copy.deepcopy(model) for _ in range(3))
+        self._gossip = gosgd.GoSGD(gossiped, job=jobs[1], seed=0, rho=0.0)
+        self._loops = {
+            "none": Loop(none, chosen.shape, rank, batch=batch),
+            "gossip": Loop(gossiped, chosen.shape, rank, batch=batch, exchange=self._gossip.step),
+        }
+        self._gossip.overlap(self._loops["gossip"].optimizer)
+        self.missing = ""
+        try:
+            jobs[0].process_group(self._device)
+            module = DistributedDataParallel(parallel, gradient_as_bucket_view=True)
+            self._loops["ddp"] = Loop(parallel, chosen.shape, rank, batch=batch, module=module)
+        except RuntimeError as error:  # a build without gloo for this device
+            self.missing = f"DDP: {str(error).partition(chr(10))[0]}"
+
+    def about(self) -> tuple[int, bool, str]:
+        """Start gossip; return the vector length, whether slots are in device memory, and unavailable variants."""
+        self._gossip.start()
+        return self._gossip.flat.dimension, "GPU" in self._gossip.memory_in_use, self.missing
+
+    def run(self, variant: str, steps: int) -> Round:
+        """Run one round of a variant, at the same time as the other workers."""
+        loop = self._loops[variant.partition(" ")[0]]
+        if variant in RATES:
+            self._gossip.rho = RATES[variant]
+        for _ in range(_WARM_UP):
+            loop.step()
+        self._wait()
+        before, began = self._gossip.queue.counters.received, time.perf_counter()
+        for _ in range(steps):
+            loop.step()
+        self._wait()
+        seconds = (time.perf_counter() - began) / steps
+        merged = (self._gossip.queue.counters.received - before) / steps
+        turn = self._counters.increment(self._rank)
+        while variant != "ddp" and not self._counters.reached(turn):
+            loop.step()  # keeps the device busy until all workers have been timed
+            self._wait()
+        return Round(seconds, merged)
+
+    def _wait(self) -> None:
+        if self._device.type != "cpu":
+            torch.accelerator.synchronize(self._device)
+
+    def host(self, steps: int) -> float:
+        """Processor time of an `exchange.step()` that always sends, without the work of the device."""
+        self._gossip.rho = 1.0
+        spent, loop = 0.0, self._loops["gossip"]
+        step: Callable[[], None] = self._gossip.step
+        for _ in range(steps):
+            self._wait()
+            began = time.perf_counter()
+            step()
+            spent += time.perf_counter() - began
+            loop.optimizer.step()
+        return spent / steps
+
+
+def measure(device: torch.device, network: str, workers: int, batch: int, rounds: int, steps: int) -> dict[str, Any]:
+    """Measure all variants in turns; lists are [rounds][workers]."""
+    found: dict[str, Any] = {"model": network, "workers": workers, "batch": batch, "steps": steps}
+    with (
+        job_directories(2, workers) as places,
+        WorkerPool(workers, Worker, workers, network, device.type, batch, places) as pool,
+    ):
+        said = pool.call("about")
+        found["dimension"], found["device_slots"], found["missing"] = said[0]
+        variants = ["none", *([] if found["missing"] else ["ddp"]), *RATES]
+        found["variants"] = {variant: {"step_s": [], "merged": []} for variant in variants}
+        for turn in range(rounds):
+            report.progress(f"{network}, {workers} workers: round {turn + 1} of {rounds}")
+            for variant in variants:
+                made: list[Round] = pool.call("run", variant, steps)
+                found["variants"][variant]["step_s"].append([one.step_s for one in made])
+                found["variants"][variant]["merged"].append([one.merged for one in made])
+        found["host_s"] = pool.call("host", steps)
+    return found
+
+
+def show(found: dict[str, Any]) -> list[Bar]:
+    """Print the table of a model; return its targets."""
+    flat = {v: [s for row in lists["step_s"] for s in row] for v, lists in found["variants"].items()}
+    bars, rows = [], []
+    for variant, times in flat.items():
+        ratio = spread(mine / none for mine, none in zip(times, flat["none"], strict=True))
+        merged = statistics.fmean(value for row in found["variants"][variant]["merged"] for value in row)
+        if variant in BARS:
+            bars.append(Bar(f"{found['model']} {variant}: step over none", "<=", BARS[variant], ratio.median))
+        bar = f"{BARS[variant]:.2f}" if variant in BARS else ""
+        rows.append(
+            [variant, spread(times).text(3, 1e3), ratio.text(3), bar, f"{merged:.3f}" if variant in RATES else ""]
+        )
+    slots = "device memory" if found["device_slots"] else "the host's memory"
+    print(
+        f"\n{found['model']}: {found['dimension']:,} elements, batch {found['batch']}, {found['workers']} workers on"
+        f" one device, slots in {slots}; host's part of a step that pushes:"
+        f" {spread(found['host_s']).text(0, 1e6)} us"
+    )
+    print(report.table(["variant", "step ms", "over none", "target", "merged per step"], rows))
+    if found["missing"]:
+        print(f"left out: {found['missing']}")
+    return bars

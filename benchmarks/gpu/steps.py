@@ -1,0 +1,139 @@
+"""Step time of the trainer and of the regularizers on a device, relative to hand-written loops."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from benchmarks.common import report
+from benchmarks.common.report import Bar, spread
+from benchmarks.common.shared_memory import job_directories
+from benchmarks.common.training_loops import CLASSES
+from benchmarks.speed import regularizers
+from benchmarks.speed.trainer import PlainLoop, TrainerLoop, batches, images
+from gosgd.gossip.job import Job
+from gosgd.trainers import models
+from gosgd.trainers.models import ModelConfig
+from gosgd.trainers.models.cnn import CnnConfig
+from gosgd.trainers.models.wide_resnet import WideResNetConfig
+from gosgd.trainers.train_step import compiled, to_channels_last
+
+TRAINER_BAR = 0.98
+REGULARIZER_BAR = 1.05
+SAMPLES = 10_000
+MODELS: dict[str, ModelConfig] = {"cnn": CnnConfig(), "wide_resnet": WideResNetConfig()}
+_SHAPE = (3, 32, 32)
+
+
+def build(name: str, device: torch.device) -> nn.Module:
+    """Build a model in channels-last layout."""
+    torch.manual_seed(0)
+    return to_channels_last(models.build(MODELS[name], _SHAPE, CLASSES).to(device))
+
+
+class FastLoop(PlainLoop):
+    """Fast hand-written loop: data on the device, bfloat16, channels last, fused SGD."""
+
+    def __init__(self, name: str, device: torch.device, batch: int, compile_it: bool) -> None:
+        model = build(name, device)
+        super().__init__(model, images(32, SAMPLES), batch)
+        self.x = self.x.contiguous(memory_format=torch.channels_last)
+        self.model = compiled(model, compile_it)
+
+    def loss(self) -> Tensor:
+        """Forward pass of the next batch."""
+        with torch.autocast(self.x.device.type, torch.bfloat16):
+            return super().loss()
+
+
+def block(step: Callable[[], object], steps: int, device: torch.device) -> float:
+    """Mean duration of `steps` steps in seconds, including the work of the device."""
+
+    def wait() -> None:
+        if device.type != "cpu":
+            torch.accelerator.synchronize(device)
+
+    wait()
+    began = time.perf_counter()
+    for _ in range(steps):
+        step()
+    wait()
+    return (time.perf_counter() - began) / steps
+
+
+def in_turn(
+    loops: Mapping[str, Callable[[], object]], rounds: int, steps: int, device: torch.device
+) -> dict[str, list[float]]:
+    """Measure the loops in turns; mean step times by loop and round."""
+    found: dict[str, list[float]] = {name: [] for name in loops}
+    for step in loops.values():
+        block(step, min(20, steps), device)
+    for turn in range(rounds):
+        order = list(loops)[turn % len(loops) :] + list(loops)[: turn % len(loops)]
+        for name in order:
+            found[name].append(block(loops[name], steps, device))
+    return found
+
+
+def trainer(device: torch.device, names: list[str], batch: int, rounds: int, steps: int, compile_it: bool) -> Any:
+    """Measure both loops in turns for each model."""
+    found: dict[str, Any] = {}
+    for name in names:
+        with job_directories(1, 1) as (place,):
+            stream = batches(images(32, SAMPLES), batch, device.type)
+            options = {"precision": "bf16", "channels_last": True, "compile": compile_it}
+            ours = TrainerLoop(Job(0, 1, 0, place, supervised=True), name, build(name, device), stream, **options)
+            hand = FastLoop(name, device, batch, compile_it)
+            loops = {"by hand": hand.step, "trainer": ours.step}
+            found[name] = {"batch": batch, "compiled": compile_it, **in_turn(loops, rounds, steps, device)}
+            ours.exchange.close()
+    return found
+
+
+def show_trainer(found: dict[str, Any]) -> list[Bar]:
+    """Print the throughput; return the targets."""
+    rows, bars = [], []
+    for name, lists in found.items():
+        share = spread(hand / ours for hand, ours in zip(lists["by hand"], lists["trainer"], strict=True))
+        bars.append(Bar(f"{name}: trainer's samples a second over the loop's by hand", ">=", TRAINER_BAR, share.median))
+        for loop in ("by hand", "trainer"):
+            rate = spread(lists["batch"] / seconds for seconds in lists[loop])
+            rows.append(
+                [
+                    f"{name}, {loop}",
+                    spread(lists[loop]).text(3, 1e3),
+                    rate.text(0),
+                    share.text(3) if loop == "trainer" else "",
+                ]
+            )
+    first = next(iter(found.values()))
+    print(f"\nbatch {first['batch']}, bf16, channels last{', compiled' if first['compiled'] else ''}")
+    print(report.table(["loop", "step ms", "samples/s", "of by hand"], rows))
+    return bars
+
+
+def regularized(device: torch.device, name: str, batch: int, rounds: int, steps: int) -> dict[str, Any]:
+    """Measure every regularizer on one model in turns, with the default precision of torch."""
+    case = regularizers.CASES[name]
+    loops: dict[str, Callable[[], object]] = {}
+    for variant, (network, make) in regularizers.variants(case, quick=True).items():
+        loops[variant] = regularizers.Loop(network, make, batch, device.type).step
+    return {"model": name, "batch": batch, "steps_s": in_turn(loops, rounds, steps, device)}
+
+
+def show_regularized(found: dict[str, Any]) -> list[Bar]:
+    """Print the table of regularizers; return the targets."""
+    plain, rows, bars = found["steps_s"]["plain"], [], []
+    for variant, taken in found["steps_s"].items():
+        ratio = spread(mine / theirs for mine, theirs in zip(taken, plain, strict=True))
+        barred = variant in ("shade", "vcl", "reve")
+        if barred:
+            bars.append(Bar(f"{found['model']}: step with {variant} over plain", "<=", REGULARIZER_BAR, ratio.median))
+        rows.append([variant, spread(taken).text(3, 1e3), ratio.text(3), f"{REGULARIZER_BAR:.2f}" if barred else ""])
+    print(f"\n{found['model']}, batch {found['batch']}")
+    print(report.table(["variant", "step ms", "over plain", "target"], rows))
+    return bars

@@ -1,0 +1,205 @@
+"""Reproduces figures and tables of the papers; writes NAME.json, NAME.png and the page NAME.md for each.
+
+NAME is a recipe; `list` shows all recipes. `all` runs every recipe; `kept` repeats those with results in --pages;
+`pages` only rewrites pages and plots from the JSON files.
+
+Completed runs are not repeated, and interrupted ones continue from their last checkpoint.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import json
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from benchmarks.common import consensus_figure, report, synthetic_files
+from benchmarks.papers import plots, recipe, recipe_runs, result_pages
+from benchmarks.papers.recipe import SCALES, Recipe
+from gosgd.configs.errors import UserError
+from gosgd.launch.argument_parser import Parser
+
+RESULTS = Path(__file__).parent.parent.parent / "docs" / "results"
+
+_EXAMPLES = """examples:
+  python -m benchmarks.papers figure_2_4 table_3_1 --data-root DIR
+  python -m benchmarks.papers all --scale smoke --out /tmp/thesis
+
+exit codes: 0, success; 1, a recipe was skipped or failed; 2, invalid command line."""
+
+Found = dict[str, Any]
+
+
+def find(name: str, scale: str, place: recipe_runs.Workplace, picture: Path, start: bool = True) -> Found:
+    """Run a recipe at a scale, plot it and return the results; without `start` those of its complete runs.
+
+    Raises:
+        MissingDataError: data files are missing or damaged.
+        RuntimeError: a run failed.
+    """
+    wanted = recipe.read(name)
+    found: Found = {"recipe": name, "scale": scale}
+    began = time.perf_counter()
+    if wanted.shows == "simulation":
+        options = wanted.job | wanted.scales[scale].change  # type: ignore[index]
+        machine = report.machine()
+        figures = consensus_figure.figure(picture, **options, title=wanted.source)
+        found["rows"] = [{"machines": [machine], "figures": figures}]
+    else:
+        found["rows"] = recipe_runs.run_recipe(wanted, scale, place, start)
+        if not found["rows"]:
+            raise RuntimeError("no run is complete")
+        plots.draw(wanted, found, picture)
+    report.progress(f"{name}: {time.perf_counter() - began:.0f} s")
+    return found
+
+
+def write(name: str, found: Found, folder: Path) -> None:
+    """Write the results as JSON and as a page."""
+    (folder / f"{name}.json").write_text(json.dumps(found, indent=1) + "\n")
+    (folder / f"{name}.md").write_text(result_pages.render(name, recipe.read(name), found))
+
+
+def kept(folder: Path) -> list[tuple[str, Recipe, Found]]:
+    """Results in a folder.
+
+    Raises:
+        UserError: the folder contains other JSON files.
+    """
+    found = {path.stem: _read(path) for path in sorted(folder.glob("*.json"))}
+    return [(name, recipe.read(name), one) for name, one in found.items()]
+
+
+def _read(path: Path) -> Found:
+    with contextlib.suppress(ValueError, TypeError):
+        found: Found = json.loads(path.read_text())
+        if path.stem in recipe.names() and {"scale", "rows"} <= set(found):
+            return found
+    raise UserError(f"--pages: got {path}, expected a folder without other JSON files")
+
+
+def rewrite(folder: Path) -> None:
+    """Rewrite pages, plots and index of a folder from its JSON files; plots of simulations need a new run."""
+    for name, wanted, found in kept(folder):
+        write(name, found, folder)
+        if wanted.shows != "simulation":
+            plots.draw(wanted, found, folder / f"{name}.png")
+    (folder / "README.md").write_text(result_pages.index(kept(folder)))
+
+
+def make(wanted: Sequence[tuple[str, str]], given: argparse.Namespace, folder: Path) -> bool:
+    """Run recipes and write results and index; a failure does not stop the following recipes.
+
+    Returns:
+        Whether all recipes succeeded.
+    """
+    pretended = synthetic_files.write(given.out / "pretended") if any(scale == "smoke" for _, scale in wanted) else None
+    whole = True
+    for name, scale in wanted:
+        runs = given.out / scale / (recipe.read(name).runs_of or name)
+        runs.mkdir(parents=True, exist_ok=True)
+        root = pretended if pretended and scale == "smoke" else given.data_root
+        backgrounds = None if scale == "smoke" else given.backgrounds
+        earlier = _read(folder / f"{name}.json")["rows"] if (folder / f"{name}.json").is_file() else ()
+        place = recipe_runs.Workplace(runs, root, backgrounds, earlier)
+        try:
+            write(name, find(name, scale, place, folder / f"{name}.png", not given.finished), folder)
+        except (recipe_runs.MissingDataError, RuntimeError) as error:
+            what = "is skipped" if isinstance(error, recipe_runs.MissingDataError) else "failed"
+            report.progress(f"{name} {what}: {error}")
+            whole = False
+    (folder / "README.md").write_text(result_pages.index(kept(folder)))
+    return whole
+
+
+def main(arguments: list[str] | None = None) -> None:
+    """Run the command.
+
+    Raises:
+        SystemExit: with the exit codes in `--help`, unless all recipes succeeded.
+    """
+    parser = _parser()
+    given = parser.parse_args(arguments)
+    word = given.names[0].lower() if len(given.names) == 1 else "list" if not given.names else ""
+    if word == "list":
+        for name in recipe.names():
+            print(f"{name:<22}{recipe.read(name).title}")
+        return
+    folder = given.pages or (RESULTS if word in ("kept", "pages") else given.out / (given.scale or "cpu"))
+    try:
+        there = kept(folder)  # checked before hours of training
+        scales = {}
+        if word in ("kept", "pages"):
+            scales = {name: given.scale or found["scale"] for name, _, found in there}
+            if not scales:
+                raise UserError(f"--pages: got {folder}, which contains no results; expected a folder with a NAME.json")
+        names = recipe.names() if word == "all" else list(scales) or given.names
+        for name in names:
+            recipe.read(name)
+        for place in (given.out, folder):
+            place.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        parser.exit(
+            2, f"{parser.prog}: got {error.filename}, expected a folder that can be created: {error.strerror}\n"
+        )
+    except UserError as error:
+        parser.exit(2, f"{parser.prog}: {error}\n")
+    if word == "pages":
+        rewrite(folder)
+    elif not make([(name, scales.get(name, given.scale or "cpu")) for name in names], given, folder):
+        raise SystemExit(1)
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = Parser(
+        prog="python -m benchmarks.papers",
+        description=__doc__,
+        epilog=_EXAMPLES,
+    )
+    parser.add_argument("names", nargs="*", metavar="NAME", help="recipes; or one of list, all, kept, pages")
+    parser.add_argument(
+        "--scale",
+        choices=SCALES,
+        help="size of the runs: smoke, a few steps on small synthetic data, within a minute; cpu, less data and fewer"
+        " steps than in the paper, from minutes to hours on two cores; paper, full size, for GPUs (default: cpu; with"
+        " kept, the scale of the existing results)",
+    )
+    parser.add_argument(
+        "--data-root",
+        type=Path,
+        default=Path("data"),
+        metavar="DIR",
+        help="folder with the published files of the data sets (default: %(default)s)",
+    )
+    parser.add_argument(
+        "--backgrounds",
+        type=Path,
+        metavar="IMAGES",
+        help="natural images as backgrounds for MNIST-M: a folder, or an .npz with an array images"
+        " (default: backgrounds.npz in the folder of --data-root)",
+    )
+    parser.add_argument(
+        "--out",
+        type=Path,
+        default=Path("runs/thesis"),
+        metavar="DIR",
+        help="folder of the training runs, which later commands continue (default: %(default)s)",
+    )
+    parser.add_argument(
+        "--finished", action="store_true", help="start no run; show the results of the runs that are complete"
+    )
+    parser.add_argument(
+        "--pages",
+        type=Path,
+        metavar="DIR",
+        help="folder for JSON, plots and pages (default: a folder per scale in --out;"
+        " with kept and pages docs/results)",
+    )
+    return parser
+
+
+if __name__ == "__main__":
+    report.run(main)

@@ -1,0 +1,99 @@
+"""Measures of a run: functions `(folder, summary, task) -> figures` whose results are saved as JSON."""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from benchmarks.common import evaluation_curves, train_command
+from benchmarks.papers.recipe import Task
+from gosgd.regularizers.analysis.binary_activations import binarized, relus, tune
+from gosgd.regularizers.analysis.neuron_modes import fit_modes
+from gosgd.trainers.completed_run import load_completed_run
+from gosgd.trainers.evaluation import evaluate
+from gosgd.trainers.run_directory import RunDirectory
+
+Summary = dict[str, Any]
+
+_TOGETHER = ("fully_sync", "persyn", "easgd", "matrix")
+_COORDINATES = 6
+_SAMPLES = 2_000
+_GRID = 80
+_TUNED = 200
+
+
+def accuracy(folder: Path, summary: Summary, task: Task) -> float:
+    """Held-out accuracy of the final consensus model in percent."""
+    return 100 * float(summary["accuracy"])
+
+
+def error(folder: Path, summary: Summary, task: Task) -> float:
+    """Held-out error of the final consensus model in percent."""
+    return 100 - accuracy(folder, summary, task)
+
+
+def seconds(folder: Path, summary: Summary, task: Task) -> float:
+    """Duration of 100 steps of a worker, from the median of its metrics without the first line (start-up)."""
+    paces = [line["samples_per_second"] for line in train_command.lines(folder / "workers" / "0" / "metrics.jsonl")[1:]]
+    return float(100 * task.settings["data"]["batch_size"] / statistics.median(paces))
+
+
+def points(folder: Path, summary: Summary, task: Task) -> dict[str, Any]:
+    """Evaluations during training, with the metrics of the workers at the same steps."""
+    exchange = task.settings["exchange"]
+    together = task.workers == 1 or (exchange["method"] in _TOGETHER and exchange.get("mode") != "async")
+    found = evaluation_curves.points(folder, together, task.settings["data"]["batch_size"])
+    log = {line["step"]: line for line in train_command.lines(folder / "workers" / "0" / "metrics.jsonl")}
+    weights = {one["name"]: one["weight"] for one in task.settings.get("regularizers", [])}
+    for point in found:
+        for name, value in log.get(point["evaluated_step"], {}).get("regularizers", {}).items():
+            point[f"{name}_loss"] = value / weights[name]
+        if "test_accuracy" in point:
+            point["test_error"] = 100 * (1 - point["test_accuracy"])
+            point["test_accuracy"] *= 100
+    final = {"accuracy": accuracy(folder, summary, task)} if "accuracy" in summary else {}
+    return {"points": found, "loss": summary["loss"], **final}
+
+
+def densities(folder: Path, summary: Summary, task: Task) -> dict[str, Any]:
+    """Densities of the first coordinates of Z = P h: h is the input of the last layer, P projects on its row space."""
+    from gosgd.launch.layer_analysis import first_batches, projected_inputs
+
+    finished = load_completed_run(RunDirectory(folder))
+    z = projected_inputs(finished.model, list(first_batches(finished.data.test_batches(), _SAMPLES)))
+    assert z is not None, "the models of these recipes end with a linear layer"
+    z = z[:, z.std(0) > 0]
+    shown = []
+    for values in z.mT[:_COORDINATES]:
+        low, high = (float(values.quantile(q)) for q in (0.002, 0.998))
+        histogram = torch.histogram(values, _GRID, range=(low, high), density=True)
+        shown.append({"from": low, "to": high, "density": [round(v, 6) for v in histogram.hist.tolist()]})
+    separation = float(fit_modes(z).separation.median())
+    return {"coordinates": shown, "separation": separation, "error": error(folder, summary, task)}
+
+
+def binary(folder: Path, summary: Summary, task: Task) -> dict[str, float]:
+    """Accuracy with one binarized ReLU and retuned later layers, for the first, a middle and the last ReLU."""
+    finished = load_completed_run(RunDirectory(folder))
+    names = list(relus(finished.model))
+    chosen = dict.fromkeys(names[at] for at in (-1, len(names) // 2, 0))
+    found = {"ReLU": accuracy(folder, summary, task)}
+    for name in chosen:
+        stream = finished.data.batches(rank=0, world_size=1, seed=task.seed)
+        changed, parameters = binarized(finished.model, name, [next(stream) for _ in range(16)])
+        if parameters:
+            tune(changed, parameters, (next(stream) for _ in range(_TUNED)))
+        stream.close()
+        found[f"layer {names.index(name) + 1}"] = (
+            100 * evaluate(finished.task, changed, finished.data.test_batches())["accuracy"]
+        )
+    return found
+
+
+MEASURES: dict[str, Callable[[Path, Summary, Task], Any]] = {
+    function.__name__: function for function in (accuracy, error, seconds, points, densities, binary)
+}

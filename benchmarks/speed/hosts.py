@@ -1,0 +1,309 @@
+"""Cost of an exchange between hosts: gossip over NIXL compared with no exchange and DDP over gloo.
+
+Two processes in separate network namespaces train at the same time; UCX and gloo use TCP. The baseline is a copy, a
+socket transfer and a lerp. Afterwards the link is slowed down, and gossip, PerSyn and DDP train digits to a given loss.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import os
+import statistics
+import time
+from datetime import timedelta
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed import PrefixStore, TCPStore  # type: ignore[attr-defined, unused-ignore]
+from torch.nn import functional
+from torch.nn.parallel import DistributedDataParallel
+
+import gosgd
+from benchmarks.common import command_line, network_namespaces, report
+from benchmarks.common.report import Bar, spread
+from benchmarks.common.shared_memory import SharedCounters, job_directories
+from benchmarks.common.training_loops import BATCH_SIZE, NETWORKS, Loop, timed
+from benchmarks.speed.exchange import Round, flattened, ratios
+from benchmarks.speed.socket_baseline import SocketExchange, connect
+from benchmarks.speed.time_to_loss import classifier, digits, show_race
+from gosgd.gossip.flat_parameters import FlatParameters
+from gosgd.gossip.job import Job
+from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.transports.rendezvous import Hosts
+from gosgd.launch.worker_pool import WorkerPool
+
+WORKERS = 2
+PORT = 29500
+RATES = {"0.1": 0.1, "0.4": 0.4, "1": 1.0}
+WIRES = ["float32", "bfloat16"]
+BARS = {"float32": [1.10, 1.30, 1.65], "bfloat16": [1.06, 1.18, 1.40]}
+FLOORS = {f"socket {wire}": getattr(torch, wire) for wire in WIRES}
+VARIANTS = ["none", "ddp", *FLOORS, *(f"{wire} {rate}" for wire in WIRES for rate in RATES)]
+DELAY_MS, MBITS_PER_S = 20.0, 1000.0
+METHODS: dict[str, dict[str, Any]] = {
+    "gossip": {"rho": 0.1},
+    "gossip, bfloat16": {"rho": 0.1, "wire_dtype": "bfloat16"},
+    "persyn": {"tau": 10},
+    "ddp": {},
+}
+TARGET = 0.1
+HIDDEN = {"7m": [2600, 2600], "200k": [400, 400]}
+_RATE, _LOOK_EVERY = 0.05, 5
+_KEY, _WARM_UP = b"of this benchmark", 10
+HEADER = ["variant", "step ms", "over none", "target", "baseline at rho", "exchange, us per step", "merged per step"]
+_NAMES = {"ddp": "DDP over gloo"} | {f"socket {wire}": f"baseline, {wire}, every step" for wire in WIRES}
+
+
+class Worker:
+    """Process on its own emulated host.
+
+    Args:
+        namespaces: network namespaces of the hosts.
+        address: address of the first host.
+        network: name of the model.
+        batch: batch size.
+        directories: job directories, [exchange][host].
+    """
+
+    def __init__(
+        self,
+        rank: int,
+        namespaces: list[str],
+        address: str,
+        network: str,
+        batch: int,
+        directories: list[list[JobDirectory]],
+    ) -> None:
+        network_namespaces.move_to(namespaces[rank])
+        os.environ |= {"GLOO_SOCKET_IFNAME": "eth0", "UCX_TLS": "tcp", "UCX_NET_DEVICES": "eth0"}
+        self._store = TCPStore(address, PORT, WORKERS, rank == 0, timedelta(seconds=60))
+        dist.init_process_group("gloo", store=PrefixStore("group", self._store), rank=rank, world_size=WORKERS)
+        self._rank, self._name, self._batch = rank, network, batch
+        self._counters = SharedCounters(directories[0][0].path / "counters", WORKERS)
+        self._directories = [places[rank] for places in directories]
+        self._network = NETWORKS[network]
+        model = self._network.build()
+        plain, ddp = copy.deepcopy(model), copy.deepcopy(model)
+        self._loops = {
+            "none": self._loop(plain),
+            "ddp": self._loop(ddp, module=DistributedDataParallel(ddp, gradient_as_bucket_view=True)),
+        }
+        self._peer = connect(rank, address, PORT + 1)
+        for name, dtype in FLOORS.items():
+            own = copy.deepcopy(model)
+            baseline = SocketExchange(FlatParameters(own).vector, dtype, self._peer)
+            self._loops[name] = self._loop(own, exchange=baseline.exchange)
+        self._model = model
+        self._gossip: gosgd.GoSGD | None = None
+
+    def parameters(self) -> int:
+        """Number of parameters of the model."""
+        return sum(parameter.numel() for parameter in self._model.parameters())
+
+    def _loop(self, model: nn.Module, **options: Any) -> Loop:
+        return Loop(model, self._network.shape, self._rank, batch=self._batch, **options)
+
+    def _job(self) -> Job:
+        directory = self._directories.pop()
+        ranks = [[rank] for rank in range(WORKERS)]
+        hosts = Hosts(self._store, _KEY, f"exchange/{len(self._directories)}", ranks, ranks[self._rank])
+        return Job(self._rank, WORKERS, 0, directory, supervised=True, hosts=hosts)
+
+    def open(self, wire: str) -> None:
+        """Start a gossip exchange, which only runs during its own variants."""
+        model = copy.deepcopy(self._model)
+        self._gossip = gosgd.GoSGD(model, job=self._job(), seed=0, rho=0.0, wire_dtype=wire)
+        self._loops["gossip"] = self._loop(model, exchange=self._gossip.step)
+        self._gossip.start()
+        while not self._gossip.queue.available(0):
+            time.sleep(0.01)
+            self._gossip.step()
+
+    def close(self) -> None:
+        """End the gossip exchange."""
+        assert self._gossip is not None
+        self._gossip.close(10.0)
+        self._gossip = None
+
+    def run(self, variant: str, warm_up: int, steps: int) -> Round:
+        """Run one round of a variant, at the same time as the other worker."""
+        if self._gossip is None:
+            meets = variant != "none"
+            return Round(timed(self._loops[variant].step, warm_up, steps, self._counters, self._rank, meets), 0)
+        self._gossip.rho = RATES[variant.split()[1]]
+        before, began = self._gossip.queue.counters.received, self._gossip.steps
+        timing = timed(self._loops["gossip"].step, warm_up, steps, self._counters, self._rank, collective=False)
+        merged = self._gossip.queue.counters.received - before
+        return Round(timing, merged / max(1, self._gossip.steps - began))
+
+    def train(self, method: str, seed: int, target: float, longest_s: float) -> dict[str, Any]:
+        """Train digits until the losses of both workers are below `target`.
+
+        Returns:
+            Training time without evaluations and steps until this worker reached the loss, and the curve.
+        """
+        torch.manual_seed(seed)
+        x, y = digits()
+        model = classifier(HIDDEN[self._name])
+        module: nn.Module = model
+        exchange: gosgd.Exchange | None = None
+        if method == "ddp":
+            module = DistributedDataParallel(model, gradient_as_bucket_view=True)
+        elif method == "persyn":
+            exchange = gosgd.PerSyn(model, job=self._job(), seed=seed, **METHODS[method])
+        else:
+            exchange = gosgd.GoSGD(model, job=self._job(), seed=seed, **METHODS[method])
+        if exchange is not None:
+            exchange.start()
+        optimizer = torch.optim.SGD(model.parameters(), lr=_RATE, momentum=0.9, fused=True)
+        chance = torch.Generator().manual_seed(1000 * seed + self._rank)
+        curve: list[tuple[float, int, float]] = []
+        spent, step, reached = 0.0, 0, None
+        turn = self._counters.increment(self._rank) + 1
+        while True:
+            began = time.perf_counter()
+            for _ in range(_LOOK_EVERY):
+                batch = torch.randint(len(x), (BATCH_SIZE,), generator=chance)
+                optimizer.zero_grad(set_to_none=True)
+                loss = functional.cross_entropy(module(x[batch]), y[batch])
+                torch.autograd.backward(loss)
+                optimizer.step()
+                if exchange is not None:
+                    exchange.step()
+                step += 1
+            spent += time.perf_counter() - began
+            with torch.no_grad():
+                curve.append((spent, step, float(functional.cross_entropy(model(x[::4]), y[::4]))))
+            if reached is None and curve[-1][2] < target:
+                reached = spent, step
+                self._counters.increment(self._rank)
+            if self._stop(method, turn, spent > longest_s):
+                break
+        if exchange is not None:
+            exchange.close(20.0)
+        seconds, steps = reached or (None, step)
+        while self._counters[self._rank] < turn:
+            self._counters.increment(self._rank)
+        return {"seconds": seconds, "steps": steps, "curve": curve}
+
+    def _stop(self, method: str, turn: int, late: bool) -> bool:
+        """Whether both have reached the loss or time is up; collective methods decide this together."""
+        if method not in ("ddp", "persyn"):
+            return late or self._counters.reached(turn)
+        word = torch.tensor([self._counters[self._rank] >= turn, late]).float()
+        dist.all_reduce(word)
+        return bool(word[0] == WORKERS or word[1])
+
+
+@contextlib.contextmanager
+def hosts(network: str, exchanges: int, batch: int = BATCH_SIZE) -> Any:
+    """Create the network and its two workers, for a number of exchanges."""
+    with contextlib.ExitStack() as stack:
+        net = stack.enter_context(network_namespaces.network(WORKERS))
+        pairs = [stack.enter_context(job_directories(WORKERS, WORKERS)) for _ in range(exchanges + 1)]
+        pool = WorkerPool(WORKERS, Worker, net.names, net.addresses[0], network, batch, pairs)
+        yield net, stack.enter_context(pool)
+
+
+def measure(network: str, rounds: int, steps: int, batch: int) -> dict[str, Any]:
+    """Measure all variants in turns; lists are [rounds][workers]."""
+    found: dict[str, Any] = {"model": network, "workers": WORKERS, "steps": steps, "batch": batch}
+    found["variants"] = {variant: {"step_s": [], "exchange_s": [], "merged": []} for variant in VARIANTS}
+    with hosts(network, rounds * len(WIRES), batch) as (_, pool):
+        found["parameters"] = pool.call("parameters")[0]
+
+        def run(variant: str) -> None:
+            made: list[Round] = pool.call("run", variant, _WARM_UP, steps)
+            lists = found["variants"][variant]
+            lists["step_s"].append([one.timing.step for one in made])
+            lists["exchange_s"].append([one.timing.exchange for one in made])
+            lists["merged"].append([one.merged for one in made])
+
+        for turn in range(rounds):
+            report.progress(f"{network}: round {turn + 1} of {rounds}")
+            for variant in ("none", "ddp", *FLOORS):
+                run(variant)
+            for wire in WIRES:
+                pool.call("open", wire)
+                for rate in RATES:
+                    run(f"{wire} {rate}")
+                pool.call("close")
+    return found
+
+
+def show(found: dict[str, Any]) -> list[Bar]:
+    """Print the table of step times; return its targets."""
+    bars, rows = [], []
+    limits = {f"{wire} {rate}": bar for wire in WIRES for rate, bar in zip(RATES, BARS[wire], strict=True)}
+    for variant in VARIANTS:
+        lists, ratio = found["variants"][variant], ratios(found, variant)
+        own, gossips = spread(flattened(lists["exchange_s"])), variant in limits
+        name = f"gossip {variant.replace(' ', ', rho=')}" if gossips else _NAMES.get(variant, variant)
+        least = ""
+        if gossips:
+            wire, rate = variant.split()
+            least = f"{1 + RATES[rate] * (ratios(found, f'socket {wire}').median - 1):.3f}"
+        if gossips and found["model"] == "7m":
+            bars.append(Bar(f"{found['model']}, {name}: step over none", "<=", limits[variant], ratio.median))
+        rows.append(
+            [
+                name,
+                spread(flattened(lists["step_s"])).text(2, 1e3),
+                ratio.text(3),
+                f"{limits[variant]:.2f}" if gossips else "",
+                least,
+                own.text(0, 1e6) if gossips else "",
+                f"{statistics.fmean(flattened(lists['merged'])):.3f}" if gossips else "",
+            ]
+        )
+    size = f"{found['parameters']:,} parameters, batch {found['batch']}"
+    print(f"\n{found['model']}: {size}, 2 workers in 2 network namespaces")
+    print(report.table(HEADER, rows))
+    return bars
+
+
+def race(network: str, seeds: int, target: float, longest_s: float) -> dict[str, Any]:
+    """Train with every method to the given loss over a slow link."""
+    found: dict[str, Any] = {"model": network, "delay_ms": DELAY_MS, "mbits_per_s": MBITS_PER_S, "target": target}
+    found["methods"] = {method: [] for method in METHODS}
+    with hosts(network, seeds * len(METHODS)) as (net, pool):
+        net.shape(0, delay_ms=DELAY_MS, mbits_per_s=MBITS_PER_S)
+        for seed in range(seeds):
+            for method in METHODS:
+                made = pool.call("train", method, seed, target, longest_s)
+                found["methods"][method].append(made)
+                report.progress(f"{method}, seed {seed}: {[(one['seconds'], one['steps']) for one in made]}")
+    return found
+
+
+def main(arguments: list[str] | None = None) -> None:
+    """Measure, print, write."""
+    parser = command_line.parser("speed.hosts", __doc__)
+    parser.add_argument("--model", default="7m", choices=list(HIDDEN))
+    parser.add_argument("--batch", type=command_line.COUNT, default=BATCH_SIZE, help="batch size")
+    parser.add_argument("--rounds", type=command_line.COUNT, default=8)
+    parser.add_argument("--steps", type=command_line.COUNT, default=100, help="timed steps per round")
+    parser.add_argument(
+        "--seeds", type=command_line.whole(0), default=3, help="seeds of the training to a given loss; 0 omits it"
+    )
+    parser.add_argument("--target", type=command_line.above_zero, default=TARGET, help="loss to reach")
+    parser.add_argument(
+        "--longest", type=command_line.above_zero, default=60.0, metavar="S", help="time limit in seconds"
+    )
+    given, found = command_line.begin(parser, arguments, model="200k", rounds=1, steps=10, seeds=1, longest=3.0)
+    if why := network_namespaces.why_none():
+        parser.error(why)
+    results: dict[str, Any] = {"cost": measure(given.model, given.rounds, given.steps, given.batch)}
+    bars = show(results["cost"])
+    if given.seeds:
+        results["race"] = race(given.model, given.seeds, given.target, given.longest)
+        show_race(results["race"])
+    print()
+    report.finish(given, found, results, bars)
+
+
+if __name__ == "__main__":
+    report.run(main)

@@ -1,0 +1,110 @@
+"""Memory that gossip adds to a worker, relative to the weights, and its effect on the step time.
+
+Every variant trains in processes of its own. Memory is the private memory of a worker and its part of /dev/shm.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from pathlib import Path
+from typing import Any
+
+import gosgd
+from benchmarks.common import command_line, report
+from benchmarks.common.report import Bar, spread
+from benchmarks.common.shared_memory import job_directories
+from benchmarks.common.training_loops import NETWORKS, Loop
+from gosgd.gossip.job import Job
+from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.launch.worker_pool import WorkerPool
+
+VARIANTS: dict[str, dict[str, Any] | None] = {
+    "no exchange": None,
+    "gossip": {},
+    "gossip, bfloat16": {"wire_dtype": "bfloat16"},
+    "gossip, one block": {"blocks": 1, "slots": 1},
+}
+BARS = {"gossip": 1.1, "gossip, bfloat16": 0.6}
+
+
+class Worker:
+    """Process that trains with one variant."""
+
+    def __init__(
+        self, rank: int, workers: int, network: str, directory: JobDirectory, options: dict[str, Any] | None, rho: float
+    ) -> None:
+        built = NETWORKS[network]
+        model = built.build()
+        self._bytes = sum(parameter.nbytes for parameter in model.parameters())
+        job = Job(rank, workers, rank, directory, supervised=True)
+        self._gossip = None if options is None else gosgd.GoSGD(model, job=job, rho=rho, **options)
+        self._loop = Loop(model, built.shape, rank, exchange=None if self._gossip is None else self._gossip.step)
+        self._directory, self._workers = directory.path, workers
+
+    def run(self, steps: int) -> dict[str, Any]:
+        """Train; return the seconds of every step and exchange, the memory relative to the weights, and the counts."""
+        taken, exchanges = [], []
+        for _ in range(steps):
+            began = time.perf_counter()
+            exchanges.append(self._loop.step())
+            taken.append(time.perf_counter() - began)
+        status = dict(line.split(":", 1) for line in Path("/proc/self/status").read_text().splitlines())
+        private = int(status["RssAnon"].split()[0]) * 1024
+        shared = sum(file.stat().st_blocks * 512 for file in self._directory.iterdir()) / self._workers
+        figures = {"steps_s": taken, "exchanges_s": exchanges, "memory": (private + shared) / self._bytes}
+        stats = {} if self._gossip is None else self._gossip.stats()
+        return {**figures, "shared": shared / self._bytes} | {name: stats.get(name) for name in ("sent", "skipped")}
+
+
+def measure(network: str, workers: int, rho: float, rounds: int, steps: int) -> dict[str, Any]:
+    """Run all variants in turns; returns the figures of every worker and round by variant."""
+    found: dict[str, Any] = {variant: [] for variant in VARIANTS}
+    for turn in range(rounds):
+        for variant, options in VARIANTS.items():
+            report.progress(f"{variant}: round {turn + 1} of {rounds}")
+            with (
+                job_directories(1, workers) as (directory,),
+                WorkerPool(workers, Worker, workers, network, directory, options, rho) as pool,
+            ):
+                pool.call("run", 2)  # gossip starts, and memory is touched for the first time
+                found[variant] += pool.call("run", steps)
+    return found
+
+
+def show(found: dict[str, Any]) -> list[Bar]:
+    """Print the table; return the targets."""
+    usual = spread(one["memory"] for one in found["no exchange"]).median
+    step = spread(second for one in found["no exchange"] for second in one["steps_s"]).median
+    rows, bars = [], []
+    for variant, workers in found.items():
+        added = spread(one["memory"] - usual for one in workers)
+        times = spread(sum(one["steps_s"]) / len(one["steps_s"]) / step for one in workers)
+        longest = max(max(one["exchanges_s"]) for one in workers)
+        sent, skipped = (sum(one[count] or 0 for one in workers) for count in ("sent", "skipped"))
+        shared = spread(one["shared"] for one in workers)
+        rows.append([variant, added.text(2), shared.text(2), times.text(2), f"{longest:.3f}", f"{sent}", f"{skipped}"])
+        if variant in BARS:
+            bars.append(Bar(f"{variant}: memory added, in copies of the weights", "<=", BARS[variant], added.median))
+    header = ["variant", "memory added", "of it /dev/shm", "step over none", "longest exchange, s", "sent", "skipped"]
+    print(report.table(header, rows))
+    return bars
+
+
+def main(arguments: list[str] | None = None) -> None:
+    """Measure, print, write."""
+    parser = command_line.parser("speed.memory", __doc__)
+    parser.add_argument("--model", choices=NETWORKS, default="124m")
+    parser.add_argument("--workers", type=command_line.whole(2), default=2)
+    parser.add_argument("--rho", type=command_line.above_zero, default=0.1)
+    parser.add_argument("--rounds", type=command_line.COUNT, default=3)
+    parser.add_argument("--steps", type=command_line.COUNT, default=50)
+    given, found = command_line.begin(parser, arguments, model="7m", rounds=1, steps=5)
+    results = measure(given.model, given.workers, given.rho, given.rounds, given.steps)
+    print(f"\n{given.model}, M = {given.workers} on {len(os.sched_getaffinity(0))} CPUs, rho = {given.rho}")
+    bars = show(results)
+    report.finish(given, found, results, bars if given.model == "124m" else [])  # small models keep more slots
+
+
+if __name__ == "__main__":
+    report.run(main)

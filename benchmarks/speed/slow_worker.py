@@ -1,0 +1,239 @@
+"""Unequal workers with gossip and with fully synchronous training: throughput, and time and accuracy of complete jobs.
+
+Throughput: one worker per core. After each step the slow worker sleeps four times as long as the step took. Since a
+sleeping worker leaves resources to the other one, a loop without exchange is slowed in the same way as a baseline.
+
+Jobs: `gosgd train digits` with steps whose duration is mostly a sleep, and with default settings otherwise. In one job
+the slow worker is killed after a third of the steps, and rejoins.
+"""
+
+from __future__ import annotations
+
+import copy
+import os
+import signal
+import tempfile
+import time
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch
+
+import gosgd
+from benchmarks.common import command_line, report, train_command
+from benchmarks.common.report import Bar, Spread, spread
+from benchmarks.common.shared_memory import SharedCounters, job_directories
+from benchmarks.common.training_loops import BATCH_SIZE, NETWORKS, Loop
+from gosgd.gossip.job import Job
+from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.launch.worker_pool import WorkerPool
+
+METHODS = ["none", "gossip", "fully_sync"]
+RHO = 0.1
+SLEEP = 4.0  # times the step: five times slower
+BAR = 0.97
+_WARM_UP = 5
+STEP_S = 0.02
+JOBS = [([1, 5], False), ([1, 1, 2, 5], False), ([1, 5], True)]
+"""Relative step times of the workers, and whether the last one is killed."""
+
+
+class Pace(NamedTuple):
+    """Speed of one worker in one round."""
+
+    steps_per_second: float
+    steps: int
+
+
+class Worker:
+    """Process on its own core with one loop per method.
+
+    Args:
+        directories: job directories of fully_sync and of gossip.
+    """
+
+    def __init__(self, rank: int, directories: list[JobDirectory], cpu: int | None) -> None:
+        if cpu is not None:
+            os.sched_setaffinity(0, {cpu})
+        synchronous, gossiping = (Job(rank, 2, rank, place, supervised=True) for place in directories)
+        synchronous.process_group(torch.device("cpu"))
+        self._rank, self._rounds_done, self._round = rank, SharedCounters(directories[0].path / "counters", 2), 0
+        network = NETWORKS["200k"]
+        models = {method: copy.deepcopy(network.build()) for method in METHODS}
+        together = gosgd.FullySync(models["fully_sync"], job=synchronous)
+        apart = gosgd.GoSGD(models["gossip"], job=gossiping, seed=0, rho=RHO)
+        self._loops = {
+            "none": Loop(models["none"], network.shape, rank),
+            "gossip": Loop(models["gossip"], network.shape, rank, exchange=apart.step),
+            "fully_sync": Loop(
+                models["fully_sync"],
+                network.shape,
+                rank,
+                module=together.wrap(models["fully_sync"]),
+                exchange=together.step,
+            ),
+        }
+
+    def run(self, method: str, steps: int, slow: bool) -> Pace:
+        """Train until worker 0 has made `steps` steps; `slow` slows worker 1."""
+        loop, self._round = self._loops[method], self._round + 1
+        slow = slow and self._rank == 1
+        for _ in range(_WARM_UP):
+            loop.step()
+        # With a collective method both make the same number of steps; otherwise worker 0 ends the round.
+        follows = self._rank == 1 and method != "fully_sync"
+        began, made = time.perf_counter(), 0
+        while made < 1 or (self._rounds_done[0] < self._round if follows else made < steps):
+            self._step(loop, slow)
+            made += 1
+        pace = Pace(made / (time.perf_counter() - began), made)
+        if self._rank == 0:
+            self._rounds_done.increment(0)
+        return pace
+
+    def _step(self, loop: Loop, slow: bool) -> None:
+        began = time.perf_counter()
+        loop.step()
+        if slow:
+            time.sleep(SLEEP * (time.perf_counter() - began))
+
+
+def measure(rounds: int, steps: int) -> dict[str, Any]:
+    """Steps per second of both workers, [rounds][worker], by method and condition."""
+    cpus = sorted(os.sched_getaffinity(0))
+    pinned = cpus[:2] if len(cpus) > 1 else [None, None]
+    found: dict[str, Any] = {"pinned_to": pinned, "paces": {m: {"undisturbed": [], "slowed": []} for m in METHODS}}
+    with job_directories(2, 2) as places, WorkerPool(2, _worker, places, pinned) as pool:
+        for turn in range(rounds):
+            report.progress(f"round {turn + 1} of {rounds}")
+            for method in METHODS:
+                count = max(1, steps // 5) if method == "fully_sync" else steps
+                conditions = ["undisturbed", "slowed"]
+                for condition in conditions if turn % 2 else reversed(conditions):
+                    made: list[Pace] = pool.call("run", method, count, condition == "slowed")
+                    found["paces"][method][condition].append([pace.steps_per_second for pace in made])
+    return found
+
+
+def _worker(rank: int, directories: list[JobDirectory], cpus: list[int | None]) -> Worker:
+    return Worker(rank, directories, cpus[rank])
+
+
+def show(found: dict[str, Any]) -> list[Bar]:
+    """Print the table; return the targets."""
+    rows, kept = [], {}
+    for method in METHODS:
+        undisturbed, slowed = (found["paces"][method][condition] for condition in ("undisturbed", "slowed"))
+        kept[method] = _kept(undisturbed, slowed, 0)
+        rows.append(
+            [
+                f"gossip rho={RHO}" if method == "gossip" else method,
+                _samples(undisturbed, 0),
+                _samples(slowed, 0),
+                kept[method].text(3),
+                _kept(undisturbed, slowed, 1).text(3),
+            ]
+        )
+    where = f"CPUs {found['pinned_to']}" if found["pinned_to"][0] is not None else "one CPU: nothing could be pinned"
+    print(f"\n200k: {NETWORKS['200k'].described}, batch {BATCH_SIZE}, M = 2, one worker a core ({where})")
+    header = ["method", "worker 0, samples/s", "worker 1 slowed five times", "worker 0 keeps", "worker 1 keeps"]
+    print(report.table(header, rows))
+    print()
+    return [
+        Bar("worker 0 under gossip, slowed over undisturbed", ">=", BAR, kept["gossip"].median),
+        Bar("worker 0 under fully_sync, at the pace of the slow one", "<=", 1 / (1 + SLEEP), kept["fully_sync"].median),
+    ]
+
+
+def _kept(undisturbed: list[list[float]], slowed: list[list[float]], rank: int) -> Spread:
+    return spread(late[rank] / early[rank] for early, late in zip(undisturbed, slowed, strict=True))
+
+
+def _samples(paces: list[list[float]], rank: int) -> str:
+    return spread(pace[rank] for pace in paces).text(0, BATCH_SIZE)
+
+
+def measure_jobs(seeds: int, steps: int) -> list[dict[str, Any]]:
+    """Time and accuracy of every job, and the last line of metrics of each worker."""
+    found: list[dict[str, Any]] = []
+    recipe = train_command.recipe("digits")
+    with tempfile.TemporaryDirectory() as folder:
+        for seed in range(seeds):
+            for paces, killed in JOBS:
+                optimizer = {
+                    "name": "benchmarks.common.sleeping_optimizer:SleepingSGD",
+                    "lr": recipe["optimizer"]["lr"],
+                }
+                optimizer["schedule"] = recipe["optimizer"]["schedule"]
+                optimizer["sleep_s"] = [STEP_S * pace for pace in paces]
+                job = recipe | {"optimizer": optimizer, "train": {"steps": steps}, "seed": seed}
+                job["run"] = recipe.get("run", {}) | {"log_every": 5}
+                for exchange in [recipe["exchange"]] if killed else [recipe["exchange"], {"method": "fully_sync"}]:
+                    where = Path(folder) / str(len(found))
+                    training = train_command.Training(job | {"exchange": exchange}, len(paces), where)
+                    try:
+                        if killed:
+                            _kill(training, str(len(paces) - 1), steps // 3)
+                        summary = training.summary()
+                    finally:
+                        training.stop()
+                    last = [train_command.lines(path)[-1] for path in sorted(where.glob("workers/*/metrics.jsonl"))]
+                    found.append({"paces": paces, "killed": killed, "seed": seed, **summary, "last": last})
+                    report.progress(f"{paces}, {summary['method']}, seed {seed}: {summary['seconds']:.1f} s")
+    return found
+
+
+def _kill(training: train_command.Training, worker: str, job_step: int) -> None:
+    """Kill a worker after a step of the job, unless the job has failed."""
+    folder = training.folder / "workers" / worker
+    metrics = folder / "metrics.jsonl"
+    while not (metrics.exists() and any(line["job_step"] >= job_step for line in train_command.lines(metrics))):
+        if training.ended():
+            return
+        time.sleep(0.05)
+    os.kill(int((folder / "pid").read_text()), signal.SIGKILL)
+
+
+def show_jobs(jobs: list[dict[str, Any]]) -> list[Bar]:
+    """Print the table of the jobs; return the targets."""
+    rows, bars = [], []
+    for paces, killed in JOBS:
+        gossip, waiting = (
+            [job for job in jobs if (job["paces"], job["killed"], job["method"]) == (paces, killed, method)]
+            for killed, method in ((killed, "gosgd"), (False, "fully_sync"))
+        )
+        pairs = [*zip(gossip, waiting, strict=True)]
+        seconds = spread(one["seconds"] / other["seconds"] for one, other in pairs)
+        points = spread(100 * (one["accuracy"] - other["accuracy"]) for one, other in pairs)
+        ends = [[line["job_step"] for line in job["last"]] for job in gossip]
+        name = ", ".join(map(str, paces)) + killed * ", the last one is killed once"
+        own_steps = ", ".join(str(line["step"]) for line in gossip[0]["last"])
+        apart = max(max(steps) - min(steps) for steps in ends)
+        rows.append([name, seconds.text(2), points.text(2), own_steps, str(apart)])
+        bars.append(Bar(f"job with step times {name}, time over fully_sync", "<=", 0.55, seconds.median))
+    header = ["step times", "time over fully_sync", "accuracy, points", "steps of the workers", "apart at the end"]
+    print(report.table(header, rows))
+    print()
+    return bars
+
+
+def main(arguments: list[str] | None = None) -> None:
+    """Measure, print, write."""
+    parser = command_line.parser("speed.slow_worker", __doc__)
+    parser.add_argument("--rounds", type=command_line.COUNT, default=20)
+    parser.add_argument(
+        "--steps", type=command_line.COUNT, default=200, help="steps of worker 0 a round, a fifth for fully_sync"
+    )
+    parser.add_argument("--jobs", type=command_line.whole(0), default=0, help="seeds of complete jobs")
+    parser.add_argument("--job-steps", type=command_line.COUNT, default=400, help="steps of a complete job")
+    given, found = command_line.begin(parser, arguments, rounds=2, steps=20)
+    results = measure(given.rounds, given.steps)
+    bars = show(results)
+    if given.jobs:
+        results["jobs"] = measure_jobs(given.jobs, given.job_steps)
+        bars += show_jobs(results["jobs"])
+    report.finish(given, found, results, bars)
+
+
+if __name__ == "__main__":
+    report.run(main)

@@ -1,4 +1,0 @@
-"""Figures and tables of the papers as YAML recipes, reproduced with `gosgd train`.
-
-`python -m benchmarks.thesis` lists and runs them.
-"""
