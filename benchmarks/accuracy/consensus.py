@@ -13,7 +13,6 @@ from typing import Any
 
 from benchmarks.common import command_line, consensus_figure, report
 from benchmarks.common.consensus_figure import RATES, WORKERS
-from benchmarks.common.report import Bar
 from gosgd.gossip.analysis import expected_error
 from gosgd.gossip.analysis.simulator import Clock, DeliveryName, Result, Settings, compare, simulate
 from gosgd.gossip.communication_matrices import messages
@@ -83,8 +82,8 @@ def _level(
     return [value / dimension, sem / dimension]
 
 
-def show_levels(found: list[dict[str, Any]]) -> list[Bar]:
-    """Print the table and the differences from the text of the thesis; return the targets."""
+def show_levels(found: list[dict[str, Any]]) -> None:
+    """Print the table and the differences from the text of the thesis."""
     print(f"\nstationary consensus error per dimension, M = {WORKERS}, updates N(0, 1)")
     rows = [
         [
@@ -125,10 +124,6 @@ def show_levels(found: list[dict[str, Any]]) -> list[Bar]:
         f" {high['gosgd'][0]:.1f}, PerSyn's worst {worst[0.4]}."
         "\n- appendix A: on average GoSGD is above PerSyn. Computed: so it is, at every rate."
     )
-    return [
-        Bar("GoSGD, rho = 0.4, rounds, instant: error per dimension", "=", 28, high["gosgd"][0]),
-        Bar("the same, queued", "=", 36, at[0.4, "round", "queued"]["gosgd"][0]),
-    ]
 
 
 def equal_messages() -> list[tuple[str, MethodConfig]]:
@@ -264,11 +259,11 @@ def main(arguments: list[str] | None = None) -> None:
             given.plot, max(10, given.repeats // 4), 100, 60 if given.quick else 1600
         ),
     }
-    bars = show_levels(results["levels"])
+    show_levels(results["levels"])
     show_per_message(results["equal_messages"], rounds)
     show_scaling(results["crowd"], 16)
     print()
-    report.finish(given, found, results, bars)
+    report.finish(given, found, results)
 
 
 if __name__ == "__main__":

@@ -275,7 +275,7 @@ def main(arguments: list[str] | None = None) -> None:
                 run = known.get(key, lambda: trained(VARIANTS[name], given.data_root, seed, given.steps))  # noqa: B023
                 found.setdefault(name, []).append(run)
     show(found)
-    report.finish(given, machine, found, [])
+    report.finish(given, machine, found)
 
 
 if __name__ == "__main__":

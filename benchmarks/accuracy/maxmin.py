@@ -15,7 +15,6 @@ import torch
 from torch import Tensor
 
 from benchmarks.common import command_line, paired_training, report
-from benchmarks.common.report import Bar
 from gosgd.trainers import models
 from gosgd.trainers.data import DATA
 from gosgd.trainers.data.cifar import Cifar10Config
@@ -121,8 +120,8 @@ def compare(
     }
 
 
-def show(compared: dict[str, Any]) -> list[Bar]:
-    """Print the table; return the target."""
+def show(compared: dict[str, Any]) -> None:
+    """Print the table."""
     count, epochs = compared["training_samples"], compared["epochs"]
     print(f"\nCIFAR-10, {count:,} training images, {epochs:g} epochs, accuracy in percent")
     rows = [
@@ -137,7 +136,6 @@ def show(compared: dict[str, Any]) -> list[Bar]:
     ]
     print(report.table(["activation", "parameters", "learning rate", "mean", "by seed"], rows))
     print(f"maxmin less relu: {paired_training.points(compared['gain'])} points; {CLAIM}\n")
-    return [Bar("maxmin less relu, points", ">=", 0.0, 100 * compared["gain"]["mean"])]
 
 
 def main(arguments: list[str] | None = None) -> None:
@@ -157,7 +155,8 @@ def main(arguments: list[str] | None = None) -> None:
     if given.quick:
         data["test"] = (data["test"][0][:200], data["test"][1][:200])
     compared = compare(data, known, rates, given.seeds, given.epochs)
-    report.finish(given, found, compared, show(compared))
+    show(compared)
+    report.finish(given, found, compared)
 
 
 if __name__ == "__main__":

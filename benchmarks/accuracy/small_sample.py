@@ -16,7 +16,6 @@ import torch
 from torch import Tensor, nn
 
 from benchmarks.common import command_line, paired_training, report
-from benchmarks.common.report import Bar
 from gosgd.regularizers import REGULARIZERS, Regularizer
 from gosgd.trainers import models
 from gosgd.trainers.data.mnist_m import MnistMConfig, mnist_m
@@ -42,7 +41,6 @@ WEIGHTS: dict[str, list[float]] = {
 """Initial weights of the search; losses that average over neurons need larger weights than sums."""
 
 CLAIM = "the thesis claims 10 to 15 points for SHADE below 1,000 samples (4.4.3)"
-BARS = {100: 8.0, 250: 8.0, 500: 5.0, 1000: 3.0}
 
 
 class Images:
@@ -169,8 +167,8 @@ def compare(
     return {"steps": steps, "chosen": chosen, "searched": searched, "accuracies": found, "gains": gains}
 
 
-def show(compared: dict[str, Any], sizes: list[int]) -> list[Bar]:
-    """Print the tables; return the targets."""
+def show(compared: dict[str, Any], sizes: list[int]) -> None:
+    """Print the tables."""
     names = list(compared["accuracies"])
     print(
         f"\nMNIST-M, {compared['steps']} steps of {BATCH_SIZE}, accuracy in percent (mean over seeds), weights chosen"
@@ -190,14 +188,6 @@ def show(compared: dict[str, Any], sizes: list[int]) -> list[Bar]:
     ]
     print(report.table(["arm", *(f"N = {size}" for size in sizes)], rows))
     print(f"{CLAIM}; mean_square is the control: smaller activations without modes\n")
-    bars = []
-    for name in names:
-        if name in ("shade", "reve", "vcl"):
-            for size in sizes:
-                bar = BARS[size] if name == "shade" else 0.0
-                gain = 100 * compared["gains"][name][size]["mean"]
-                bars.append(Bar(f"{name} minus none at N = {size}, points", ">=", bar, gain))
-    return bars
 
 
 def main(arguments: list[str] | None = None) -> None:
@@ -229,7 +219,8 @@ def main(arguments: list[str] | None = None) -> None:
         images, known = Images(given.data_root, given.backgrounds, device), paired_training.Results(given.results)
     most = 200 if given.quick else None
     compared = compare(images, known, names, sizes, given.seeds, given.steps, most)
-    report.finish(given, found, compared, show(compared, sizes))
+    show(compared, sizes)
+    report.finish(given, found, compared)
 
 
 if __name__ == "__main__":

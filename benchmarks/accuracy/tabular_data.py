@@ -148,7 +148,7 @@ def main(arguments: list[str] | None = None) -> None:
         known = paired_training.Results(given.results)
     rows = compare(known, names, activations, given.seeds, given.steps)
     show(rows, given.steps)
-    report.finish(given, found, rows, [])
+    report.finish(given, found, rows)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Reports of the benchmarks: machine, medians with quartiles, tables, targets and JSON."""
+"""Reports of the benchmarks: machine, medians with quartiles, tables and JSON."""
 
 from __future__ import annotations
 
@@ -42,21 +42,6 @@ def spread(values: Iterable[float]) -> Spread:
         return Spread(found[0], found[0], found[0])
     low, median, high = statistics.quantiles(found, n=4, method="inclusive")
     return Spread(median, low, high)
-
-
-class Bar(NamedTuple):
-    """Target and measured value of a figure, for example `Bar("gossip", "<=", 1.03, 1.01)`."""
-
-    what: str
-    sense: str
-    bar: float
-    measured: float | None
-    """None if a run did not reach the figure."""
-
-    def text(self) -> str:
-        """The target and the measured value in one line, without judgement."""
-        measured = "not reached in every run" if self.measured is None else f"measured {self.measured:.4g}"
-        return f"{self.what}: target {self.sense} {self.bar:.4g}, {measured}"
 
 
 def machine() -> dict[str, Any]:
@@ -118,21 +103,18 @@ def progress(text: str) -> None:
     print(text, file=sys.stderr, flush=True)
 
 
-def finish(arguments: argparse.Namespace, found: dict[str, Any], results: Any, bars: Sequence[Bar]) -> None:
-    """Print the targets and write the JSON file if requested.
+def finish(arguments: argparse.Namespace, found: dict[str, Any], results: Any) -> None:
+    """Write the machine, the settings and the results to the file of --json, if that option was given.
 
     Args:
         found: result of `machine()` from before the first measurement.
     """
-    for bar in bars:
-        print(bar.text())
     if arguments.json is None:
         return
     settings = {name: value for name, value in vars(arguments).items() if name != "json"}
     document = {
         "machine": found,
         "settings": {name: _told(value) for name, value in settings.items()},
-        "bars": [bar._asdict() for bar in bars],
         "results": results,
     }
     arguments.json.write_text(json.dumps(document, indent=1) + "\n")

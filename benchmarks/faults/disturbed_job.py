@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.common import command_line, report, train_command
-from benchmarks.common.report import Bar
 from gosgd.configs import load
 from gosgd.launch.chaos.comparison import changed
 from gosgd.launch.chaos.fault_injector import FaultInjector
@@ -34,7 +33,6 @@ STOP_S, LOST_AT_ONCE = 5.0, 3
 SEEDS = 4
 DISTURBED_SHARE = 0.95
 """Fraction of the time with faults; the rest shows the recovery from the last ones."""
-KEPT, KEPT_WITHOUT_DOWNTIME, WAIT_MS = 0.977, 0.995, 50.0
 
 
 def settings(seed: int, sleep_s: float, steps: int) -> dict[str, Any]:
@@ -98,23 +96,11 @@ def measure(
     return undisturbed, disturbed, found
 
 
-def show(found: dict[str, Any]) -> list[Bar]:
-    """Print the accuracies; return the targets."""
+def show(found: dict[str, Any]) -> None:
+    """Print the accuracies."""
     seeds = [*found["accuracy_of_seeds"], found["figures_undisturbed"]["accuracy"]]
     print(f"accuracy undisturbed and of other seeds: {', '.join(f'{value:.2%}' for value in seeds)}")
     print(f"steps over those of sleep alone: {found['steps'] / found['steps_of_sleep_alone']:.2%}\n")
-    return [
-        Bar("steps kept", ">=", KEPT, found["kept"]),
-        Bar("steps kept without the victims' downtime", ">=", KEPT_WITHOUT_DOWNTIME, found["kept_without_downtime"]),
-        Bar(
-            "longest exchange of a healthy worker over the undisturbed one's, ms",
-            "<=",
-            WAIT_MS,
-            found["longest_wait_ms"] - found["longest_wait_undisturbed_ms"],
-        ),
-        Bar("faults", ">=", KILLS + STOPS + LOSSES, found["scheduled"]),
-        Bar("accuracy, against the lowest of the seeds", ">=", min(seeds), found["figures"]["accuracy"]),
-    ]
 
 
 def main(arguments: list[str] | None = None) -> None:
@@ -139,7 +125,8 @@ def main(arguments: list[str] | None = None) -> None:
         print(format_results(results, Path("-")))
         if given.plot is not None:
             draw(given.plot, undisturbed, disturbed, results)
-    report.finish(given, found, results, show(results))
+    show(results)
+    report.finish(given, found, results)
 
 
 if __name__ == "__main__":

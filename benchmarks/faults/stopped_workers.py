@@ -17,7 +17,6 @@ import torch
 
 import gosgd
 from benchmarks.common import command_line, report
-from benchmarks.common.report import Bar
 from benchmarks.common.shared_memory import SharedCounters, job_directories
 from benchmarks.common.training_loops import NETWORKS
 from gosgd.gossip.job import Job
@@ -33,7 +32,6 @@ from gosgd.launch.worker_pool import WorkerPool
 WORKERS, STOPPED = 8, 3
 RHO = 0.4
 STEP_S = 0.005
-BAR = 0.9
 PHASES = ["undisturbed", "stopped", "resumed"]
 _SAMPLE_S = 1.0
 _LONGEST_S = 86_400.0
@@ -198,8 +196,8 @@ def _appeared(view: JobMembers, workers: int) -> None:
         time.sleep(0.01)
 
 
-def show(found: dict[str, Any]) -> list[Bar]:
-    """Print the table; return the targets."""
+def show(found: dict[str, Any]) -> None:
+    """Print the table."""
     workers, rest = found["workers"], found["workers"] - found["stopped"]
     rows = []
     for method in [name for name in ("gossip", "averaging") if name in found]:
@@ -243,12 +241,10 @@ def show(found: dict[str, Any]) -> list[Bar]:
     )
     undisturbed, stopped, resumed = (found["gossip"][phase] for phase in PHASES)
     names = {"among_the_rest": f"messages among the {rest}", "merged_by_the_rest": f"messages merged by the {rest}"}
-    bars = [
-        Bar(f"{what}, stopped over undisturbed", ">=", BAR, stopped[k] / undisturbed[k]) for k, what in names.items()
-    ]
+    for key, what in names.items():
+        print(f"{what}, stopped over undisturbed: {stopped[key] / undisturbed[key]:.3f}")
     pairs = workers * (workers - 1)
-    bars.append(Bar("ordered pairs that exchange after SIGCONT", ">=", pairs, resumed["pairs_that_exchanged"]))
-    return bars
+    print(f"ordered pairs that exchange after SIGCONT: {resumed['pairs_that_exchanged']} of {pairs}")
 
 
 def main(arguments: list[str] | None = None) -> None:
@@ -274,7 +270,8 @@ def main(arguments: list[str] | None = None) -> None:
     if given.stopped > given.workers - 2:
         parser.error(f"--stopped: got {given.stopped} of {given.workers} workers, expected two or more to be left")
     results = measure(given.workers, given.stopped, given.seconds, given.peer_seconds)
-    report.finish(given, found, results, show(results))
+    show(results)
+    report.finish(given, found, results)
 
 
 if __name__ == "__main__":

@@ -16,7 +16,6 @@ from typing import Any
 import numpy as np
 
 from benchmarks.common import command_line, report
-from benchmarks.common.report import Bar
 from benchmarks.common.shared_memory import job_directories
 from benchmarks.faults.stress_workers import DIMENSION, GO, LEAVE, LEAVE_S, StressJob, came_back, decoded, flags_of
 from gosgd.gossip.membership import control_words
@@ -142,8 +141,8 @@ def measure(messages: int, workers: int, seed: int) -> dict[str, Any]:
     return found | {"workers": workers, "bytes a message": 8 * DIMENSION}
 
 
-def show(found: dict[str, Any]) -> list[Bar]:
-    """Print the table; return the targets."""
+def show(found: dict[str, Any]) -> None:
+    """Print the table."""
     rows = [
         [name, f"{value:,.1f}" if isinstance(value, float) else f"{value:,}"]
         for name, value in found.items()
@@ -153,17 +152,9 @@ def show(found: dict[str, Any]) -> list[Bar]:
     print(f"at the end: {found['at the end']}\n")
     looks = found["frozen instants"] + found["looks while moving"] + 1
     whole = found["merged"] - found["torn"] - found["doubled"]
-    return [
-        Bar("messages merged whole and once, of those merged", ">=", 1.0, whole / found["merged"]),
-        Bar(
-            "looks at the ledger that found an equality",
-            ">=",
-            1.0,
-            (found["balanced"] + found["at the end"]["balanced"]) / looks,
-        ),
-        Bar("messages merged", ">=", MESSAGES, found["merged"]),
-        Bar("kills", ">=", 1, found["kills"]),
-    ]
+    balanced = found["balanced"] + found["at the end"]["balanced"]
+    print(f"messages merged whole and once: {whole:,} of {found['merged']:,}")
+    print(f"audits of the mass that balanced: {balanced:,} of {looks:,}")
 
 
 def main(arguments: list[str] | None = None) -> None:
@@ -176,7 +167,8 @@ def main(arguments: list[str] | None = None) -> None:
     if given.quick:
         given.messages = min(given.messages, 10_000)
     results = measure(given.messages, given.workers, given.seed)
-    report.finish(given, found, results, show(results))
+    show(results)
+    report.finish(given, found, results)
 
 
 if __name__ == "__main__":

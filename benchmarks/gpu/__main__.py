@@ -12,7 +12,6 @@ from typing import Any
 import torch
 
 from benchmarks.common import command_line, report
-from benchmarks.common.report import Bar
 from benchmarks.common.training_loops import NETWORKS
 from benchmarks.gpu import exchange as gpu_exchange
 from benchmarks.gpu import memory as gpu_memory
@@ -65,30 +64,29 @@ def main(arguments: list[str] | None = None) -> None:
     found |= devices(device)
     print(", ".join(f"{name} {value}" for name, value in devices(device).items()))
     results: dict[str, Any] = {}
-    bars: list[Bar] = []
     if "memory" in given.parts:
         results["memory"] = gpu_memory.measure(device, given.models, given.rounds)
-        bars += gpu_memory.show(results["memory"])
+        gpu_memory.show(results["memory"])
     if "exchange" in given.parts:
         results["exchange"] = []
         for model in given.models:
             made = gpu_exchange.measure(device, model, given.workers, given.batch, given.rounds, given.steps)
             results["exchange"].append(made)
-            bars += gpu_exchange.show(made)
+            gpu_exchange.show(made)
     if "trainer" in given.parts:
         models = ["cnn"] if given.quick else ["cnn", "wide_resnet"]
         batch, rounds, steps = given.batch, given.rounds, given.steps
         if given.quick:
             batch, rounds, steps = 2, 1, 1  # bfloat16 is slow on many CPUs
         results["trainer"] = gpu_steps.trainer(device, models, batch, rounds, steps, given.compile)
-        bars += gpu_steps.show_trainer(results["trainer"])
+        gpu_steps.show_trainer(results["trainer"])
         print(PUBLISHED)
     if "regularizers" in given.parts:
         model = "200k" if given.quick else "wide_resnet"
         results["regularizers"] = gpu_steps.regularized(device, model, min(given.batch, 128), given.rounds, given.steps)
-        bars += gpu_steps.show_regularized(results["regularizers"])
+        gpu_steps.show_regularized(results["regularizers"])
     print()
-    report.finish(given, found, results, bars)
+    report.finish(given, found, results)
 
 
 if __name__ == "__main__":

@@ -17,7 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import gosgd
 from benchmarks.common import report
-from benchmarks.common.report import Bar, spread
+from benchmarks.common.report import spread
 from benchmarks.common.shared_memory import SharedCounters, job_directories
 from benchmarks.common.training_loops import NETWORKS, Loop
 from gosgd.gossip.job import Job
@@ -25,7 +25,6 @@ from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.launch.worker_pool import WorkerPool
 
 RATES = {"gossip 0.01": 0.01, "gossip 0.1": 0.1, "gossip 0.4": 0.4, "gossip 1": 1.0}
-BARS = {"gossip 0.01": 1.01, "gossip 0.1": 1.03, "gossip 0.4": 1.08, "gossip 1": 1.20}
 _WARM_UP = 10
 
 
@@ -130,26 +129,20 @@ def measure(device: torch.device, network: str, workers: int, batch: int, rounds
     return found
 
 
-def show(found: dict[str, Any]) -> list[Bar]:
-    """Print the table of a model; return its targets."""
+def show(found: dict[str, Any]) -> None:
+    """Print the table of a model."""
     flat = {v: [s for row in lists["step_s"] for s in row] for v, lists in found["variants"].items()}
-    bars, rows = [], []
+    rows = []
     for variant, times in flat.items():
         ratio = spread(mine / none for mine, none in zip(times, flat["none"], strict=True))
         merged = statistics.fmean(value for row in found["variants"][variant]["merged"] for value in row)
-        if variant in BARS:
-            bars.append(Bar(f"{found['model']} {variant}: step over none", "<=", BARS[variant], ratio.median))
-        bar = f"{BARS[variant]:.2f}" if variant in BARS else ""
-        rows.append(
-            [variant, spread(times).text(3, 1e3), ratio.text(3), bar, f"{merged:.3f}" if variant in RATES else ""]
-        )
+        rows.append([variant, spread(times).text(3, 1e3), ratio.text(3), f"{merged:.3f}" if variant in RATES else ""])
     slots = "device memory" if found["device_slots"] else "the host's memory"
     print(
         f"\n{found['model']}: {found['dimension']:,} elements, batch {found['batch']}, {found['workers']} workers on"
         f" one device, slots in {slots}; host's part of a step that pushes:"
         f" {spread(found['host_s']).text(0, 1e6)} us"
     )
-    print(report.table(["variant", "step ms", "over none", "target", "merged per step"], rows))
+    print(report.table(["variant", "step ms", "over none", "merged per step"], rows))
     if found["missing"]:
         print(f"left out: {found['missing']}")
-    return bars

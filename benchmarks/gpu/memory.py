@@ -13,13 +13,12 @@ import torch
 from torch import nn
 
 from benchmarks.common import report
-from benchmarks.common.report import Bar, spread
+from benchmarks.common.report import spread
 from benchmarks.common.training_loops import NETWORKS
 from gosgd.gossip.flat_parameters import FlatParameters
 from gosgd.gossip.queue.copy_backends import backend_for
 from gosgd.gossip.transports.cuda_ipc import ipc_of
 
-SHARE = 0.85
 _SLOTS = 8  # more than fits into a cache
 _REPEATS = 20
 _LARGE = 1 << 28  # bytes of the copy that measures the bandwidth
@@ -105,12 +104,12 @@ def measure(device: torch.device, models: list[str], rounds: int) -> dict[str, A
     return found
 
 
-def show(found: dict[str, Any]) -> list[Bar]:
-    """Print the results; return the targets."""
+def show(found: dict[str, Any]) -> None:
+    """Print the results."""
     whole = spread(found["bandwidth"])
     memory = "exported memory" if found["shared"] else "torch's own memory"
     print(f"\nlarge copy: {whole.text(0, 1e-9)} GB/s read and written; slots in {memory}")
-    rows, bars = [], []
+    rows = []
     for name, lists in found["models"].items():
         for kind in ("copy", "snapshot", "merge"):  # a snapshot is a copy with two streams that wait for each other
             share = spread(rate / whole.median for rate in lists[kind])
@@ -122,10 +121,7 @@ def show(found: dict[str, Any]) -> list[Bar]:
                     share.text(2),
                 ]
             )
-            if kind != "snapshot":
-                bars.append(Bar(f"{name}: {kind}, share of the bandwidth", ">=", SHARE, share.median))
     print(report.table(["", "us", "GB/s", "of the large copy"], rows))
     for name, taken in found["optimizers"].items():
         many, one = (taken[kind] * 1e6 for kind in ("tensors", "flat"))
         print(f"{name}: fused SGD {many:.1f} us on the model's tensors, {one:.1f} us on one of their size")
-    return bars

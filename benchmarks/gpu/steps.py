@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from benchmarks.common import report
-from benchmarks.common.report import Bar, spread
+from benchmarks.common.report import spread
 from benchmarks.common.shared_memory import job_directories
 from benchmarks.common.training_loops import CLASSES
 from benchmarks.speed import regularizers
@@ -22,8 +22,6 @@ from gosgd.trainers.models.cnn import CnnConfig
 from gosgd.trainers.models.wide_resnet import WideResNetConfig
 from gosgd.trainers.train_step import compiled, to_channels_last
 
-TRAINER_BAR = 0.98
-REGULARIZER_BAR = 1.05
 SAMPLES = 10_000
 MODELS: dict[str, ModelConfig] = {"cnn": CnnConfig(), "wide_resnet": WideResNetConfig()}
 _SHAPE = (3, 32, 32)
@@ -94,12 +92,11 @@ def trainer(device: torch.device, names: list[str], batch: int, rounds: int, ste
     return found
 
 
-def show_trainer(found: dict[str, Any]) -> list[Bar]:
-    """Print the throughput; return the targets."""
-    rows, bars = [], []
+def show_trainer(found: dict[str, Any]) -> None:
+    """Print the throughput."""
+    rows = []
     for name, lists in found.items():
         share = spread(hand / ours for hand, ours in zip(lists["by hand"], lists["trainer"], strict=True))
-        bars.append(Bar(f"{name}: trainer's samples a second over the loop's by hand", ">=", TRAINER_BAR, share.median))
         for loop in ("by hand", "trainer"):
             rate = spread(lists["batch"] / seconds for seconds in lists[loop])
             rows.append(
@@ -113,7 +110,6 @@ def show_trainer(found: dict[str, Any]) -> list[Bar]:
     first = next(iter(found.values()))
     print(f"\nbatch {first['batch']}, bf16, channels last{', compiled' if first['compiled'] else ''}")
     print(report.table(["loop", "step ms", "samples/s", "of by hand"], rows))
-    return bars
 
 
 def regularized(device: torch.device, name: str, batch: int, rounds: int, steps: int) -> dict[str, Any]:
@@ -125,15 +121,12 @@ def regularized(device: torch.device, name: str, batch: int, rounds: int, steps:
     return {"model": name, "batch": batch, "steps_s": in_turn(loops, rounds, steps, device)}
 
 
-def show_regularized(found: dict[str, Any]) -> list[Bar]:
-    """Print the table of regularizers; return the targets."""
-    plain, rows, bars = found["steps_s"]["plain"], [], []
+def show_regularized(found: dict[str, Any]) -> None:
+    """Print the table of regularizers."""
+    plain = found["steps_s"]["plain"]
+    rows = []
     for variant, taken in found["steps_s"].items():
         ratio = spread(mine / theirs for mine, theirs in zip(taken, plain, strict=True))
-        barred = variant in ("shade", "vcl", "reve")
-        if barred:
-            bars.append(Bar(f"{found['model']}: step with {variant} over plain", "<=", REGULARIZER_BAR, ratio.median))
-        rows.append([variant, spread(taken).text(3, 1e3), ratio.text(3), f"{REGULARIZER_BAR:.2f}" if barred else ""])
+        rows.append([variant, spread(taken).text(3, 1e3), ratio.text(3)])
     print(f"\n{found['model']}, batch {found['batch']}")
-    print(report.table(["variant", "step ms", "over plain", "target"], rows))
-    return bars
+    print(report.table(["variant", "step ms", "over plain"], rows))

@@ -9,7 +9,7 @@ five times as many steps); `killed`, in which the last worker is killed. The eng
 new processes. Step times are relative to a loop without exchange in the same processes. `--environments DIR` holds a
 virtual environment for each library; without it they are skipped.
 
-For the columns in `CLAIMS` the output states the ratio of gosgd to the best library, whichever is ahead.
+For the columns in `COMPARED` the output states the ratio of gosgd to the best library, whichever is ahead.
 """
 
 from __future__ import annotations
@@ -107,18 +107,16 @@ def _one(
     return job_figures.figures(job_result, job, TARGET)
 
 
-def show(found: dict[str, Any]) -> list[report.Bar]:
-    """Print every table; return the claims."""
-    made = []
+def show(found: dict[str, Any]) -> None:
+    """Print every table."""
     for scenario, models in found["runs"].items():
         for model, engines in models.items():
             if scenario == SLOW and PLAIN in found["runs"]:
                 for name, runs in engines.items():
                     result_tables.add_kept_share(runs, found["runs"][PLAIN][model][name])
             print(f"\n{result_tables.show(scenario, model, engines, found['skipped'])}")
-            made += result_tables.bars(scenario, model, engines)
+            print(result_tables.comparison(scenario, engines))
     print(f"\n{result_tables.reasons(found['runs'], found['skipped'])}\n")
-    return made
 
 
 def _kept(path: Path) -> dict[str, Any]:
@@ -188,7 +186,8 @@ def main(arguments: list[str] | None = None) -> None:
     results: dict[str, Any] = {"skipped": {}, "versions": {}, "runs": {}}
     with ExitStack() as stack:
         measure(given, results, stack)
-    report.finish(given, machine, results, show(results))
+    show(results)
+    report.finish(given, machine, results)
 
 
 if __name__ == "__main__":

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from benchmarks.common import report
-from benchmarks.common.report import Bar, Spread, grid, spread, table
+from benchmarks.common.report import Spread, grid, spread, table
 from benchmarks.other_libraries.engine_table import BY_NAME
 from benchmarks.other_libraries.job_processes import FINISHED
 
@@ -45,20 +45,21 @@ STEP, SAMPLES, TARGET, GAP, KEPT = (
     "longest gap, s",
     "samples/s kept",
 )
-SCALE: dict[str, tuple[Measure, int, str]] = {
-    STEP: (step_over_none, 3, "<="),
-    SAMPLES: (_of("samples_per_s"), 0, ">="),
-    TARGET: (_of("target_s"), 2, "<="),
-    GAP: (_of("longest_gap_s"), 3, "<="),
-    KEPT: (_of("kept"), 3, ">="),
+SCALE: dict[str, tuple[Measure, int, Callable[..., str]]] = {
+    STEP: (step_over_none, 3, min),
+    SAMPLES: (_of("samples_per_s"), 0, max),
+    TARGET: (_of("target_s"), 2, min),
+    GAP: (_of("longest_gap_s"), 3, min),
+    KEPT: (_of("kept"), 3, max),
 }
+"""For each column its measure, its number of digits, and the function that selects the best value."""
 COLUMNS = {PLAIN: [STEP, SAMPLES, TARGET], SLOW: [SAMPLES, KEPT, TARGET], KILLED: [GAP, TARGET]}
-CLAIMS = {
+COMPARED = {
     PLAIN: [STEP, SAMPLES],
     SLOW: [SAMPLES, TARGET],
     KILLED: [GAP, TARGET],
 }
-"""Columns in which `gosgd` claims to be ahead of every library."""
+"""Columns in which `gosgd` is compared with the best library."""
 
 
 def counted(scenario: str, runs: Runs) -> Runs:
@@ -96,16 +97,20 @@ def filled(page: str, document: dict[str, Any]) -> str:
         scenario, model = name.split()
         runs = found["runs"][scenario][model]
         header, rows = lines(scenario, runs, found["skipped"])
-        claims = [f"{bar.what.partition(': ')[2]}: {_ratio(bar)}" for bar in bars(scenario, model, runs)]
         rounds = max(map(len, runs.values()))
-        told = f"{rounds} rounds. " + (f"`gosgd` relative to the best library: {'; '.join(claims)}." if claims else "")
+        told = f"{rounds} rounds. {comparison(scenario, runs)}"
         return f"{grid(header, rows)}\n\n{told.strip()}"
 
     return report.filled(page, shown)
 
 
-def _ratio(bar: Bar) -> str:
-    return "not in every round" if bar.measured is None else f"{bar.measured:.2f}"
+def comparison(scenario: str, found: dict[str, Runs]) -> str:
+    """A sentence that compares `gosgd` with the best library; it is empty if one of the two did not run."""
+    parts = [
+        f"{what}: {'not in every round' if ratio is None else f'{ratio:.2f}'}"
+        for what, ratio in ratios_to_the_best(scenario, found).items()
+    ]
+    return f"`gosgd` relative to the best library: {'; '.join(parts)}." if parts else ""
 
 
 def _cell(column: str, runs: Runs) -> str:
@@ -114,15 +119,14 @@ def _cell(column: str, runs: Runs) -> str:
     return "-" if value is None else value.text(digits)
 
 
-def bars(scenario: str, model: str, found: dict[str, Runs]) -> list[Bar]:
-    """For each claim the ratio of `gosgd` to the best library."""
+def ratios_to_the_best(scenario: str, found: dict[str, Runs]) -> dict[str, float | None]:
+    """Ratio of `gosgd` to the best library in each compared column; None if `gosgd` has no value in some round."""
     if "gosgd" not in found:
-        return []
+        return {}
     found = {name: counted(scenario, runs) for name, runs in found.items()}
-    made = []
-    for column in CLAIMS[scenario]:
-        measure, _, sense = SCALE[column]
-        best = min if sense == "<=" else max
+    made = {}
+    for column in COMPARED[scenario]:
+        measure, _, best = SCALE[column]
         others = {
             name: value.median
             for name, runs in found.items()
@@ -132,8 +136,7 @@ def bars(scenario: str, model: str, found: dict[str, Runs]) -> list[Bar]:
             continue
         own = measure(found["gosgd"])
         name = best(others, key=lambda name: others[name])
-        what = f"{model}, {scenario}, gosgd relative to the best library: {column} ({BY_NAME[name].described})"
-        made.append(Bar(what, sense, 1.0, None if own is None else own.median / others[name]))
+        made[f"{column} ({BY_NAME[name].described})"] = None if own is None else own.median / others[name]
     return made
 
 

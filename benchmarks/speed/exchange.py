@@ -18,7 +18,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import gosgd
 from benchmarks.common import command_line, report
-from benchmarks.common.report import Bar, Spread, spread
+from benchmarks.common.report import Spread, spread
 from benchmarks.common.shared_memory import SharedCounters, job_directories
 from benchmarks.common.training_loops import NETWORKS, Loop, Timing, timed
 from gosgd.gossip.flat_parameters import FlatParameters
@@ -30,18 +30,13 @@ PERIOD = 10
 RATES = {"gossip 0.01": 0.01, "gossip 0.1": 0.1, "gossip 0.4": 0.4, "gossip 1": 1.0}
 COLLECTIVE = ["ddp", "averager", "persyn"]
 VARIANTS = ["none", *COLLECTIVE, *RATES, "copy + lerp"]
-BARS = {"gossip 0.1": 1.03, "gossip 0.4": 1.08, "gossip 1": 1.20}
-OVERHEAD_S = 40e-6
 IDLE_WORKERS = 8
-IDLE_S = 10e-6
 HEADER = [
     "variant",
     "step ms",
     "over none",
-    "target",
     "copy + lerp at rho",
     "exchange, us per step",
-    "1.5 rho floor + 40",
     "merged per step",
 ]
 _NAMES = {
@@ -210,41 +205,28 @@ def ratios(found: dict[str, Any], variant: str, over: str = "none") -> Spread:
     return spread(mine / theirs for mine, theirs in zip(times, others, strict=True))
 
 
-def show(found: dict[str, Any]) -> list[Bar]:
-    """Print the table of a model; return its targets."""
+def show(found: dict[str, Any]) -> None:
+    """Print the table of a model."""
     workers, cpus = found["workers"], len(os.sched_getaffinity(0))
     floor, always = spread(flattened(found["floor_s"])), ratios(found, "copy + lerp")
-    bars, rows = [], []
+    rows = []
     for variant in found["variants"]:
         lists, ratio = found["variants"][variant], ratios(found, variant)
         own = spread(flattened(lists["exchange_s"]))
-        label = f"{found['model']} M={workers} {_NAMES.get(variant, variant)}"
-        limit = least = bound = merged = ""
+        least = merged = ""
         if variant in RATES:
-            allowed = 1.5 * RATES[variant] * floor.median + OVERHEAD_S
-            bound = f"{allowed * 1e6:.0f}"
             least = f"{1 + RATES[variant] * (always.median - 1):.3f}"
             merged = f"{statistics.fmean(flattened(lists['merged'])):.3f}"
-            if (found["model"], workers) == ("7m", 2):
-                bars.append(Bar(f"{label}: own time in us", "<=", allowed * 1e6, own.median * 1e6))
-        if variant in BARS and (found["model"], workers) == ("7m", 2):
-            limit = f"{BARS[variant]:.2f}"
-            bars.append(Bar(f"{label}: step over none", "<=", BARS[variant], ratio.median))
         rows.append(
             [
                 _NAMES.get(variant, variant),
                 spread(flattened(lists["step_s"])).text(2, 1e3),
                 ratio.text(3),
-                limit,
                 least,
                 "" if variant in ("none", "ddp") else own.text(0, 1e6),
-                bound,
                 merged,
             ]
         )
-    if "persyn" in found["variants"]:
-        what = f"{found['model']} M={workers}: step of persyn over PeriodicModelAverager, both every {PERIOD} steps"
-        bars.append(Bar(what, "<", 1.0, ratios(found, "persyn", "averager").median))
     shared = f"; {workers} workers share {cpus} CPUs" if workers > cpus else ""
     print(
         f"\n{found['model']}: {NETWORKS[found['model']].described}, {found['parameters']:,} parameters, batch 16,"
@@ -252,7 +234,9 @@ def show(found: dict[str, Any]) -> list[Bar]:
     )
     print(f"floor, one copy + one lerp by all workers at once: {floor.text(1, 1e6)} us")
     print(report.table(HEADER, rows))
-    return bars
+    if "persyn" in found["variants"]:
+        ratio = ratios(found, "persyn", "averager")
+        print(f"step of persyn over PeriodicModelAverager, both every {PERIOD} steps: {ratio.text(3)}")
 
 
 def main(arguments: list[str] | None = None) -> None:
@@ -278,24 +262,17 @@ def main(arguments: list[str] | None = None) -> None:
         parser, arguments, models="200k", workers="2", rounds=2, steps=10, idle_calls=2000
     )
     results: dict[str, Any] = {"exchange": []}
-    bars: list[Bar] = []
     variants = [variant for variant in VARIANTS if not (given.gossip_only and variant in COLLECTIVE)]
     for workers in map(int, given.workers.split(",")):
         for network in given.models.split(","):
             results["exchange"].append(measure(network, workers, given.rounds, given.steps, variants))
-            bars += show(results["exchange"][-1])
+            show(results["exchange"][-1])
     if given.idle_workers:
         results["idle"] = idle(given.idle_workers, given.idle_calls)
-        bars.append(
-            Bar(
-                f"idle step() at M = {given.idle_workers}, median in us",
-                "<=",
-                IDLE_S * 1e6,
-                results["idle"]["median_s"] * 1e6,
-            )
-        )
+        idle_us = results["idle"]["median_s"] * 1e6
+        print(f"\nidle step() with {given.idle_workers} workers, median: {idle_us:.1f} us")
     print()
-    report.finish(given, found, results, bars)
+    report.finish(given, found, results)
 
 
 if __name__ == "__main__":

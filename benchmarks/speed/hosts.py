@@ -23,7 +23,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import gosgd
 from benchmarks.common import command_line, network_namespaces, report
-from benchmarks.common.report import Bar, spread
+from benchmarks.common.report import spread
 from benchmarks.common.shared_memory import SharedCounters, job_directories
 from benchmarks.common.training_loops import BATCH_SIZE, NETWORKS, Loop, timed
 from benchmarks.speed.exchange import Round, flattened, ratios
@@ -39,7 +39,6 @@ WORKERS = 2
 PORT = 29500
 RATES = {"0.1": 0.1, "0.4": 0.4, "1": 1.0}
 WIRES = ["float32", "bfloat16"]
-BARS = {"float32": [1.10, 1.30, 1.65], "bfloat16": [1.06, 1.18, 1.40]}
 FLOORS = {f"socket {wire}": getattr(torch, wire) for wire in WIRES}
 VARIANTS = ["none", "ddp", *FLOORS, *(f"{wire} {rate}" for wire in WIRES for rate in RATES)]
 DELAY_MS, MBITS_PER_S = 20.0, 1000.0
@@ -53,7 +52,7 @@ TARGET = 0.1
 HIDDEN = {"7m": [2600, 2600], "200k": [400, 400]}
 _RATE, _LOOK_EVERY = 0.05, 5
 _KEY, _WARM_UP = b"of this benchmark", 10
-HEADER = ["variant", "step ms", "over none", "target", "baseline at rho", "exchange, us per step", "merged per step"]
+HEADER = ["variant", "step ms", "over none", "baseline at rho", "exchange, us per step", "merged per step"]
 _NAMES = {"ddp": "DDP over gloo"} | {f"socket {wire}": f"baseline, {wire}, every step" for wire in WIRES}
 
 
@@ -234,26 +233,23 @@ def measure(network: str, rounds: int, steps: int, batch: int) -> dict[str, Any]
     return found
 
 
-def show(found: dict[str, Any]) -> list[Bar]:
-    """Print the table of step times; return its targets."""
-    bars, rows = [], []
-    limits = {f"{wire} {rate}": bar for wire in WIRES for rate, bar in zip(RATES, BARS[wire], strict=True)}
+def show(found: dict[str, Any]) -> None:
+    """Print the table of step times."""
+    rows = []
     for variant in VARIANTS:
         lists, ratio = found["variants"][variant], ratios(found, variant)
-        own, gossips = spread(flattened(lists["exchange_s"])), variant in limits
+        own = spread(flattened(lists["exchange_s"]))
+        gossips = variant.split()[0] in WIRES
         name = f"gossip {variant.replace(' ', ', rho=')}" if gossips else _NAMES.get(variant, variant)
         least = ""
         if gossips:
             wire, rate = variant.split()
             least = f"{1 + RATES[rate] * (ratios(found, f'socket {wire}').median - 1):.3f}"
-        if gossips and found["model"] == "7m":
-            bars.append(Bar(f"{found['model']}, {name}: step over none", "<=", limits[variant], ratio.median))
         rows.append(
             [
                 name,
                 spread(flattened(lists["step_s"])).text(2, 1e3),
                 ratio.text(3),
-                f"{limits[variant]:.2f}" if gossips else "",
                 least,
                 own.text(0, 1e6) if gossips else "",
                 f"{statistics.fmean(flattened(lists['merged'])):.3f}" if gossips else "",
@@ -262,7 +258,6 @@ def show(found: dict[str, Any]) -> list[Bar]:
     size = f"{found['parameters']:,} parameters, batch {found['batch']}"
     print(f"\n{found['model']}: {size}, 2 workers in 2 network namespaces")
     print(report.table(HEADER, rows))
-    return bars
 
 
 def race(network: str, seeds: int, target: float, longest_s: float) -> dict[str, Any]:
@@ -297,12 +292,12 @@ def main(arguments: list[str] | None = None) -> None:
     if why := network_namespaces.why_none():
         parser.error(why)
     results: dict[str, Any] = {"cost": measure(given.model, given.rounds, given.steps, given.batch)}
-    bars = show(results["cost"])
+    show(results["cost"])
     if given.seeds:
         results["race"] = race(given.model, given.seeds, given.target, given.longest)
         show_race(results["race"])
     print()
-    report.finish(given, found, results, bars)
+    report.finish(given, found, results)
 
 
 if __name__ == "__main__":

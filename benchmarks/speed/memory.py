@@ -12,7 +12,7 @@ from typing import Any
 
 import gosgd
 from benchmarks.common import command_line, report
-from benchmarks.common.report import Bar, spread
+from benchmarks.common.report import spread
 from benchmarks.common.shared_memory import job_directories
 from benchmarks.common.training_loops import NETWORKS, Loop
 from gosgd.gossip.job import Job
@@ -25,7 +25,6 @@ VARIANTS: dict[str, dict[str, Any] | None] = {
     "gossip, bfloat16": {"wire_dtype": "bfloat16"},
     "gossip, one block": {"blocks": 1, "slots": 1},
 }
-BARS = {"gossip": 1.1, "gossip, bfloat16": 0.6}
 
 
 class Worker:
@@ -72,11 +71,11 @@ def measure(network: str, workers: int, rho: float, rounds: int, steps: int) -> 
     return found
 
 
-def show(found: dict[str, Any]) -> list[Bar]:
-    """Print the table; return the targets."""
+def show(found: dict[str, Any]) -> None:
+    """Print the table."""
     usual = spread(one["memory"] for one in found["no exchange"]).median
     step = spread(second for one in found["no exchange"] for second in one["steps_s"]).median
-    rows, bars = [], []
+    rows = []
     for variant, workers in found.items():
         added = spread(one["memory"] - usual for one in workers)
         times = spread(sum(one["steps_s"]) / len(one["steps_s"]) / step for one in workers)
@@ -84,11 +83,8 @@ def show(found: dict[str, Any]) -> list[Bar]:
         sent, skipped = (sum(one[count] or 0 for one in workers) for count in ("sent", "skipped"))
         shared = spread(one["shared"] for one in workers)
         rows.append([variant, added.text(2), shared.text(2), times.text(2), f"{longest:.3f}", f"{sent}", f"{skipped}"])
-        if variant in BARS:
-            bars.append(Bar(f"{variant}: memory added, in copies of the weights", "<=", BARS[variant], added.median))
     header = ["variant", "memory added", "of it /dev/shm", "step over none", "longest exchange, s", "sent", "skipped"]
     print(report.table(header, rows))
-    return bars
 
 
 def main(arguments: list[str] | None = None) -> None:
@@ -102,8 +98,8 @@ def main(arguments: list[str] | None = None) -> None:
     given, found = command_line.begin(parser, arguments, model="7m", rounds=1, steps=5)
     results = measure(given.model, given.workers, given.rho, given.rounds, given.steps)
     print(f"\n{given.model}, M = {given.workers} on {len(os.sched_getaffinity(0))} CPUs, rho = {given.rho}")
-    bars = show(results)
-    report.finish(given, found, results, bars if given.model == "124m" else [])  # small models keep more slots
+    show(results)
+    report.finish(given, found, results)
 
 
 if __name__ == "__main__":

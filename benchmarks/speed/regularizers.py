@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from benchmarks.common import command_line, report
-from benchmarks.common.report import Bar, spread
+from benchmarks.common.report import spread
 from benchmarks.common.training_loops import CLASSES, Network
 from gosgd.regularizers import MeanSquare, Regularizer, Reve, Shade, VarianceConstancy
 from gosgd.regularizers.layer_selection import preactivation_layers
@@ -34,13 +34,11 @@ class Case(NamedTuple):
     Attributes:
         network: the network without regularizer.
         normalized: name and network of the variant with another normalization.
-        bars: target ratio by variant.
         rounds: number of rounds, with one step of each variant.
     """
 
     network: Network
     normalized: tuple[str, Network]
-    bars: dict[str, float]
     rounds: int
 
 
@@ -49,13 +47,11 @@ CASES = {
     "200k": Case(
         Network(CnnConfig(), (3, 28, 28), "cnn at 3x28x28"),
         ("batch normalisation", Network(CnnConfig(normalization="batch"), (3, 28, 28), "")),
-        {"shade": 1.25, "vcl": 1.25, "reve": 1.15},
         40,
     ),
     "wide_resnet": Case(
         Network(WideResNetConfig(), _CIFAR, "wide_resnet 16-4 with batch normalisation at 3x32x32"),
         ("no normalisation", Network(WideResNetConfig(normalization="none"), _CIFAR, "")),
-        {"shade": 1.08, "vcl": 1.08, "reve": 1.08},
         8,
     ),
 }
@@ -157,8 +153,8 @@ def measure(case: Case, rounds: int, batch: int, quick: bool) -> dict[str, Any]:
     return {"first_s": first, "steps_s": steps, "kept": kept, "state": {n: loop.state for n, loop in loops.items()}}
 
 
-def show(name: str, case: Case, batch: int, found: dict[str, Any]) -> list[Bar]:
-    """Print what was measured; return the targets."""
+def show(name: str, case: Case, batch: int, found: dict[str, Any]) -> None:
+    """Print what was measured."""
     plain = found["steps_s"]["plain"]
     ratios = {
         variant: spread(mine / theirs for mine, theirs in zip(taken, plain, strict=True))
@@ -169,7 +165,6 @@ def show(name: str, case: Case, batch: int, found: dict[str, Any]) -> list[Bar]:
             variant,
             spread(found["steps_s"][variant]).text(1, 1e3),
             ratio.text(3),
-            f"{case.bars[variant]:.2f}" if variant in case.bars else "",
             f"{(found['kept'][variant] - found['kept']['plain']) / _MB:.1f}",
             f"{found['state'][variant] / _MB:.2f}",
             f"{found['first_s'][variant]:.1f}",
@@ -177,9 +172,8 @@ def show(name: str, case: Case, batch: int, found: dict[str, Any]) -> list[Bar]:
         for variant, ratio in ratios.items()
     ]
     print(f"\n{name}: {case.network.described}, batch {batch}; plain keeps {found['kept']['plain'] / _MB:.0f} MB")
-    header = ["variant", "ms per step", "over plain", "target", "additional MB", "state, MB", "first step, s"]
+    header = ["variant", "ms per step", "over plain", "additional MB", "state, MB", "first step, s"]
     print(report.table(header, rows))
-    return [Bar(f"{name}: step with {v} over plain", "<=", bar, ratios[v].median) for v, bar in case.bars.items()]
 
 
 def main(arguments: list[str] | None = None) -> None:
@@ -192,16 +186,15 @@ def main(arguments: list[str] | None = None) -> None:
     threads = torch.get_num_threads()
     torch.set_num_threads(1)
     results: dict[str, Any] = {}
-    bars: list[Bar] = []
     try:
         for name in given.models:
             case = CASES[name]
             results[name] = measure(case, given.rounds or case.rounds, given.batch, given.quick)
-            bars += show(name, case, given.batch, results[name])
+            show(name, case, given.batch, results[name])
     finally:
         torch.set_num_threads(threads)
     print()
-    report.finish(given, found, results, bars)
+    report.finish(given, found, results)
 
 
 if __name__ == "__main__":

@@ -253,7 +253,7 @@ def main(arguments: list[str] | None = None) -> None:
         parser.error("got --measure with --quick, expected one of them: the simulations have one size")
     if given.measure:
         found = report.machine()
-        report.finish(argparse.Namespace(**{**vars(given), "json": RESULTS / "scaling.json"}), found, measure(), [])
+        report.finish(argparse.Namespace(**{**vars(given), "json": RESULTS / "scaling.json"}), found, measure())
     for name, table in TABLES.items():
         print(f"\n{name}\n{table()}")
     if given.page:

@@ -21,7 +21,7 @@ import torch
 
 import gosgd
 from benchmarks.common import command_line, report, train_command
-from benchmarks.common.report import Bar, Spread, spread
+from benchmarks.common.report import Spread, spread
 from benchmarks.common.shared_memory import SharedCounters, job_directories
 from benchmarks.common.training_loops import BATCH_SIZE, NETWORKS, Loop
 from gosgd.gossip.job import Job
@@ -31,7 +31,6 @@ from gosgd.launch.worker_pool import WorkerPool
 METHODS = ["none", "gossip", "fully_sync"]
 RHO = 0.1
 SLEEP = 4.0  # times the step: five times slower
-BAR = 0.97
 _WARM_UP = 5
 STEP_S = 0.02
 JOBS = [([1, 5], False), ([1, 1, 2, 5], False), ([1, 5], True)]
@@ -119,8 +118,8 @@ def _worker(rank: int, directories: list[JobDirectory], cpus: list[int | None]) 
     return Worker(rank, directories, cpus[rank])
 
 
-def show(found: dict[str, Any]) -> list[Bar]:
-    """Print the table; return the targets."""
+def show(found: dict[str, Any]) -> None:
+    """Print the table."""
     rows, kept = [], {}
     for method in METHODS:
         undisturbed, slowed = (found["paces"][method][condition] for condition in ("undisturbed", "slowed"))
@@ -139,10 +138,6 @@ def show(found: dict[str, Any]) -> list[Bar]:
     header = ["method", "worker 0, samples/s", "worker 1 slowed five times", "worker 0 keeps", "worker 1 keeps"]
     print(report.table(header, rows))
     print()
-    return [
-        Bar("worker 0 under gossip, slowed over undisturbed", ">=", BAR, kept["gossip"].median),
-        Bar("worker 0 under fully_sync, at the pace of the slow one", "<=", 1 / (1 + SLEEP), kept["fully_sync"].median),
-    ]
 
 
 def _kept(undisturbed: list[list[float]], slowed: list[list[float]], rank: int) -> Spread:
@@ -194,9 +189,9 @@ def _kill(training: train_command.Training, worker: str, job_step: int) -> None:
     os.kill(int((folder / "pid").read_text()), signal.SIGKILL)
 
 
-def show_jobs(jobs: list[dict[str, Any]]) -> list[Bar]:
-    """Print the table of the jobs; return the targets."""
-    rows, bars = [], []
+def show_jobs(jobs: list[dict[str, Any]]) -> None:
+    """Print the table of the jobs."""
+    rows = []
     for paces, killed in JOBS:
         gossip, waiting = (
             [job for job in jobs if (job["paces"], job["killed"], job["method"]) == (paces, killed, method)]
@@ -210,11 +205,9 @@ def show_jobs(jobs: list[dict[str, Any]]) -> list[Bar]:
         own_steps = ", ".join(str(line["step"]) for line in gossip[0]["last"])
         apart = max(max(steps) - min(steps) for steps in ends)
         rows.append([name, seconds.text(2), points.text(2), own_steps, str(apart)])
-        bars.append(Bar(f"job with step times {name}, time over fully_sync", "<=", 0.55, seconds.median))
     header = ["step times", "time over fully_sync", "accuracy, points", "steps of the workers", "apart at the end"]
     print(report.table(header, rows))
     print()
-    return bars
 
 
 def main(arguments: list[str] | None = None) -> None:
@@ -228,11 +221,11 @@ def main(arguments: list[str] | None = None) -> None:
     parser.add_argument("--job-steps", type=command_line.COUNT, default=400, help="steps of a complete job")
     given, found = command_line.begin(parser, arguments, rounds=2, steps=20)
     results = measure(given.rounds, given.steps)
-    bars = show(results)
+    show(results)
     if given.jobs:
         results["jobs"] = measure_jobs(given.jobs, given.job_steps)
-        bars += show_jobs(results["jobs"])
-    report.finish(given, found, results, bars)
+        show_jobs(results["jobs"])
+    report.finish(given, found, results)
 
 
 if __name__ == "__main__":

@@ -17,7 +17,7 @@ from torch.nn import functional
 
 import gosgd
 from benchmarks.common import command_line, report
-from benchmarks.common.report import Bar, spread
+from benchmarks.common.report import spread
 from benchmarks.common.shared_memory import job_directories
 from benchmarks.common.training_loops import BATCH_SIZE, CLASSES, NETWORKS
 from benchmarks.other_libraries.worker import timed
@@ -32,7 +32,6 @@ from gosgd.trainers.train_step import LocalTrainer
 
 SAMPLES = 4096
 LOG_EVERY = 50
-BAR = 1.05
 _LEARNING_RATE = 1e-3
 
 
@@ -141,8 +140,8 @@ def measure(rounds: int, steps: int) -> dict[str, Any]:
     return found
 
 
-def show(found: dict[str, Any]) -> list[Bar]:
-    """Print the results; return the target."""
+def show(found: dict[str, Any]) -> None:
+    """Print the results."""
     hand, ours = spread(found["hand_s"]), spread(found["trainer_s"])
     ratio = spread(mine / theirs for mine, theirs in zip(found["trainer_s"], found["hand_s"], strict=True))
     parts = {name: spread(values) for name, values in found["parts_s"].items()}
@@ -164,7 +163,6 @@ def show(found: dict[str, Any]) -> list[Bar]:
     table = [[name, f"{value * 1e6:.1f}", f"{value / hand.median:.2%}"] for name, value in shares]
     print(report.table(["part", "us per step", "of the step by hand"], table))
     print()
-    return [Bar("trainer's step over the step by hand", "<=", BAR, ratio.median)]
 
 
 def main(arguments: list[str] | None = None) -> None:
@@ -179,7 +177,8 @@ def main(arguments: list[str] | None = None) -> None:
         results = measure(given.rounds, given.steps)
     finally:
         torch.set_num_threads(threads)
-    report.finish(given, found, results, show(results))
+    show(results)
+    report.finish(given, found, results)
 
 
 if __name__ == "__main__":

@@ -22,8 +22,6 @@ ROOT = Path(__file__).parent.parent.parent
 def written(path: Path) -> dict:
     document = json.loads(path.read_text())
     assert document["machine"]["cpu"] and document["machine"]["torch"] and document["machine"]["cpus"] >= 1
-    for bar in document["bars"]:
-        assert bar["measured"] > 0, bar
     return document
 
 

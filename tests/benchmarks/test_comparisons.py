@@ -38,7 +38,6 @@ def test_small_samples_compare_every_regularizer_and_go_on_from_what_is_there(tm
     assert (tmp_path / "kept.jsonl").read_text() == first
     found = json.loads((tmp_path / "out.json").read_text())
     assert list(found["results"]["accuracies"]) == list(small_sample.WEIGHTS)
-    assert [bar["sense"] for bar in found["bars"]] == [">="] * 3
     assert "gain over none in points" in capsys.readouterr().out
 
 
@@ -50,8 +49,8 @@ def test_maxmin_and_relu_have_as_many_parameters(capsys):
     compared = maxmin.compare(halves, paired_training.Results(None), [0.1], seeds=1, epochs=1)
     relu, doubled = (compared["parameters"][name] for name in maxmin.ACTIVATIONS)
     assert abs(relu - doubled) < 0.02 * relu
-    (bar,) = maxmin.show(compared)
-    assert bar.measured == pytest.approx(100 * compared["gain"]["mean"]) and "maxmin" in capsys.readouterr().out
+    maxmin.show(compared)
+    assert f"maxmin less relu: {paired_training.points(compared['gain'])} points" in capsys.readouterr().out
 
 
 def test_tables_are_standardised_and_every_arm_is_there(capsys):

@@ -12,7 +12,6 @@ def test_levels_costs_and_a_crowd(tmp_path, capsys):
     arguments = ["--quick", "--repeats", "10", "--json", str(tmp_path / "out.json"), "--plot", str(tmp_path / "f.png")]
     consensus.main(arguments)
     document = json.loads((tmp_path / "out.json").read_text())
-    assert [bar["bar"] for bar in document["bars"]] == [28, 36]
     found = document["results"]
     assert {(one["rho"], one["clock"], one["delivery"]) for one in found["levels"]} == {
         (rho, clock, delivery)

@@ -26,7 +26,6 @@ def test_every_part_measures_what_its_bars_speak_of(tmp_path, capsys):
     gpu.main(given)
     found = json.loads((tmp_path / "out.json").read_text())
     assert found["machine"]["device"] == "cpu"
-    assert len(found["bars"]) == 2 + 4 + 1
     (exchange,) = found["results"]["exchange"]
     assert list(exchange["variants"]) == ["none", "ddp", "gossip 0.01", "gossip 0.1", "gossip 0.4", "gossip 1"]
     assert sum(value for row in exchange["variants"]["gossip 1"]["merged"] for value in row) > 0

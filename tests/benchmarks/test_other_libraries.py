@@ -54,7 +54,7 @@ def test_figures_of_a_job_that_did_not_go_on_have_no_gap_and_no_target():
     }
 
 
-def test_a_row_is_shown_though_another_is_ahead_and_the_claim_says_by_how_much(capsys):
+def test_a_row_is_shown_though_another_is_ahead_and_the_comparison_says_by_how_much(capsys):
     quick = {
         "outcome": job_processes.FINISHED,
         "said": "",
@@ -65,12 +65,12 @@ def test_a_row_is_shown_though_another_is_ahead_and_the_claim_says_by_how_much(c
     slow = {**quick, "turns": [[1.0, 1.5]], "samples_per_s": 60.0, "target_s": None}
     stuck = {"outcome": job_processes.HANGS, "said": "no step for 5 s"}
     found = {"runs": {result_tables.PLAIN: {"200k": {"gosgd": [slow], "ddp": [quick], "averager": [stuck]}}}}
-    claims = peers.show({**found, "skipped": {"torchft": "no network"}})
+    peers.show({**found, "skipped": {"torchft": "no network"}})
     said = capsys.readouterr().out
     assert "hangs (1)" in said and "skipped: torchft 0.2.0 LocalSGD 10: no network" in said
     assert "1.100" in said and "no step for 5 s" in said
-    assert [round(claim.measured, 3) for claim in claims] == [1.364, 0.667]
-    assert [claim.sense for claim in claims] == ["<=", ">="]
+    ddp = engine_table.BY_NAME["ddp"].described
+    assert f"step over none ({ddp}): 1.36; samples/s ({ddp}): 0.67." in said
 
 
 def test_a_job_that_ended_before_the_kill_does_not_count():
@@ -79,7 +79,7 @@ def test_a_job_that_ended_before_the_kill_does_not_count():
     found = {"gosgd": [{**survived, "longest_gap_s": 0.1, "target_s": 6.0}] * 2, "hivemind": [unharmed, survived]}
     _, (_, row) = result_tables.lines(result_tables.KILLED, found, {})
     assert row[1:] == ["2.000 [2.000, 2.000]", "60.00 [60.00, 60.00]", "", "goes on (1)"]
-    assert [bar.measured for bar in result_tables.bars(result_tables.KILLED, "7m", found)] == [0.05, 0.1]
+    assert list(result_tables.ratios_to_the_best(result_tables.KILLED, found).values()) == [0.05, 0.1]
 
 
 def test_the_page_holds_the_tables_of_the_kept_figures():
