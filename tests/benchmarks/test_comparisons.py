@@ -102,7 +102,7 @@ def test_simulated_workers_of_fully_sync_train_like_one_with_all_their_batches(t
     data = datasets.build(Cifar10Config(root=str(synthetic_files.write(tmp_path)), batch_size=16))
     model, steps = models.build(CnnConfig(filters=[4], hidden=[]), data.shape, data.classes), 3
     alone = copy.deepcopy(model)
-    *_, together = gap_to_fully_sync.Workers(
+    together = gap_to_fully_sync.Workers(
         gap_to_fully_sync.Variant(synchronous=True), model, data, steps, seed=0
     ).train()
     batches = [data.batches(rank=rank, world_size=8, seed=0) for rank in range(8)]
@@ -116,22 +116,9 @@ def test_simulated_workers_of_fully_sync_train_like_one_with_all_their_batches(t
     torch.testing.assert_close(together, parameters_to_vector(alone.parameters()).detach(), rtol=1e-4, atol=1e-6)
 
 
-def test_measures_against_the_gap_to_fully_sync_change_what_they_name(tmp_path, capsys):
+def test_simulated_workers_send_as_many_messages_as_their_variant_names(tmp_path):
     root = str(synthetic_files.write(tmp_path))
-    gap_to_fully_sync.main(["--data-root", root, "--variants", "gossip", "--quick"])
-    assert "gossip" in capsys.readouterr().out
-    data = datasets.build(Cifar10Config(root=root, batch_size=gap_to_fully_sync.PART))
-    model = models.build(CnnConfig(filters=[4], hidden=[]), data.shape, data.classes)
-
-    def workers(**options):
-        variant = gap_to_fully_sync.Variant(rho=1.0, **options)
-        return gap_to_fully_sync.Workers(variant, copy.deepcopy(model), data, 40, seed=0)
-
-    for option in ("follows_error", "sends_momentum"):
-        made = workers(**{option: True})
-        assert sum(1 for _ in made.train()) == 40
-        assert (made.sent != 8 * 40) == (option == "follows_error")
-    made = workers(follows_noise=True)
-    for noise in (*[0.1] * 40, *[1.0] * 10):
-        made.measure_noise(1 + noise * torch.randn(8, 4, 100))
-    assert sum(1 for _ in made.train()) < 40
+    options = ["--data-root", root, "--variants", "fully_sync", "rho 1", "--quick"]
+    gap_to_fully_sync.main([*options, "--json", str(tmp_path / "out.json")])
+    found = json.loads((tmp_path / "out.json").read_text())["results"]
+    assert {name: run["messages_per_step"] for name, (run,) in found.items()} == {"fully_sync": 0, "rho 1": 1}
