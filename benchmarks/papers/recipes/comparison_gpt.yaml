@@ -24,11 +24,6 @@ rows:
   gossip_0.4: {exchange: {method: gosgd, rho: 0.4}}
   gossip_1: {exchange: {method: gosgd, rho: 1}}
   gossip_3: {exchange: {method: gosgd, rho: 3}}
-  gossip_uniform_qhm:
-    exchange: {method: gosgd, rho: 0.1, peers: uniform}
-    optimizer: &qhm {name: "benchmarks.adamw_with_qhm:AdamWWithQHM", weight_decay: 0.1, schedule: {name: cosine, warmup: 50, floor: 0.1}}
-  gossip_qhm: {exchange: {method: gosgd, rho: 0.1}, optimizer: *qhm}
-  fully_sync_qhm: {exchange: {method: fully_sync}, optimizer: *qhm}
 arms:
   "0.001": {optimizer: {lr: 0.001}}
   "0.002": {optimizer: {lr: 0.002}}
@@ -38,17 +33,15 @@ arms:
   "0.032": {optimizer: {lr: 0.032}}
   "0.064": {optimizer: {lr: 0.064}}
 scales:
-  smoke: {change: {run: {workers: 2}}, over: {data: {path: null, batch_size: 4}, train: {steps: 10}, optimizer: {schedule: {warmup: 2}}, run: {log_every: 5, eval_every: 5}}, rows: [fully_sync, gossip, gossip_qhm], arms: ["0.008"]}
+  smoke: {change: {run: {workers: 2}}, over: {data: {path: null, batch_size: 4}, train: {steps: 10}, optimizer: {schedule: {warmup: 2}}, run: {log_every: 5, eval_every: 5}}, rows: [fully_sync, gossip], arms: ["0.008"]}
   cpu: {seeds: 3}
   paper: {seeds: 3, over: {train: {steps: 5000}, optimizer: {schedule: {warmup: 200}}}}
 short: gossip is 0.13 nats behind `fully_sync` at ρ = 0.1, and 0.035 at ρ = 3
 text: |
   Each row shows the learning rate with the lowest mean loss; the rates differ by factors of two. ρ is 0.1 unless the name
-  contains another one. `gossip_uniform` is the rule of the thesis. The optimizer is AdamW; in the rows with `qhm` its
-  updates pass through quasi-hyperbolic momentum (`benchmarks/adamw_with_qhm.py`).
+  contains another one. `gossip_uniform` is the rule of the thesis. The optimizer is AdamW.
 
   Gossip is 0.13 nats behind `fully_sync` at ρ = 0.1, and 0.035 at ρ = 3, where each worker pushes to all others after
-  each step. The longer momentum costs every method about 0.3 nats. A rate of 0.016 is at the limit of stability: at
-  ρ = 1 the losses of its three seeds were 1.82, 2.04 and 2.13.
+  each step. A rate of 0.016 is at the limit of stability: at ρ = 1 the losses of its three seeds were 1.82, 2.04 and 2.13.
 
   The runs were made on different days, so differences of a tenth in time are not significant.
