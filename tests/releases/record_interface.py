@@ -1,0 +1,99 @@
+"""Records the public interface of a released commit in interface_COMMIT.json, which test_interface.py then holds.
+
+python tests/releases/record_interface.py COMMIT
+"""
+
+import json
+import os
+import re
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from interface_description import describe, resolve
+
+HERE = Path(__file__).resolve().parent
+
+
+def record(commit):
+    """Unpack the commit and describe it in an interpreter that imports gosgd from there."""
+    archive = subprocess.run(["git", "archive", commit], cwd=HERE.parent.parent, stdout=subprocess.PIPE, check=True)
+    with tempfile.TemporaryDirectory() as tree:
+        subprocess.run(["tar", "-x"], cwd=tree, input=archive.stdout, check=True)
+        program = f"import record_interface; record_interface.write({commit!r})"
+        environment = os.environ | {"PYTHONPATH": os.pathsep.join([f"{tree}/src", str(HERE)])}
+        subprocess.run([sys.executable, "-c", program], cwd=tree, env=environment, check=True)
+
+
+def write(commit):
+    """Describe the release in the working directory."""
+    tree = Path.cwd()
+    assert Path(sys.modules["gosgd"].__file__).is_relative_to(tree)
+    manual = "\n".join(path.read_text() for path in [tree / "README.md", *sorted(tree.glob("docs/**/*.md"))])
+    examples = "\n".join(path.read_text() for path in sorted(tree.glob("examples/*.py")))
+    code = "\n".join([examples, *re.findall(r"```(?:python|diff)\n(.*?)```", manual, re.DOTALL)])
+
+    modules = exporting_modules(tree)
+    exported = [f"{module}.{name}" for module in modules for name in resolve(module).__all__]
+    description = describe(modules, sorted({*exported, *import_paths(manual + examples)}))
+
+    python = public_entries(description["python"], code)
+    public_classes = {path.rpartition(".")[2] for path, entry in python.items() if entry["kind"] == "class"}
+    for entry in python.values():
+        if "bases" in entry:
+            entry["bases"] = [base for base in entry["bases"] if base in {*public_classes, "Module", "ValueError"}]
+    description["python"] = python
+    (HERE / f"interface_{commit}.json").write_text(one_entry_a_line(description))
+
+
+def exporting_modules(tree):
+    """Return the names of the modules that have `__all__`."""
+    modules = ["gosgd"]
+    for package in ("configs", "gossip", "launch", "regularizers", "trainers"):
+        for path in sorted((tree / package).rglob("*.py")):
+            if re.search(r"^__all__ =", path.read_text(), re.MULTILINE):
+                parts = path.relative_to(tree).with_suffix("").parts
+                modules.append(".".join(["gosgd", *parts]).removesuffix(".__init__"))
+    return modules
+
+
+def import_paths(text):
+    """Return the dotted names in a text. It also yields file names such as gosgd.md, which name no object."""
+    paths = set(re.findall(r"\bgosgd(?:\.\w+)+", text))
+    for module, names in re.findall(r"from (gosgd[\w.]*) import (\w+(?:, \w+)*)", text):
+        paths |= {f"{module}.{name}" for name in names.split(", ")}
+    return paths
+
+
+def public_entries(entries, code):
+    """Leave out members that are not public. A class with several paths keeps its members under the shortest one."""
+    objects = {path: resolve(path) for path in entries if ":" not in path}
+    public = {path: entries[path] for path in objects}
+    for path, entry in entries.items():
+        owner, _, name = path.partition(":")
+        if name and is_public(name, entry, entries[owner], code):
+            shortest = min((other for other in objects if objects[other] is objects[owner]), key=len)
+            public[f"{shortest}:{name}"] = entry
+    return public
+
+
+def is_public(name, entry, owner, code):
+    """Methods and properties are public unless their name is private; attributes only if the manual uses them."""
+    if name.startswith("__") or name in owner["abstract"]:
+        return True
+    if entry["kind"] == "attribute":
+        return bool(re.search(rf"\b(exchange|job|self)\.{name}\b|^    {name} = ", code, re.MULTILINE))
+    return not name.startswith("_")
+
+
+def one_entry_a_line(description):
+    sections = []
+    for section, entries in description.items():
+        lines = [f"  {json.dumps(key)}: {json.dumps(entries[key])}" for key in sorted(entries)]
+        sections.append(f" {json.dumps(section)}: {{\n" + ",\n".join(lines) + "\n }")
+    return "{\n" + ",\n".join(sections) + "\n}\n"
+
+
+if __name__ == "__main__":
+    record(sys.argv[1])
