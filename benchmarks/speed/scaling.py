@@ -17,6 +17,7 @@ import numpy as np
 
 from benchmarks.common import command_line, report
 from benchmarks.common.report import spread
+from benchmarks.speed.exchange import ratios
 from benchmarks.speed.hosts import RATES as HOST_RATES
 from benchmarks.speed.hosts import WIRES
 from benchmarks.speed.scaling_model import FULL, JITTER, Net, Rates, cost, most_rho, slowest
@@ -49,6 +50,11 @@ def _step(found: dict[str, Any], variant: str) -> float:
     return spread(value for row in found["variants"][variant]["step_s"] for value in row).median
 
 
+def _extra(found: dict[str, Any], variant: str) -> float:
+    """Seconds that a variant adds to a step, from the relative step time that its benchmark prints."""
+    return (ratios(found, variant).median - 1) * _step(found, "none")
+
+
 class Row(NamedTuple):
     """A measured step: bytes sent, seconds more than without exchange, seconds without exchange."""
 
@@ -67,7 +73,7 @@ def _rows() -> dict[str, list[Row]]:
                 continue
             none, size = _step(one, "none"), 4.0 * one["parameters"]
             for variant, lists in one["variants"].items():
-                extra = _step(one, variant) - none
+                extra = _extra(one, variant)
                 label = f"{one['model']}, one host, {variant}"
                 if variant.startswith("gossip "):
                     merged = statistics.fmean(value for row in lists["merged"] for value in row)
@@ -82,10 +88,10 @@ def _rows() -> dict[str, list[Row]]:
         for rate in HOST_RATES:
             lists = one["variants"][f"{wire} {rate}"]
             merged = statistics.fmean(value for row in lists["merged"] for value in row)
-            extra = _step(one, f"{wire} {rate}") - none
+            extra = _extra(one, f"{wire} {rate}")
             label = f"{one['model']}, two hosts, gossip {rate}, {wire}"
             found["gossip over hosts"].append(Row(label, merged * size, extra, none))
-    ddp = Row(f"{one['model']}, two hosts, ddp", 4.0 * one["parameters"], _step(one, "ddp") - none, none)
+    ddp = Row(f"{one['model']}, two hosts, ddp", 4.0 * one["parameters"], _extra(one, "ddp"), none)
     found["collective over hosts"].append(ddp)
     return found
 
@@ -133,11 +139,9 @@ def link_table() -> str:
         measured = statistics.median(one / count for one, count in zip(seconds, steps, strict=True))
         config, sent = configs[method]
         made = none * cost(config, 2, sent, none, net, own).over(none)
-        missed = sum(one["seconds"] is None for made in runs for one in made)
-        reached = "not reached" if missed else f"{spread(seconds).median:.1f}"
-        lines.append([method, f"{1e3 * made:.0f}", f"{1e3 * measured:.0f}", f"{measured / made:.2f}", reached])
+        lines.append([method, f"{1e3 * made:.0f}", f"{1e3 * measured:.0f}", f"{measured / made:.2f}"])
     header = ["method", "model: ms per step", "measured", "measured over model"]
-    return report.grid([*header, f"seconds until the loss is {race['target']:g}"], lines)
+    return report.grid(header, lines)
 
 
 def measure() -> dict[str, Any]:
