@@ -7,12 +7,10 @@ On every page, the text between one of these comments and the next `<!-- end -->
 
 <!-- options: exchange gosgd -->          section and name
 <!-- matrix: gosgd rho=0.1 -->            method and its options, for four workers
-<!-- results: comparison_cifar10 -->      recipe of benchmarks.papers; empty without results in docs/results
 """
 
 from __future__ import annotations
 
-import json
 import re
 import sys
 from collections.abc import Iterable, Iterator, Sequence
@@ -21,7 +19,6 @@ from typing import Any, cast
 
 import yaml
 
-from benchmarks.papers import recipe, result_pages
 from docs.key_reference import Key, about, keys
 from gosgd.configs.component_registry import Registry
 from gosgd.configs.schema_base import Config
@@ -78,7 +75,7 @@ options define the keys. To change only the receivers of messages, a function su
 one](contributing.md). Its options define the keys.""",
 }
 """Description of user-defined components by section."""
-_BLOCK = re.compile(r"(<!-- (options|matrix|results): ([^\n]*?) -->\n).*?(<!-- end -->)", re.DOTALL)
+_BLOCK = re.compile(r"(<!-- (options|matrix): ([^\n]*?) -->\n).*?(<!-- end -->)", re.DOTALL)
 _INTRODUCTION = """\
 # Configuration
 
@@ -121,8 +118,6 @@ def current() -> Iterator[tuple[Path, str]]:
 
 
 def _generated(kind: str, words: str) -> str:
-    if kind == "results":
-        return results(words)
     if kind == "options":
         section, name = words.split()
         return f"\n{table(keys(REGISTRIES[section].config(name)))}\n\n"
@@ -132,17 +127,6 @@ def _generated(kind: str, words: str) -> str:
     event, matrix = first_exchange(config.exchanges(WORKERS), WORKERS)
     lines = "\n".join(format_matrix(matrix.tolist()))
     return f"\nK of {event}, four workers:\n\n```text\n{lines}\n```\n\n"
-
-
-def results(name: str) -> str:
-    """Tables of a recipe, from its JSON file, with their explanation."""
-    path = HERE / "results" / f"{name}.json"
-    if not path.is_file():
-        return ""
-    measured = recipe.read(name)
-    introduction = f"{measured.title}. {measured.source} ([plots and settings](results/{name}.md)):"
-    tables = result_pages.comparison(measured, json.loads(path.read_text()))
-    return f"\n{introduction}\n\n{tables}\n\n{measured.text}\n"
 
 
 def configuration() -> str:
