@@ -48,4 +48,4 @@ text: |
   where each worker pushes to all seven others after each step, it is 0.8 points after 1,500 steps and 0.3 points after
   4,000, and gossip takes 0.92 of the time. At ρ = 1 with balanced batches it is 1.6 points, and gossip takes 0.8 of the time.
 
-  The runs were made on different days, so differences of a tenth in time are not significant.
+  The speed of the machine varies between runs, so differences of a tenth in time are not significant.

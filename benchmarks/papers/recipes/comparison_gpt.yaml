@@ -44,4 +44,4 @@ text: |
   Gossip is 0.13 nats behind `fully_sync` at ρ = 0.1, and 0.035 at ρ = 3, where each worker pushes to all others after
   each step. A rate of 0.016 is at the limit of stability: at ρ = 1 the losses of its three seeds were 1.82, 2.04 and 2.13.
 
-  The runs were made on different days, so differences of a tenth in time are not significant.
+  The speed of the machine varies between runs, so differences of a tenth in time are not significant.

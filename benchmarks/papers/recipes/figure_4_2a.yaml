@@ -36,6 +36,6 @@ text: |
   Agrees: SHADE gains more with fewer samples. Disagrees: the thesis claims 10 to 15 points below 1,000 samples. Here
   the gain is +18.1 at 250 and +9.2 at 500 samples, and twice the claim at 100, where the network without a
   regularizer has 31 %. At 1,000 samples a gain of 3.6 remains. The control mean(y^2), which does not estimate an
-  entropy, gains as much as SHADE in `python -m benchmarks.accuracy.small_sample` (34.8, 18.3, 8.5 and 4.3 points): the gain
+  entropy, gains as much as SHADE ([benchmarks](../../benchmarks/README.md#few-samples)): the gain
   comes from smaller activations. With pixels in [0, 1] instead of [-1, 1], some networks with SHADE stay at chance
   level for hundreds of steps.

@@ -29,5 +29,5 @@ text: |
   (modes are clearly separated above 2). Disagrees: two modes are visible in only one of these eighteen densities
   (Inception, the first); the others have one mode, skewed or flattened. After 5 epochs on a fifth of the images, the
   errors of Inception and AlexNet are 26 and 29 points higher than in the thesis (table 5.1), so that modes that
-  depend on good classification may not have formed yet. The run was interrupted for half an hour, and other programs
-  ran at the same time. The MLP has two hidden layers, that of the thesis three.
+  depend on good classification may not have formed yet. The MLP has two hidden layers,
+  that of the thesis three.

@@ -29,7 +29,6 @@ scales:
 short: VCL's cost agrees (+12 %), batch normalization's does not (+24 % against +91 %)
 text: |
   Agrees: VCL costs about half as much as batch normalization, 12 % of a step against 24 % (the paper: 9 %).
-  Disagrees: batch normalization took 91 % on a CPU in the paper, which does not name the software. In the first of
-  the three turns the steps without normalization took 106 s, in the others 117 and 119 s: the standard deviations
-  reflect the machine more than the methods. Gradients are clipped per layer in all three arms; otherwise the eleven
-  layers diverge within these steps.
+  Disagrees: batch normalization took 91 % on a CPU in the paper, which does not name the software. The standard
+  deviations reflect the varying speed of the machine more than the methods. Gradients are clipped per layer in all
+  three arms; otherwise the eleven layers diverge within these steps.
