@@ -122,8 +122,22 @@ class Shard:
     def group_with_replicas(self, replicas: int) -> dist.ProcessGroup:
         """The ranks that hold this shard in all replicas; every rank of the job must call this."""
         ranks = [[replica * self.count + index for replica in range(replicas)] for index in range(self.count)]
-        groups: list[dist.ProcessGroup] = [dist.new_group(one) for one in ranks]  # every rank creates every group
-        return groups[self.index]
+        return own_subgroup(ranks)
+
+
+def own_subgroup(ranks: list[list[int]]) -> dist.ProcessGroup:
+    """Divide the default group, and return the part of this rank; every rank must call this.
+
+    The parts have the backend and the time limit of the default group. torch would give them a limit of 10 minutes with
+    NCCL and of 30 minutes with gloo.
+
+    Args:
+        ranks: the ranks of each part.
+    """
+    world: Any = dist.group.WORLD
+    timeout = world._get_backend(world._device_types[0]).options._timeout  # torch has no public way to read it
+    groups: list[dist.ProcessGroup] = [dist.new_group(part, timeout) for part in ranks]
+    return next(group for group, part in zip(groups, ranks, strict=True) if dist.get_rank() in part)
 
 
 def find_shard(models: Sequence[nn.Module]) -> Shard | None:

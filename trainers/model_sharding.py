@@ -6,13 +6,14 @@ import dataclasses
 from collections import Counter
 
 import torch
+import torch.distributed as dist
 from torch import nn
-from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from gosgd.gossip.job import Job
-from gosgd.gossip.sharded_replicas import Shard
+from gosgd.gossip.sharded_replicas import Shard, own_subgroup
 from gosgd.trainers import tasks
 from gosgd.trainers.config import Run
 from gosgd.trainers.data.base import Data
@@ -34,8 +35,7 @@ def sharded_model(run: Run, data: Data, job: Job, device: torch.device, collecti
     shard = job.shard or Shard()
     # The processes of a gossip worker are restarted alone, so they need a group without those of other workers.
     job.process_group(device, own_replica=not collective)
-    shape = (job.workers, shard.count) if collective else (1, shard.count)
-    mesh = init_device_mesh(device.type, shape, mesh_dim_names=("replica", "shard"))["shard"]
+    mesh = _mesh_of_worker(device, shard.count)
     shard = dataclasses.replace(shard, group=mesh.get_group())
     model = nn.Module()
     # Autocast would keep a 16-bit copy of all weights on every GPU from the forward to the backward pass.
@@ -56,6 +56,13 @@ def sharded_model(run: Run, data: Data, job: Job, device: torch.device, collecti
         with Precision(run.train.precision, device).forward():
             check_model(tasks.build(run.task, data), model, data.example())
     return model, dataclasses.replace(job, shard=shard)
+
+
+def _mesh_of_worker(device: torch.device, shards: int) -> DeviceMesh:
+    """The mesh of this worker's processes, with the backend and the time limit of the default group."""
+    ranks = torch.arange(dist.get_world_size()).view(-1, shards).tolist()
+    group = own_subgroup(ranks)
+    return DeviceMesh.from_group(group, device.type, mesh_dim_names=("shard",))
 
 
 def _layers(model: nn.Module) -> list[nn.Module]:

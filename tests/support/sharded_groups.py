@@ -1,0 +1,40 @@
+"""One process of a sharded job, which describes its process groups."""
+
+import os
+from unittest import mock
+
+import torch
+import torch.distributed as dist
+
+from gosgd.configs import load
+from gosgd.gossip.job import Job
+from gosgd.gossip.sharded_replicas import Shard
+from gosgd.trainers import data as datasets
+from gosgd.trainers.config import Run
+from gosgd.trainers.model_sharding import sharded_model
+
+CPU = torch.device("cpu")
+SHARDS = 2
+
+
+class Process:
+    """Process number RANK of a job with workers of two processes."""
+
+    def build(self, collective, with_cuda=False):
+        """Build the sharded model; `with_cuda` pretends that the host has a GPU."""
+        run = load("digits", ["model={name: mlp, hidden: [4]}", f"train.shard={SHARDS}"], Run).config
+        job = Job.from_environment(Shard(int(os.environ["RANK"]) % SHARDS, SHARDS, start="first"))
+        data = datasets.build(run.data)
+        with mock.patch.object(torch.cuda, "is_available", lambda: with_cuda):
+            _, self.job = sharded_model(run, data, job, CPU, collective)
+
+    def ranks_and_time_limits(self):
+        """Ranks and time limit in seconds of the group of this worker, and of the group of this shard."""
+        groups = self.job.shard.group, self.job.shard.group_with_replicas(self.job.workers)
+        return [
+            (dist.get_process_group_ranks(group), group._get_backend(CPU).options._timeout.total_seconds())
+            for group in groups
+        ]
+
+    def uses_default_group(self):
+        return self.job.shard.group is dist.group.WORLD

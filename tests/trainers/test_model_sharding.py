@@ -1,0 +1,32 @@
+"""The process groups of sharded workers have the backend and the time limit of the job's default group."""
+
+import contextlib
+
+from support.remote_objects import answers, ask_all, in_new_process, reaped
+from support.sharded_groups import SHARDS, Process
+
+from gosgd.gossip.job import JOB, SILENCE_S
+from gosgd.gossip.membership.job_directory import JobDirectory
+
+
+@contextlib.contextmanager
+def processes_of(workers):
+    """The processes of a job on this host."""
+    directory = JobDirectory.create(workers, workers)
+    job = {JOB: str(directory.path), "WORLD_SIZE": str(workers * SHARDS)}
+    try:
+        with reaped([]) as processes:
+            for rank in range(workers * SHARDS):
+                processes.append(in_new_process(Process, RANK=str(rank), LOCAL_RANK=str(rank), **job))
+            answers(processes)
+            yield processes
+    finally:
+        directory.remove()
+
+
+def test_all_groups_of_a_collective_job_have_its_time_limit():
+    with processes_of(workers=2) as processes:
+        ask_all(processes, "build", True)
+        found = ask_all(processes, "ranks_and_time_limits")
+    expected = [([0, 1], [0, 2]), ([0, 1], [1, 3]), ([2, 3], [0, 2]), ([2, 3], [1, 3])]
+    assert found == [[(worker, SILENCE_S), (shard, SILENCE_S)] for worker, shard in expected]
