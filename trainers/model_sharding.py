@@ -61,7 +61,9 @@ def sharded_model(run: Run, data: Data, job: Job, device: torch.device, collecti
 def _mesh_of_worker(device: torch.device, shards: int) -> DeviceMesh:
     """The mesh of this worker's processes, with the backend and the time limit of the default group."""
     ranks = torch.arange(dist.get_world_size()).view(-1, shards).tolist()
-    group = own_subgroup(ranks)
+    # init_device_mesh of torch 2.10 would replace a default group of gloo by NCCL, which refuses a shared GPU.
+    group = dist.group.WORLD if len(ranks) == 1 else own_subgroup(ranks)
+    assert group is not None
     return DeviceMesh.from_group(group, device.type, mesh_dim_names=("shard",))
 
 

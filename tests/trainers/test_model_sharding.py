@@ -30,3 +30,13 @@ def test_all_groups_of_a_collective_job_have_its_time_limit():
         found = ask_all(processes, "ranks_and_time_limits")
     expected = [([0, 1], [0, 2]), ([0, 1], [1, 3]), ([2, 3], [0, 2]), ([2, 3], [1, 3])]
     assert found == [[(worker, SILENCE_S), (shard, SILENCE_S)] for worker, shard in expected]
+
+
+def test_a_worker_that_spans_the_default_group_computes_in_that_group():
+    """On a host with CUDA, `init_device_mesh` would create another group: with NCCL in torch 2.10, see device_mesh.py.
+
+    NCCL refuses processes that share a GPU, which is why the job has chosen gloo for them.
+    """
+    with processes_of(workers=1) as processes:
+        ask_all(processes, "build", False, True)
+        assert ask_all(processes, "uses_default_group") == [True, True]
