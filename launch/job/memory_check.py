@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from gosgd.configs.errors import UserError
+from gosgd.configs.patches import patch
 from gosgd.gossip.central import central_variable
 from gosgd.gossip.flat_parameters import FlatParameters
 from gosgd.gossip.membership import control_words
@@ -63,8 +64,7 @@ def _optimizer_state(run: Run, trained: Iterable[Tensor]) -> int:
         parameter.grad = torch.empty_like(parameter)
     try:
         optimizer = optimizers.build(run.optimizer, parameters)
-        # Adam's step would ask the current GPU for its state, which creates a context there in this process.
-        vars(optimizer)["_accelerator_graph_capture_health_check"] = lambda: None
+        _keep_off_gpu(optimizer)
         optimizer.step()
     except UserError:
         raise
@@ -72,6 +72,14 @@ def _optimizer_state(run: Run, trained: Iterable[Tensor]) -> int:
         return 2 * sum(parameter.nbytes for parameter in parameters)
     values = [value for state in optimizer.state.values() for value in state.values()]
     return sum(value.nbytes for value in values if isinstance(value, Tensor))
+
+
+def _keep_off_gpu(optimizer: torch.optim.Optimizer) -> None:
+    """Keep the step from asking the current GPU for its state, which would create a context there in this process."""
+    check = "_accelerator_graph_capture_health_check"
+    if not hasattr(optimizer, check):
+        check = "_cuda_graph_capture_health_check"  # its name in torch 2.10
+    patch("torch", optimizer, **{check: lambda: None})
 
 
 def available_memory() -> int:

@@ -9,9 +9,11 @@ from typing import Any
 from torch.utils._pytree import tree_leaves
 
 from gosgd.configs.errors import UserError
+from gosgd.configs.patches import patch
 from gosgd.trainers.integrations.callback_base import IndependentTraining, keep_order, require
 
 try:
+    from lightning.fabric.utilities.distributed import DistributedSamplerWrapper
     from lightning.pytorch import Callback, LightningModule, Trainer
     from lightning.pytorch.callbacks import Checkpoint, ModelCheckpoint, StochasticWeightAveraging, WeightAveraging
     from lightning.pytorch.strategies import DDPStrategy, SingleDeviceStrategy
@@ -45,16 +47,20 @@ class GossipCallback(IndependentTraining, Callback):
             )
         # Lightning's launchers set these partly or not at all, and remove WORLD_SIZE after fit, validate and test.
         os.environ |= {"RANK": str(trainer.global_rank), "WORLD_SIZE": str(trainer.world_size)}
-        vars(strategy).update(configure_ddp=lambda: None)
+        if isinstance(strategy, DDPStrategy):
+            patch("lightning", strategy, configure_ddp=lambda: None)
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Join the gossip job. From here on the Trainer's decisions and checkpoints concern only this worker."""
         # At the end, callbacks that average weights come first, and those that save the model last.
         others = [callback for callback in vars(trainer)["callbacks"] if callback is not self]
-        vars(trainer)["callbacks"] = sorted([*others, self], key=lambda one: (isinstance(one, Checkpoint), one is self))
+        ordered = sorted([*others, self], key=lambda one: (isinstance(one, Checkpoint), one is self))
+        patch("lightning", trainer, callbacks=ordered)
         for loader in tree_leaves(trainer.train_dataloader):
-            shared = getattr(getattr(loader, "sampler", None), "dataset", None)  # Lightning divides the user's sampler
-            keep_order(getattr(shared, "_sampler", None), int(os.environ.get("PL_GLOBAL_SEED", "0")))
+            sampler = getattr(loader, "sampler", None)
+            if isinstance(sampler, DistributedSamplerWrapper):  # with which Lightning divides the user's sampler
+                shared: Any = sampler.dataset
+                keep_order(shared._sampler, int(os.environ.get("PL_GLOBAL_SEED", "0")))
         rank = self.join(pl_module, trainer.optimizers, trainer.global_step)
         strategy, io = trainer.strategy, trainer.strategy.checkpoint_io
 
@@ -62,7 +68,9 @@ class GossipCallback(IndependentTraining, Callback):
             """As with DDP, only worker 0 writes and removes files that have the same name on all workers."""
             return rank == 0 or f"worker-{rank}" in Path(path).parts
 
-        vars(strategy).update(
+        patch(
+            "lightning",
+            strategy,
             barrier=lambda name=None: None,
             reduce_boolean_decision=lambda decision, all=True: decision,
             save_checkpoint=lambda state, path, **how: io.save_checkpoint(state, path, **how) if own(path) else None,

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 from gosgd.configs.errors import UserError
+from gosgd.configs.patches import patch
 from gosgd.trainers.integrations.callback_base import IndependentTraining, keep_order, require
 
 try:
@@ -22,7 +23,7 @@ finally:
 
 def _set_processes(**values: Any) -> None:
     """Change what Accelerate and the Trainer know about the processes of the job."""
-    vars(PartialState()).update(values)  # all instances share their attributes
+    patch("accelerate", PartialState(), **values)  # all instances share their attributes
     AcceleratorState()  # copies them
 
 
