@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 import torch
 from pydantic import TypeAdapter, ValidationError
@@ -14,6 +16,7 @@ from gosgd.trainers.config import Run
 from gosgd.trainers.optim import QHM
 from gosgd.trainers.optim.learning_rate_schedule import CosineConfig, LearningRate
 from gosgd.trainers.optim.optimizers import OPTIMIZERS, build, options_of, restore
+from gosgd.trainers.precision import Precision
 from gosgd.trainers.train_step import LocalTrainer, initial_model
 
 ADAPTER = TypeAdapter(OPTIMIZERS.field())
@@ -324,3 +327,38 @@ def test_a_state_of_other_groups_is_not_restored():
     trained(model, optimizers[0])
     assert not restore(optimizers[1], optimizers[0].state_dict(), *map(options_of, optimizers))
     assert not optimizers[1].state
+
+
+@pytest.fixture
+def uninitialized_memory_is_nan():
+    """In its deterministic mode torch fills the result of `empty_like` with NaN."""
+    before = torch.are_deterministic_algorithms_enabled()
+    torch.use_deterministic_algorithms(True)
+    yield
+    torch.use_deterministic_algorithms(before)
+
+
+def weights_after_an_overflow(make_optimizer):
+    """Weights after four steps in float16, of which the first overflows."""
+    weights = nn.Parameter(torch.ones(4))
+    optimizer, precision = make_optimizer([{"params": [weights]}]), Precision("fp16", torch.device("cpu"))
+    for factor in (torch.inf, 1.0, 2.0, 3.0):
+        optimizer.zero_grad()
+        precision.backward(factor * weights.sum())
+        precision.step(optimizer)
+    return weights.detach()
+
+
+@pytest.mark.usefixtures("uninitialized_memory_is_nan")
+@pytest.mark.parametrize(("source", "dampening"), [("registry", 0), ("build", 0), ("custom", 0), ("custom", 0.5)])
+def test_fused_sgd_equals_unfused_sgd_if_the_first_step_overflows(source, dampening):
+    options = {"lr": 0.01, "momentum": 0.9}
+    config = ADAPTER.validate_python({"name": "sgd", **options})
+    custom = ADAPTER.validate_python({"name": "torch.optim:SGD", "fused": True, "dampening": dampening, **options})
+    fused = {
+        "registry": partial(OPTIMIZERS.get("sgd"), config),
+        "build": partial(build, config),
+        "custom": partial(build, custom),
+    }
+    expected = weights_after_an_overflow(partial(torch.optim.SGD, dampening=dampening, **options))
+    torch.testing.assert_close(weights_after_an_overflow(fused[source]), expected)

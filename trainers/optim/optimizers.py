@@ -17,6 +17,7 @@ from torch.optim import SGD, Adam, AdamW, Optimizer
 
 from gosgd.configs.component_registry import Custom, Registry
 from gosgd.configs.errors import UserError
+from gosgd.configs.patches import patch
 from gosgd.configs.schema_base import Config, Field
 from gosgd.configs.user_components import signature
 from gosgd.gossip.sharded_replicas import is_sharded, like
@@ -112,7 +113,9 @@ def fusable(groups: list[Group], sharded: bool = False) -> bool:
 @OPTIMIZERS.register(SgdConfig)
 def sgd(config: SgdConfig, groups: list[Group]) -> Optimizer:
     """Stochastic gradient descent with optional (Nesterov) momentum."""
-    return SGD(groups, fused=fusable(groups) or None, lr=config.lr, momentum=config.momentum, nesterov=config.nesterov)
+    fused = fusable(groups) or None
+    optimizer = SGD(groups, fused=fused, lr=config.lr, momentum=config.momentum, nesterov=config.nesterov)
+    return _with_momentum_buffers(optimizer)
 
 
 def _moments(config: AdamConfig) -> dict[str, Any]:
@@ -185,12 +188,19 @@ def _with_momentum_buffers(optimizer: Optimizer) -> Optimizer:
     torch creates the buffers of all parameters in the first step. That fails if some parameters receive their first
     gradient later, and leaves the buffers uninitialized if fp16 skips the step.
     """
-    for group in optimizer.param_groups if isinstance(optimizer, SGD) else ():
-        if group["fused"] and group["momentum"] and not group["dampening"]:
+    if not isinstance(optimizer, SGD):
+        return optimizer
+    for group in optimizer.param_groups:
+        if not (group["fused"] and group["momentum"]):
+            continue
+        if not group["dampening"]:
             for parameter in group["params"]:
                 state = optimizer.state[parameter]
                 if state.get("momentum_buffer") is None:
                     state["momentum_buffer"] = torch.zeros_like(parameter)
+        elif optimizer.defaults["fused"]:
+            # Zeros would dampen the first gradient. Let the GradScaler skip the step, as for an unfused optimizer.
+            patch("torch", optimizer, _step_supports_amp_scaling=False)
     return optimizer
 
 
