@@ -34,10 +34,6 @@ FILES = {
         CONFIG + "regularizers: [{name: vcl, n: 20}]\n",
         r"bad\.yaml:9: regularizers: got a batch of 32 and n = 20, expected a batch of at least 2n = 40",
     ),
-    "a warm-up that never ends": (
-        CONFIG.replace("lr: 0.1", "lr: 0.1, schedule: {name: cosine, warmup: 61}"),
-        r"bad\.yaml:5: optimizer: schedule\.warmup: got 61 steps in a run of 60 steps a worker, .*; expected a shorter",
-    ),
     "a pattern that fits no layer": (
         CONFIG + "regularizers: [{name: shade, layers: ['features.*']}]\n",
         r"bad\.yaml:9: regularizers: got layer pattern 'features\.\*', which fits no layer; expected one",
@@ -169,3 +165,11 @@ def test_a_job_whose_final_model_has_no_room_fails(job, capsys, exchange):
         large = "model={name: mlp, hidden: [1000]}"
         assert main(["train", "small.yaml", f"exchange={exchange}", large, f"run.dir={folder}/run"]) == 1
     assert "none of them wrote" in capsys.readouterr().err
+
+
+def test_a_warm_up_that_is_longer_than_the_run_is_only_a_warning(job, capsys):
+    overrides = ["optimizer.schedule={name: cosine, warmup: 100}", "train.steps=20"]
+    assert main(["train", "small.yaml", *overrides, "--dry-run"]) == 0
+    (warning,) = capsys.readouterr().err.splitlines()
+    assert warning.startswith("optimizer.schedule.warmup: got 100 steps in a run of 20 steps a worker")
+    assert "the learning rate rises to only 20% of optimizer.lr" in warning

@@ -6,6 +6,7 @@ The step is that of the job, so all workers are at the same point of the schedul
 
 from __future__ import annotations
 
+import logging
 import math
 import sys
 from collections.abc import Callable
@@ -18,6 +19,8 @@ from gosgd.configs.component_registry import Custom, Registry
 from gosgd.configs.errors import UserError
 from gosgd.configs.schema_base import Config, Field
 from gosgd.configs.user_components import check_call, import_callable
+
+_log = logging.getLogger("gosgd")
 
 Schedule = Callable[[int, int], float]
 SCHEDULES: Registry[Callable[[Any, int, int], float]] = Registry("schedule")
@@ -146,15 +149,12 @@ def build(config: ScheduleConfig | Custom) -> Schedule:
 
 
 def check_warmup(config: ScheduleConfig | Custom, total_steps: int) -> None:
-    """Check that the warm-up ends within the run.
-
-    Raises:
-        UserError: the warm-up is longer than the run.
-    """
+    """Log a warning if the warm-up is longer than the run, as in a short trial of a recipe."""
     if isinstance(config, ScheduleConfig) and config.warmup > total_steps:
-        raise UserError(
-            f"schedule.warmup: got {config.warmup:,} steps in a run of {total_steps:,} steps a worker, which never"
-            " reaches the full rate; expected a shorter warm-up or more steps"
+        reached = total_steps / (config.warmup + 1)
+        _log.warning(
+            f"optimizer.schedule.warmup: got {config.warmup:,} steps in a run of {total_steps:,} steps a worker, so the"
+            f" learning rate rises to only {reached:.0%} of optimizer.lr; a shorter warm-up would reach all of it"
         )
 
 
