@@ -97,7 +97,8 @@ class ClusterJob:
             endpoint = ["--rdzv-backend=c10d", f"--rdzv-endpoint={address}:{port}"]
             endpoint += [f"--local-addr={here}"] if here else []
             first = f",is_host={int(rank == 0)}" if here else ""
-            return [*arguments, f"--rdzv-conf=join_timeout={JOIN_S}{first}", *endpoint]
+            # join_timeout applies only after the connection to the first node, whose limit is read_timeout.
+            return [*arguments, f"--rdzv-conf=join_timeout={JOIN_S},read_timeout={JOIN_S}{first}", *endpoint]
         endpoint = [f"--node-rank={rank}", f"--master-addr={address}", f"--master-port={port}"]
         return [*arguments, f"--rdzv-conf=timeout={JOIN_S}", *endpoint]
 

@@ -3,12 +3,16 @@
 import re
 import shlex
 import socket
+from datetime import timedelta
 
 import pytest
 from launching import environment
 from support.commands import Command
 from support.interpreters import python
-from torch.distributed.run import get_args_parser
+from support.ports import free_port
+from torch.distributed.elastic.rendezvous import RendezvousParameters
+from torch.distributed.elastic.rendezvous.c10d_rendezvous_backend import create_backend
+from torch.distributed.run import config_from_args, get_args_parser
 
 from gosgd.launch.cli.main import main
 from gosgd.launch.cluster.host_list import parse, this_host
@@ -46,9 +50,19 @@ def test_workers_of_a_collective_method_meet_by_the_rendezvous_that_restarts_the
         given = parse_torchrun(line)
         assert (given.rdzv_backend, given.rdzv_endpoint, given.rdzv_id) == ("c10d", "[fe80::1]:29500", "small")
         assert given.local_addr == host, "the host's own name may resolve to the loopback interface"
-        assert given.rdzv_conf == f"join_timeout=600,is_host={int(rank == 0)}"
+        assert given.rdzv_conf == f"join_timeout=600,read_timeout=600,is_host={int(rank == 0)}"
         assert given.nproc_per_node == "2"
         assert given.training_script_args[-2:] == ["--resume", "auto"]
+
+
+def test_the_c10d_rendezvous_connects_to_the_first_host_with_the_documented_time_limit(job, capsys):
+    """torch's own code reads the options and creates the store, whose time limit is that of the connection."""
+    with free_port() as port:
+        (line,) = lines(capsys, "small.yaml", "exchange={method: fully_sync}", "--hosts", f"127.0.0.1:{port}").values()
+        config, _, _ = config_from_args(parse_torchrun(line))
+        options = RendezvousParameters("c10d", config.rdzv_endpoint, config.run_id, 1, 1, **config.rdzv_configs)
+        _, store = create_backend(options)
+        assert store.timeout == timedelta(seconds=600)
 
 
 def test_the_line_of_this_host_is_run_in_place_of_the_command(job):
