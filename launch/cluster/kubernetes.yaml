@@ -142,8 +142,7 @@ metadata:
 spec:
   mlPolicy:
     numNodes: {{ job.nodes }}
-    torch:
-      numProcPerNode: {{ job.workers_per_node }}
+    torch: {}  # since Kubeflow Trainer 2.2 only the TrainJob has numProcPerNode
   template:
     spec:
       replicatedJobs:

@@ -1,10 +1,10 @@
 """`gosgd launch kubernetes`: manifests against the fields of the Kubernetes API.
 
-Fields and types: Kubernetes API reference, core/v1 (Pod, ConfigMap, Service) and apps/v1 (StatefulSet);
-github.com/kubeflow/trainer, pkg/apis/trainer/v1alpha1/trainjob_types.go and trainingruntime_types.go, with
-sigs.k8s.io/jobset v1alpha2 inside; github.com/kubeflow/training-operator, pkg/apis/kubeflow.org/v1/pytorch_types.go and
-common_types.go. What the controllers set: pkg/runtime/framework/plugins/torch/torch.go (PET_*), and
-pkg/controller.v1/pytorch/envvar.go (RANK of the pod, MASTER_ADDR, MASTER_PORT).
+The package kubeflow-trainer-api is generated from the OpenAPI schema of Kubeflow Trainer, which includes Kubernetes'
+core/v1. It checks TrainJob, TrainingRuntime, ConfigMap, Service and every pod. It lacks the fields around the pods of a
+StatefulSet (apps/v1) and of a PyTorchJob (github.com/kubeflow/trainer v1.9, pkg/apis/kubeflow.org/v1/pytorch_types.go
+and common_types.go), which are listed here. What the controllers set: pkg/runtime/framework/plugins/torch/torch.go
+(PET_*), and pkg/controller.v1/pytorch/envvar.go (RANK of the pod, MASTER_ADDR, MASTER_PORT).
 """
 
 import re
@@ -12,6 +12,7 @@ import subprocess
 
 import pytest
 import yaml
+from kubeflow_trainer_api import models
 
 from gosgd import configs
 from gosgd.configs.atomic_files import write_atomically
@@ -21,65 +22,29 @@ from gosgd.launch.job.memory_check import shared_memory
 from gosgd.launch.job.plan import make_plan
 from gosgd.trainers.config import Run
 
-TEXT, COUNT, FLAG = str, int, bool
-ENV = [{"name": TEXT, "value?": TEXT, "valueFrom?": {"secretKeyRef": {"name": TEXT, "key": TEXT}}}]
-CONTAINER = {
-    "name": TEXT,
-    "image": TEXT,
-    "workingDir": TEXT,
-    "command": [TEXT],
-    "env": ENV,
-    "ports?": [{"name": TEXT, "containerPort": COUNT}],
-    "resources": {
-        "requests": {"cpu": TEXT, "memory?": TEXT},
-        "limits": {"cpu": TEXT, "memory?": TEXT, "nvidia.com/gpu?": COUNT},
-    },
-    "volumeMounts": [{"name": TEXT, "mountPath": TEXT}],
+METADATA = models.IoK8sApimachineryPkgApisMetaV1ObjectMeta
+TEMPLATE = models.IoK8sApiCoreV1PodTemplateSpec
+REPLICAS = {"replicas": int, "restartPolicy": str, "template": TEMPLATE}
+STATEFUL_SET = {
+    "serviceName": str,
+    "replicas": int,
+    "podManagementPolicy": str,
+    "selector": models.IoK8sApimachineryPkgApisMetaV1LabelSelector,
+    "template": TEMPLATE,
 }
-VOLUME = {
-    "name": TEXT,
-    "emptyDir?": {"medium?": TEXT, "sizeLimit?": TEXT},
-    "configMap?": {"name": TEXT},
-    "persistentVolumeClaim?": {"claimName": TEXT},
+PYTORCH_JOB = {
+    "nprocPerNode": str,
+    "runPolicy": {"cleanPodPolicy": str},
+    "pytorchReplicaSpecs": {"Master": REPLICAS, "Worker": REPLICAS},
 }
-POD = {
-    "restartPolicy?": TEXT,
-    "terminationGracePeriodSeconds": COUNT,
-    "automountServiceAccountToken": FLAG,
-    "containers": [CONTAINER],
-    "volumes": [VOLUME],
-}
-METADATA = {"name": TEXT, "namespace?": TEXT, "labels": {TEXT: TEXT}}
-TEMPLATE = {"metadata": {"labels": {TEXT: TEXT}}, "spec": POD}
-REPLICAS = {"replicas": COUNT, "restartPolicy": TEXT, "template": TEMPLATE}
-JOB = {"metadata": {"labels": {TEXT: TEXT}}, "spec": {"backoffLimit": COUNT, "template": {"spec": POD}}}
-SPECS = {
-    ("v1", "Service"): {
-        "clusterIP": TEXT,
-        "publishNotReadyAddresses": FLAG,
-        "selector": {TEXT: TEXT},
-        "ports": [{"name": TEXT, "port": COUNT}],
-    },
-    ("apps/v1", "StatefulSet"): {
-        "serviceName": TEXT,
-        "replicas": COUNT,
-        "podManagementPolicy": TEXT,
-        "selector": {"matchLabels": {TEXT: TEXT}},
-        "template": TEMPLATE,
-    },
-    ("trainer.kubeflow.org/v1alpha1", "TrainingRuntime"): {
-        "mlPolicy": {"numNodes": COUNT, "torch": {"numProcPerNode": COUNT}},
-        "template": {"spec": {"replicatedJobs": [{"name": TEXT, "template": JOB}]}},
-    },
-    ("trainer.kubeflow.org/v1alpha1", "TrainJob"): {
-        "runtimeRef": {"apiGroup": TEXT, "kind": TEXT, "name": TEXT},
-        "trainer": {"numNodes": COUNT, "numProcPerNode": COUNT},
-    },
-    ("kubeflow.org/v1", "PyTorchJob"): {
-        "nprocPerNode": TEXT,
-        "runPolicy": {"cleanPodPolicy": TEXT},
-        "pytorchReplicaSpecs": {"Master": REPLICAS, "Worker?": REPLICAS},
-    },
+OBJECT = {"apiVersion": str, "kind": str, "metadata": METADATA}
+SCHEMAS = {
+    ("v1", "ConfigMap"): models.IoK8sApiCoreV1ConfigMap,
+    ("v1", "Service"): models.IoK8sApiCoreV1Service,
+    ("trainer.kubeflow.org/v1alpha1", "TrainingRuntime"): models.TrainerV1alpha1TrainingRuntime,
+    ("trainer.kubeflow.org/v1alpha1", "TrainJob"): models.TrainerV1alpha1TrainJob,
+    ("apps/v1", "StatefulSet"): OBJECT | {"spec": STATEFUL_SET},
+    ("kubeflow.org/v1", "PyTorchJob"): OBJECT | {"spec": PYTORCH_JOB},
 }
 KINDS = {
     "statefulset": ["ConfigMap", "Service", "StatefulSet"],
@@ -88,22 +53,25 @@ KINDS = {
 }
 
 
-def fits(value, shape, where=""):
-    """Check names and types of fields; `field?` need not be there."""
-    if isinstance(shape, list):
-        assert isinstance(value, list), where
-        for index, entry in enumerate(value):
-            fits(entry, shape[0], f"{where}[{index}]")
-    elif isinstance(shape, dict) and TEXT in shape:
-        assert all(type(part) is str for pair in value.items() for part in pair), where
-    elif isinstance(shape, dict):
-        known = {name.rstrip("?"): inner for name, inner in shape.items()}
-        assert {*value} <= {*known}, f"{where}: unknown { ({*value} - {*known}) }"
-        assert {name for name in shape if not name.endswith("?")} <= {*value}, where
+def fits(value, schema, where):
+    """Check the names and types of fields against a model of the API, a plain type, or a mapping of such schemas."""
+    if isinstance(schema, dict):
+        assert value.keys() <= schema.keys(), where
         for name, inner in value.items():
-            fits(inner, known[name], f"{where}.{name}")
-    else:
-        assert type(value) is shape, f"{where}: {value!r}"
+            fits(inner, schema[name], f"{where}.{name}")
+    elif schema in (str, int):
+        assert type(value) is schema, f"{where}: {value!r}"
+    else:  # a model refuses wrong types and missing fields, drops unknown fields and adds defaults
+        known = schema.from_dict(value).to_dict()
+        assert not {*paths(value)} - {*paths(known)}, where
+
+
+def paths(value, path=""):
+    """The paths of all fields, such as `.spec.ports.0.name`."""
+    yield path
+    if isinstance(value, dict | list):
+        for name, inner in value.items() if isinstance(value, dict) else enumerate(value):
+            yield from paths(inner, f"{path}.{name}")
 
 
 def write(job, *arguments):
@@ -113,8 +81,7 @@ def write(job, *arguments):
     assert main(["launch", "kubernetes", *arguments, *nodes, *options, "--image", "lab/train:1"]) == 0
     documents = [*yaml.safe_load_all((job / "runs" / "small" / "kubernetes.yaml").read_text())]
     for document in documents:
-        shape = {"data": {TEXT: TEXT}} if document["kind"] == "ConfigMap" else {"spec": SPECS[what(document)]}
-        fits(document, {"apiVersion": TEXT, "kind": TEXT, "metadata": METADATA} | shape, document["kind"])
+        fits(document, SCHEMAS[what(document)], document["kind"])
     return {document["kind"]: document for document in documents}
 
 
@@ -205,6 +172,7 @@ def test_a_train_job_refers_to_the_runtime_that_comes_with_it(job):
     runtime, spec = found["TrainingRuntime"], found["TrainJob"]["spec"]
     assert (spec["runtimeRef"]["kind"], spec["runtimeRef"]["name"]) == (runtime["kind"], runtime["metadata"]["name"])
     assert f"{spec['runtimeRef']['apiGroup']}/v1alpha1" == runtime["apiVersion"]
+    assert runtime["spec"]["mlPolicy"] == {"numNodes": 3, "torch": {}}
     assert spec["trainer"] == {"numNodes": 3, "numProcPerNode": 8}
     (replicated,) = runtime["spec"]["template"]["spec"]["replicatedJobs"]
     # The controller looks for this label, and for a container of this name.
