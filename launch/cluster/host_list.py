@@ -14,6 +14,7 @@ from typing import NoReturn
 from gosgd.configs.errors import UserError
 from gosgd.gossip.membership.signed_records import SECRET, secret_file
 from gosgd.launch.argument_parser import NOT_RESUMED
+from gosgd.launch.cluster.control_characters import refuse_control_characters
 from gosgd.launch.cluster.torchrun import PORT, check_job
 from gosgd.launch.errors import DONE
 from gosgd.launch.process_setup import python_path
@@ -47,6 +48,9 @@ def run(hosts: str, config: str, overrides: Sequence[str], workers: int | None, 
         if rank == 0:
             check_port(port)
         _run_torchrun(lines[rank], job.run)
+    for argument in train:
+        refuse_control_characters("argument", argument)
+    refuse_control_characters("file of the secret", secret_file())
     print(f"# {job.describe()}. On each host, in the same folder, with the same {SECRET} (or {secret_file()}):")
     for name, line in zip(names, lines, strict=True):
         print(f"\n# {name}\n{shlex.join(['torchrun', *line])}")

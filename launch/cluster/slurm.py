@@ -20,6 +20,7 @@ from pathlib import Path
 
 from gosgd.configs.atomic_files import write_atomically
 from gosgd.configs.errors import UserError
+from gosgd.launch.cluster.control_characters import refuse_control_characters
 from gosgd.launch.cluster.torchrun import ClusterJob, check_job, prepare_directory, resolved_config
 from gosgd.launch.errors import DONE, RunFailedError
 from gosgd.launch.output import fill_template
@@ -87,6 +88,8 @@ def seconds(time: str) -> int | None:
 
 
 def _check(given: argparse.Namespace, job: ClusterJob) -> None:
+    refuse_control_characters("working directory", Path.cwd())
+    refuse_control_characters("path of Python", sys.executable)
     for option in _WORDS:
         value = getattr(given, option)
         if value is not None and not _WORD.fullmatch(value):
@@ -109,6 +112,7 @@ def _check(given: argparse.Namespace, job: ClusterJob) -> None:
         if limit <= given.signal_before:
             raise UserError(f"--time: got {given.time}, expected more than --signal-before ({given.signal_before} s)")
     for line in given.setup:
+        refuse_control_characters("--setup", line)
         if "/" in line and not re.search(r"\s", line) and not Path(line).exists():
             raise UserError(f"--setup: got {line}, which does not exist; expected a file or a line of shell")
         try:

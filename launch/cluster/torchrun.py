@@ -14,6 +14,7 @@ from gosgd.configs.atomic_files import private_folder
 from gosgd.configs.errors import UserError
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.methods.method_config import MethodConfig
+from gosgd.launch.cluster.control_characters import refuse_control_characters
 from gosgd.launch.errors import say
 from gosgd.launch.load_config import exchange_options, read, run_folder
 from gosgd.trainers.config import Run
@@ -138,10 +139,12 @@ def prepare_directory(job: ClusterJob) -> RunDirectory:
     """Create the run directory, to which the launch files are written.
 
     Raises:
-        UserError: the directory cannot be created or written to, belongs to another user, or contains a finished run of
-            the same length.
+        UserError: the path contains a control character, or the directory cannot be created or written to, belongs to
+            another user, or contains a finished run of the same length.
     """
-    directory = RunDirectory(run_folder(job.loaded, "auto"))
+    folder = run_folder(job.loaded, "auto")
+    refuse_control_characters("run.dir", folder)
+    directory = RunDirectory(folder)
     directory.check(resume=True)
     if directory.resolved.is_file():
         train, before = job.run.train, load(directory.resolved, [], Run).config.train
