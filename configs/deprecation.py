@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import warnings
 from types import FrameType
 
-_NOT_THE_CALLER = ("gosgd", "pydantic", "importlib")
+_NOT_THE_CALLER = ("gosgd", "gosgd_old_names", "pydantic", "importlib")
 
 
 class GosgdDeprecationWarning(FutureWarning):
@@ -15,6 +16,8 @@ class GosgdDeprecationWarning(FutureWarning):
 
 def warn_deprecated(old: str, replacement: str) -> None:
     """Warn that `old` is deprecated, and attribute the warning to the line of the user's program that uses it."""
+    if os.environ.get("LOCAL_RANK", "0") != "0":  # the workers of a host share a terminal
+        return
     frame: FrameType | None = sys._getframe()
     level = 1
     while frame is not None and frame.f_globals.get("__name__", "").partition(".")[0] in _NOT_THE_CALLER:
