@@ -26,6 +26,9 @@ import gosgd
 SUPERVISOR = "GOSGD_SUPERVISOR"
 """Environment variable with the launcher's process id; workers end when that process ends."""
 
+DETACHED = "GOSGD_DETACHED"
+"""Environment variable with the process id of a launcher whose workers continue when it ends (`--detach`)."""
+
 GRACE = "GOSGD_GRACE_S"
 """Environment variable with the seconds in which a worker must save after the death of its launcher."""
 
@@ -107,7 +110,7 @@ def end_with_launcher() -> None:
 
     A worker that has not ended after its grace period is killed together with its loader processes.
     """
-    if SUPERVISOR not in os.environ:
+    if SUPERVISOR not in os.environ or os.environ[SUPERVISOR] == os.environ.get(DETACHED):
         return
     with contextlib.suppress(OSError, AttributeError):  # not Linux
         prctl(PR_SET_PDEATHSIG, signal.SIGTERM)

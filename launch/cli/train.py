@@ -16,6 +16,7 @@ from argparse import ArgumentParser, Namespace
 from typing import TYPE_CHECKING
 
 from gosgd.configs import dump
+from gosgd.configs.deprecation import warn_deprecated
 from gosgd.configs.errors import UserError
 from gosgd.launch.argument_parser import NOT_RESUMED, add_config, add_resume
 from gosgd.launch.process_setup import is_worker
@@ -42,6 +43,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--run", action="store_true", help="with --hosts: run the command of this host")
     parser.add_argument("--dry-run", action="store_true", help="check the job without starting it")
     parser.add_argument("--print-config", action="store_true", help="print the configuration with every default")
+    parser.add_argument("--detach", action="store_true", help="deprecated: run in the background; use nohup")
 
 
 def run(given: Namespace) -> int:
@@ -52,11 +54,15 @@ def run(given: Namespace) -> int:
         raise UserError(
             "got --join with CONFIG, key=value or --resume, expected --join RUN_DIR alone: the job has a configuration"
         )
+    if given.detach:
+        warn_deprecated("`--detach`", "`nohup gosgd train ... > train.log 2>&1 &`")
     if given.run and given.hosts is None:
         raise UserError("got --run without --hosts, expected --hosts A,B,C --run on each of these hosts")
     if given.hosts is not None:
-        if given.join is not None or given.dry_run or given.print_config:
-            raise UserError("got --hosts with --join, --dry-run or --print-config, expected --hosts without these")
+        if given.join is not None or given.detach or given.dry_run or given.print_config:
+            raise UserError(
+                "got --hosts with --join, --detach, --dry-run or --print-config, expected --hosts without these"
+            )
         from gosgd.launch.cluster import host_list
 
         return host_list.run(given.hosts, given.config, given.overrides, given.workers, given.resume, given.run)
@@ -71,16 +77,20 @@ def run(given: Namespace) -> int:
         from gosgd.launch.job import worker_main
 
         worker_main.run(given.config, given.overrides, given.resume)
+    from gosgd.launch.detach import Background
     from gosgd.launch.job.fork_server import ForkServer
     from gosgd.launch.job.supervisor import Supervisor
 
+    background = Background() if given.detach else None
     with ForkServer() as fork_server:
         plan, membership = _planned(given)
         if given.join is None and plan.is_finished():
             length = "train.epochs" if plan.run.train.epochs else "train.steps"
             print(f"{plan.directory.path}: the run is finished; raise {length} to continue it")
             return 0
-        return Supervisor(plan, fork_server, membership=membership).run()
+        if background is not None:
+            background.follow(plan)
+        return Supervisor(plan, fork_server, background, membership).run()
 
 
 def _show(given: Namespace) -> int:
