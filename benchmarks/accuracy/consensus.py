@@ -230,7 +230,7 @@ def show_scaling(found: list[dict[str, Any]], dimension: int) -> None:
 
 
 def main(arguments: list[str] | None = None) -> None:
-    """Measure, print, write."""
+    """Run the benchmark and report its results."""
     parser = command_line.parser("accuracy.consensus", __doc__)
     parser.add_argument("--repeats", type=command_line.whole(2), default=200)
     parser.add_argument(

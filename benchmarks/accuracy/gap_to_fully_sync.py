@@ -178,7 +178,7 @@ def show(found: dict[str, list[dict[str, float]]]) -> None:
 
 
 def main(arguments: list[str] | None = None) -> None:
-    """Train, print, write."""
+    """Run the benchmark and report its results."""
     parser = command_line.parser("accuracy.gap_to_fully_sync", __doc__)
     parser.add_argument("--data-root", default="data", metavar="DIR", help="folder of CIFAR-10 (%(default)s)")
     parser.add_argument("--variants", nargs="+", choices=VARIANTS, default=[*VARIANTS], metavar="NAME", help="(all)")
@@ -188,7 +188,8 @@ def main(arguments: list[str] | None = None) -> None:
     machine = report.machine()
     print(report.describe(machine))
     if given.quick:
-        given.seeds, given.steps = 1, 2
+        given.seeds = 1
+        given.steps = 2
     found: dict[str, list[dict[str, float]]] = {}
     with command_line.mistakes(parser):
         known = paired_training.Results(given.results)

@@ -25,7 +25,8 @@ from gosgd.trainers.models import parameter_count
 from gosgd.trainers.models.cnn import CnnConfig
 
 BATCH_SIZE = 128
-SAMPLES, VALIDATION = 10_000, 2_000
+SAMPLES = 10_000
+VALIDATION = 2_000
 EPOCHS = 10.0
 RATES = [0.2, 0.1, 0.07, 0.05, 0.03, 0.02]
 WARM_UP = 0.1
@@ -139,7 +140,7 @@ def show(compared: dict[str, Any]) -> None:
 
 
 def main(arguments: list[str] | None = None) -> None:
-    """Train, print, write."""
+    """Run the benchmark and report its results."""
     parser = command_line.parser("accuracy.maxmin", __doc__)
     parser.add_argument("--data-root", default="data", metavar="DIR", help="folder with the python batches of CIFAR-10")
     parser.add_argument("--epochs", type=command_line.above_zero, default=EPOCHS)

@@ -191,7 +191,7 @@ def show(compared: dict[str, Any], sizes: list[int]) -> None:
 
 
 def main(arguments: list[str] | None = None) -> None:
-    """Train, print, write."""
+    """Run the benchmark and report its results."""
     parser = command_line.parser("accuracy.small_sample", __doc__)
     parser.add_argument("--data-root", default="data", metavar="DIR", help="folder of MNIST's files")
     parser.add_argument("--backgrounds", required=True, metavar="DIR|FILE.npz", help="natural images")

@@ -21,7 +21,8 @@ from gosgd.trainers import models
 from gosgd.trainers.data.stratified_split import stratified_split
 from gosgd.trainers.models.mlp import MlpConfig
 
-BATCH_SIZE, N = 20, 10
+BATCH_SIZE = 20
+N = 10
 GAMMA = 0.01
 RATE = 0.01
 HIDDEN = [256] * 4
@@ -132,7 +133,7 @@ def show(rows: list[paired_training.Row], steps: int) -> None:
 
 
 def main(arguments: list[str] | None = None) -> None:
-    """Train, print, write."""
+    """Run the benchmark and report its results."""
     parser = command_line.parser("accuracy.tabular_data", __doc__)
     parser.add_argument("--tables", type=command_line.some_of(TABLES), default=",".join(TABLES), help="(%(default)s)")
     parser.add_argument(

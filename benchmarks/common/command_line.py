@@ -22,10 +22,10 @@ from gosgd.trainers.data.downloads import MissingFilesError
 
 
 def parser(name: str, description: str | None) -> Parser:
-    """Parser with the options of every benchmark.
+    """Create a parser with the options that every benchmark has.
 
     Args:
-        name: module name within this package.
+        name: name of the benchmark's module within the package `benchmarks`.
     """
     made = Parser(prog=f"python -m benchmarks.{name}", description=description, formatter_class=Help)
     made.add_argument("--json", type=output, metavar="FILE", help="write all measurements to FILE")
@@ -34,7 +34,7 @@ def parser(name: str, description: str | None) -> Parser:
 
 
 def begin(command: Parser, arguments: list[str] | None, **quick: Any) -> tuple[argparse.Namespace, dict[str, Any]]:
-    """Read the options, of which `quick` replaces some with --quick, and print the machine.
+    """Read the options and print the machine. With --quick, the values in `quick` replace those options.
 
     Returns:
         The options and `report.machine()`.
@@ -57,14 +57,14 @@ def mistakes(command: argparse.ArgumentParser) -> Iterator[None]:
 
 
 def told(error: UserError) -> str:
-    """Error message that names the command line option instead of a configuration key."""
+    """Return the error's message, with the command line option in place of a configuration key."""
     if isinstance(error, MissingFilesError):
         return f"{error.sought}\nget the files from {error.home} and name their folder with --data-root"
     return str(error)
 
 
 def output(text: str) -> Path:
-    """Path of an output file, checked before a long measurement starts."""
+    """Check that an output file can be written, before a long measurement starts."""
     path = Path(text)
     place = path if path.exists() else path.parent
     if path.is_dir() or not place.exists() or not os.access(place, os.W_OK):
@@ -73,7 +73,7 @@ def output(text: str) -> Path:
 
 
 def whole(least: int) -> Callable[[str], int]:
-    """Type of a whole number with a minimum."""
+    """Return an argparse type for a whole number with a minimum."""
 
     def read(text: str) -> int:
         if not text.lstrip("+-").isdecimal() or int(text) < least:
@@ -87,7 +87,7 @@ COUNT = whole(1)
 
 
 def wholes(least: int) -> Callable[[str], str]:
-    """Type of comma-separated whole numbers with a minimum."""
+    """Return an argparse type for comma-separated whole numbers with a minimum."""
     read = whole(least)
 
     def check(text: str) -> str:
@@ -99,7 +99,7 @@ def wholes(least: int) -> Callable[[str], str]:
 
 
 def above_zero(text: str) -> float:
-    """A finite number above 0."""
+    """Read a finite number above 0."""
     number = _number(text)
     if not 0 < number < math.inf:
         raise argparse.ArgumentTypeError(f"got {text!r}, expected a number above 0")
@@ -107,7 +107,7 @@ def above_zero(text: str) -> float:
 
 
 def at_least_zero(text: str) -> float:
-    """A finite number, 0 or more."""
+    """Read a finite number of 0 or more."""
     number = _number(text)
     if not 0 <= number < math.inf:
         raise argparse.ArgumentTypeError(f"got {text!r}, expected a number of 0 or more")
@@ -122,7 +122,7 @@ def _number(text: str) -> float:
 
 
 def some_of(names: Iterable[str]) -> Callable[[str], str]:
-    """Type of comma-separated names from a list."""
+    """Return an argparse type for comma-separated names from a list."""
     known = [*names]
 
     def check(text: str) -> str:

@@ -28,12 +28,12 @@ def figure(
     variance: float = 1.0,
     title: str = "Thesis figure 2.3",
 ) -> dict[str, Any]:
-    """Consensus error per dimension of GoSGD and PerSyn at three rates: mean level and deviation over time.
+    """Simulate GoSGD and PerSyn at three rates; return the level of their consensus error and its deviation in time.
 
     Args:
-        path: of the picture, one run beside the mean of many on a linear axis; None for no picture.
-        variance: of an update, in each dimension.
-        title: of the picture.
+        path: file for a picture of one run beside the mean of many. With None, no picture is drawn.
+        variance: variance of an update in each dimension.
+        title: title of the picture.
     """
     report.progress(title)
     settings = Settings(WORKERS, dimension, steps, variance=variance, repeats=repeats, seed=4)
@@ -52,7 +52,7 @@ def figure(
 
 
 def _last_half(result: Result, settings: Settings) -> npt.NDArray[np.float64]:
-    """Error per dimension after each step of the second half, [repeats, steps / 2]."""
+    """Return the error per dimension after each step of the second half, [repeats, steps / 2]."""
     late: npt.NDArray[np.float64] = result.errors[:, result.steps > settings.steps // 2] / settings.dimension
     return late
 
@@ -68,13 +68,16 @@ def _draw(path: Path, title: str, curves: list[tuple[str, float, Result]], setti
             if at != rho:
                 continue
             levels = result.errors / settings.dimension
-            steps, one, mean = result.steps[:shown], levels[0, :shown], levels.mean(0)[:shown]
+            steps = result.steps[:shown]
+            one = levels[0, :shown]
+            mean = levels.mean(0)[:shown]
             deviation = levels.std(0)[:shown]
             late = _last_half(result, settings).mean()
             axis.plot(steps, one, color=colors[name], lw=1.0, label=f"{name}, one run")
             if name == "GoSGD":
                 axis.plot(steps, mean, color="navy", lw=1.8, label=f"{name}, mean of {settings.repeats} runs")
-                low, high = np.maximum(0, mean - deviation), mean + deviation
+                low = np.maximum(0, mean - deviation)
+                high = mean + deviation
                 axis.fill_between(steps, low, high, color=colors[name], alpha=0.15, lw=0, label="its deviation")
             axis.axhline(late, color=colors[name], ls="--", lw=1.2, label=f"{name}, mean of the last half: {late:.4g}")
         axis.set_title(rf"({letter}) $\rho$ = {rho:g}")

@@ -16,7 +16,7 @@ from gosgd.trainers.run_directory import RunDirectory
 
 
 def points(folder: Path, together: bool, batch_size: int) -> list[dict[str, Any]]:
-    """Evaluations of a run in order of time.
+    """Return the evaluations of a run in order of time.
 
     Args:
         together: whether all workers wait while one evaluates.
@@ -32,10 +32,15 @@ def points(folder: Path, together: bool, batch_size: int) -> list[dict[str, Any]
         stops = _stops(logs[0], batch_size)
         for line in (*logs[0], *evaluations):
             line["time"] -= sum(seconds for end, seconds in stops if line["time"] >= end)
-    began, pauses = _start(logs[0], batch_size), _pauses(logs[0], [line["step"] for line in evaluations])
-    found, paused = [], 0.0
+    began = _start(logs[0], batch_size)
+    pauses = _pauses(logs[0], [line["step"] for line in evaluations])
+    found = []
+    paused = 0.0
     for line, pause in zip(evaluations, pauses, strict=True):
-        paused = pause + (paused if together else 0.0)
+        if together:
+            paused += pause
+        else:
+            paused = pause
         there = [entry["loss"] for log in logs for entry in log if entry["step"] == line["step"]]
         found.append(
             {
@@ -53,12 +58,12 @@ def points(folder: Path, together: bool, batch_size: int) -> list[dict[str, Any]
 
 
 def _last_of_each_step(path: Path) -> list[dict[str, Any]]:
-    """Last metrics line of each step; a resumed run repeats the steps after its checkpoint."""
+    """Read the last metrics line of each step, because a resumed run repeats the steps after its checkpoint."""
     return list({line["step"]: line for line in train_command.lines(path)}.values())
 
 
 def _stops(log: list[dict[str, Any]], batch_size: int) -> list[tuple[float, float]]:
-    """End and duration of each time without training, computed from the samples per second in the lines."""
+    """Compute the end and the duration of each time without training from the samples per second in the lines."""
     stops = []
     for before, line in pairwise(log):
         end = line["time"] - (line["step"] - before["step"]) * batch_size / line["samples_per_second"]
@@ -67,13 +72,13 @@ def _stops(log: list[dict[str, Any]], batch_size: int) -> list[tuple[float, floa
 
 
 def _start(log: list[dict[str, Any]], batch_size: int) -> float:
-    """Time of the first step, computed from the samples per second in the first line."""
+    """Compute the time of the first step from the samples per second in the first line."""
     first = log[0]
     return float(first["time"] - first["step"] * batch_size / first["samples_per_second"])
 
 
 def _pauses(log: list[dict[str, Any]], evaluated: list[int]) -> list[float]:
-    """Duration of each evaluation: the additional time until the next line, compared with lines without evaluation.
+    """Estimate the duration of each evaluation from how much later than usual the next line was written.
 
     An evaluation without a following line takes the median of the others.
     """

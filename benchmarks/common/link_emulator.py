@@ -17,7 +17,9 @@ import time
 from collections import deque
 
 _EVERYTHING = 0x0003
-_SOL_PACKET, _VNET_HEADER, _IGNORE_OUTGOING = 263, 15, 23
+_SOL_PACKET = 263
+_VNET_HEADER = 15
+_IGNORE_OUTGOING = 23
 _BUFFER_FORCE = {"in": 33, "out": 32}
 _BUFFER = 64 << 20
 _LARGEST = 1 << 17
@@ -37,8 +39,11 @@ class Direction:
     def __init__(
         self, source: socket.socket, target: socket.socket, delay_s: float, loss: float, bits_per_s: float
     ) -> None:
-        self.source, self._target = source, target
-        self._delay, self._loss, self._pace = delay_s, loss, 8 / bits_per_s if bits_per_s else 0.0
+        self.source = source
+        self._target = target
+        self._delay = delay_s
+        self._loss = loss
+        self._seconds_per_byte = 8 / bits_per_s if bits_per_s else 0.0
         self._waiting: deque[tuple[float, bytes]] = deque()
         self._free = 0.0
         self._chance = random.Random(0)
@@ -54,7 +59,7 @@ class Direction:
                 continue
             if self._free - now > _QUEUE_S:
                 continue
-            self._free = max(self._free, now) + len(frame) * self._pace
+            self._free = max(self._free, now) + len(frame) * self._seconds_per_byte
             self._waiting.append((self._free + self._delay, frame))
 
     def send(self, now: float) -> None:
@@ -66,7 +71,7 @@ class Direction:
                 continue  # the interface is down, or its queue is full
 
     def due(self) -> float:
-        """Time at which the next frame is due."""
+        """Return the time at which the next frame is due."""
         return self._waiting[0][0] if self._waiting else float("inf")
 
 
@@ -84,7 +89,8 @@ def _tap(interface: str) -> socket.socket:
 def main(one: str, other: str, delay_s: float, loss: float, bits_per_s: float) -> None:
     """Forward frames until killed."""
     ctypes.CDLL(None).prctl(_PARENT_DEATH_SIGNAL, signal.SIGKILL)
-    here, there = _tap(one), _tap(other)
+    here = _tap(one)
+    there = _tap(other)
     directions = [Direction(here, there, delay_s, loss, bits_per_s), Direction(there, here, 0.0, 0.0, bits_per_s)]
     poll = select.poll()
     for direction in directions:

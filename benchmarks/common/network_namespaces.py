@@ -12,12 +12,15 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-_CLONE_NEWNS, _CLONE_NEWNET, _MS_REC, _MS_PRIVATE = 0x20000, 0x40000000, 0x4000, 1 << 18
+_CLONE_NEWNS = 0x20000
+_CLONE_NEWNET = 0x40000000
+_MS_REC = 0x4000
+_MS_PRIVATE = 1 << 18
 _LINK_EMULATOR = Path(__file__).parent / "link_emulator.py"
 
 
 def why_none() -> str:
-    """Reason why network namespaces are unavailable; empty if they work."""
+    """Return why network namespaces are unavailable, or an empty string if they work."""
     if not shutil.which("ip") or os.geteuid():
         return "network namespaces need the command ip, and root"
     name = f"gosgd-{secrets.token_hex(4)}"
@@ -67,7 +70,7 @@ class Network:
         return f"{self._tag}v{host}"
 
     def inside(self, host: int) -> list[str]:
-        """Command prefix that runs a command on a host."""
+        """Return the command prefix that runs a command on a host."""
         return ["ip", "netns", "exec", self.names[host]]
 
     def cut(self, host: int) -> None:
@@ -79,10 +82,10 @@ class Network:
         _ip("link", "set", self._port(host), "up")
 
     def shape(self, host: int, delay_ms: float = 0.0, loss: float = 0.0, mbits_per_s: float = 0.0) -> None:
-        """Add delay and loss to the frames that a host sends, and limit its bandwidth; once per host.
+        """Add delay and loss to the frames that a host sends, and limit its bandwidth. Call it once per host.
 
         Args:
-            loss: fraction of the frames.
+            loss: fraction of the frames that are dropped.
         """
         rate = ["rate", f"{mbits_per_s:g}mbit"] if mbits_per_s else []
         netem = ["netem", "limit", "100000", "delay", f"{delay_ms:g}ms", "loss", f"{100 * loss:g}%", *rate]
@@ -97,7 +100,8 @@ class Network:
             self._emulate(host, delay_ms / 1e3, loss, 1e6 * mbits_per_s)
 
     def _emulate(self, host: int, *how: float) -> None:
-        outer, inner = f"{self._tag}o{host}", f"{self._tag}i{host}"
+        outer = f"{self._tag}o{host}"
+        inner = f"{self._tag}i{host}"
         _ip("link", "set", self._port(host), "nomaster")
         _ip("link", "add", outer, "type", "veth", "peer", "name", inner)
         _ip("link", "set", inner, "up")

@@ -31,7 +31,7 @@ class Results:
     """Results by key; each is saved as soon as it is computed.
 
     Args:
-        path: JSON lines file; results in it are not computed again. None: nothing is saved.
+        path: JSON lines file; results in it are not computed again. With None, nothing is saved.
 
     Raises:
         UserError: the file has another content.
@@ -116,7 +116,8 @@ def fit(
         if not order:
             shuffled = torch.randperm(len(x), generator=generator)
             order = list(shuffled.split(batch_size))  # type: ignore[no-untyped-call, unused-ignore]
-            order = order[:-1] if len(order) > 1 and len(order[-1]) < batch_size else order
+            if len(order) > 1 and len(order[-1]) < batch_size:
+                order.pop()
         at = order.pop().to(x.device)
         batch = x[at] if augment is None else augment(x[at], generator)
         if schedule is not None:
@@ -134,7 +135,7 @@ def fit(
 
 @torch.no_grad()
 def accuracy(model: nn.Module, x: Tensor, y: Tensor) -> float:
-    """Fraction of correctly classified samples, in evaluation mode."""
+    """Compute the fraction of correctly classified samples, in evaluation mode."""
     model.eval()
     right = [
         (model(x[at : at + EVALUATED]).argmax(1) == y[at : at + EVALUATED]).sum() for at in range(0, len(x), EVALUATED)
@@ -143,7 +144,7 @@ def accuracy(model: nn.Module, x: Tensor, y: Tensor) -> float:
 
 
 def groups(model: nn.Module, regularizer: Regularizer | None, weight_decay: float = 0.0) -> list[dict[str, Any]]:
-    """Parameter groups: the model, and the parameters of the regularizer without weight decay."""
+    """Return the parameter groups of the model and of the regularizer; the latter has no weight decay."""
     made: list[dict[str, Any]] = [{"params": list(model.parameters()), "weight_decay": weight_decay}]
     if regularizer is not None and (learned := list(regularizer.parameters())):
         made.append({"params": learned, "weight_decay": 0.0})
@@ -151,13 +152,13 @@ def groups(model: nn.Module, regularizer: Regularizer | None, weight_decay: floa
 
 
 def paired(differences: Iterable[float]) -> dict[str, Any]:
-    """Mean and standard deviation of the differences between variants with the same seed."""
+    """Compute the mean and the standard deviation of the differences between variants with the same seed."""
     found = list(differences)
     spread = statistics.stdev(found) if len(found) > 1 else None
     return {"differences": found, "mean": statistics.fmean(found), "stdev": spread, "pairs": len(found)}
 
 
 def points(difference: dict[str, Any]) -> str:
-    """A paired difference in percentage points: `mean ± standard deviation`."""
+    """Format a paired difference in percentage points, as `mean ± standard deviation`."""
     spread = "" if difference["stdev"] is None else f" ± {100 * difference['stdev']:.1f}"
     return f"{100 * difference['mean']:+.1f}{spread}"

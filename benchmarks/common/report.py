@@ -29,13 +29,13 @@ class Spread(NamedTuple):
     high: float
 
     def text(self, digits: int = 3, scale: float = 1.0) -> str:
-        """`median [first quartile, third quartile]`, each times `scale`."""
+        """Format the values as `median [first quartile, third quartile]`, each multiplied by `scale`."""
         median, low, high = (f"{value * scale:.{digits}f}" for value in self)
         return f"{median} [{low}, {high}]"
 
 
 def spread(values: Iterable[float]) -> Spread:
-    """Median and quartiles of at least one value."""
+    """Compute the median and the quartiles of at least one value."""
     found = sorted(values)
     assert found, "nothing was measured"
     if len(found) == 1:
@@ -45,7 +45,7 @@ def spread(values: Iterable[float]) -> Spread:
 
 
 def machine() -> dict[str, Any]:
-    """Hardware, versions and initial load of the machine."""
+    """Return the hardware, the versions and the present load of the machine."""
     return {
         "cpu": _processor(),
         "cpus": os.cpu_count(),
@@ -69,7 +69,7 @@ def _processor() -> str:
 
 
 def describe(found: dict[str, Any]) -> str:
-    """Description of the machine in one line."""
+    """Describe the machine in one line."""
     load = found["load_average"][0]
     return (
         f"{found['cpu']}, {found['cpus_allowed']} of {found['cpus']} CPUs, torch {found['torch']},"
@@ -78,14 +78,14 @@ def describe(found: dict[str, Any]) -> str:
 
 
 def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    """Text table with padded columns; the first is left-aligned, the others right-aligned."""
+    """Format a text table whose first column is left-aligned and whose other columns are right-aligned."""
     lines = [header, *rows]
     rule = ["-" * max(map(len, column)) for column in zip(*lines, strict=True)]
     return output.table([header, rule, *lines[1:]])
 
 
 def grid(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    """Markdown table."""
+    """Format a Markdown table."""
     return "\n".join(f"| {' | '.join(line)} |" for line in [header, ["---"] * len(header), *rows])
 
 

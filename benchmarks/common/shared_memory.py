@@ -23,7 +23,9 @@ def job_directories(count: int, workers: int) -> Iterator[list[JobDirectory]]:
 
 
 class SharedCounters:
-    """64-bit counters in shared memory, each with one writer: progress of workers that have no barrier.
+    """64-bit counters in shared memory, through which workers without a barrier report their progress.
+
+    Each counter has one writer.
 
     Args:
         path: file of the counters; the first process creates it.
@@ -47,5 +49,5 @@ class SharedCounters:
         return self._words[index]
 
     def reached(self, value: int) -> bool:
-        """Whether every counter is at least `value`."""
+        """Return whether every counter is at least `value`."""
         return min(self._words) >= value

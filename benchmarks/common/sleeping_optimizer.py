@@ -16,7 +16,7 @@ class SleepingSGD(torch.optim.SGD):
     A job selects it with `optimizer: {name: 'benchmarks.common.sleeping_optimizer:SleepingSGD', sleep_s: 0.1}`.
 
     Args:
-        params: as of any optimizer.
+        params: parameters to optimize.
         lr: learning rate.
         sleep_s: seconds a step sleeps; a list has one value for each worker.
     """

@@ -11,7 +11,8 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
-TRAIN, TEST = 400, 100
+TRAIN = 400
+TEST = 100
 
 Images = npt.NDArray[np.uint8]
 Labels = npt.NDArray[np.int64]
@@ -21,7 +22,7 @@ def write(folder: Path) -> Path:
     """Write CIFAR-10, CIFAR-100, SVHN and MNIST with a few hundred images, natural images, and a table.
 
     Returns:
-        A folder to give as `data.root`; in it lie `backgrounds.npz` and `table.npz`.
+        The folder to give as `data.root`. It also contains `backgrounds.npz` and `table.npz`.
     """
     folder.mkdir(parents=True, exist_ok=True)
     _cifar(folder / "cifar-10-batches-py", [f"data_batch_{n}" for n in range(1, 6)], "test_batch", "labels", 10)
@@ -36,7 +37,7 @@ def write(folder: Path) -> Path:
 
 
 def images(count: int, classes: int, side: int, channels: int, seed: int) -> tuple[Images, Labels]:
-    """Images [N, C, H, W] and their classes [N]."""
+    """Generate images [N, C, H, W] and their classes [N]."""
     generator = np.random.default_rng(seed)
     labels = np.arange(count) % classes
     x = generator.integers(0, 120, (count, channels, side, side), np.uint8)

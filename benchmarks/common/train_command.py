@@ -22,7 +22,7 @@ Settings = dict[str, Any]
 
 
 def recipe(name: str) -> Settings:
-    """Settings of a recipe, as input for `train`."""
+    """Return the settings of a recipe, as input for `train`."""
     return load(name, [], Run).data
 
 
@@ -36,7 +36,8 @@ class Training:
 
     def __init__(self, settings: Settings, workers: int, folder: Path, resume: bool = False) -> None:
         self.folder = folder
-        config, self._log = folder.with_name(f"{folder.name}.yaml"), folder.with_name(f"{folder.name}.log")
+        config = folder.with_name(f"{folder.name}.yaml")
+        self._log = folder.with_name(f"{folder.name}.log")
         folder.parent.mkdir(parents=True, exist_ok=True)
         # JSON is YAML; the run options are the recipe's, and the folder is the one given here.
         config.write_text(json.dumps(settings | {"run": {**settings.get("run", {}), "dir": str(folder.resolve())}}))
@@ -49,7 +50,8 @@ class Training:
             "--workers",
             str(workers),
         ]
-        self._command += ["--resume", "auto"] if resume else []
+        if resume:
+            self._command += ["--resume", "auto"]
         with self._log.open("w") as output:
             self._process = subprocess.Popen(
                 self._command,
@@ -61,7 +63,7 @@ class Training:
             )
 
     def ended(self) -> bool:
-        """Whether the process has ended."""
+        """Return whether the process has ended."""
         return self._process.poll() is not None
 
     def summary(self) -> dict[str, Any]:
@@ -88,7 +90,7 @@ class Training:
 
 
 def train(settings: Settings, workers: int, folder: Path) -> dict[str, Any]:
-    """Run `gosgd train` and return the summary of the run; arguments and errors as for `Training`."""
+    """Run `gosgd train` and return the summary of the run. `Training` describes the arguments."""
     training = Training(settings, workers, folder)
     try:
         return training.summary()
@@ -97,7 +99,7 @@ def train(settings: Settings, workers: int, folder: Path) -> dict[str, Any]:
 
 
 def lines(path: Path) -> list[dict[str, Any]]:
-    """Lines of a metrics file."""
+    """Read the lines of a metrics file."""
     return [_numbers(json.loads(line)) for line in path.read_text().splitlines()]
 
 

@@ -27,9 +27,15 @@ from gosgd.launch.job.plan import make_plan
 from gosgd.launch.job.supervisor import Supervisor
 from gosgd.trainers.config import Run
 
-WORKERS, MINUTES, STEP_S, RHO = 16, 30.0, 0.1, 0.4
-KILLS, STOPS, LOSSES = 40, 15, 7
-STOP_S, LOST_AT_ONCE = 5.0, 3
+WORKERS = 16
+MINUTES = 30.0
+STEP_S = 0.1
+RHO = 0.4
+KILLS = 40
+STOPS = 15
+LOSSES = 7
+STOP_S = 5.0
+LOST_AT_ONCE = 3
 SEEDS = 4
 DISTURBED_SHARE = 0.95
 """Fraction of the time with faults; the rest shows the recovery from the last ones."""
@@ -104,7 +110,7 @@ def show(found: dict[str, Any]) -> None:
 
 
 def main(arguments: list[str] | None = None) -> None:
-    """Measure, print, write."""
+    """Run the benchmark and report its results."""
     parser = command_line.parser("faults.disturbed_job", __doc__)
     parser.add_argument("--workers", type=command_line.whole(2), default=WORKERS)
     parser.add_argument("--minutes", type=command_line.above_zero, default=MINUTES)

@@ -29,7 +29,8 @@ from gosgd.gossip.queue.mass import TOTAL
 from gosgd.gossip.queue.mass_audit import audit
 from gosgd.launch.worker_pool import WorkerPool
 
-WORKERS, STOPPED = 8, 3
+WORKERS = 8
+STOPPED = 3
 RHO = 0.4
 STEP_S = 0.005
 PHASES = ["undisturbed", "stopped", "resumed"]
@@ -248,7 +249,7 @@ def show(found: dict[str, Any]) -> None:
 
 
 def main(arguments: list[str] | None = None) -> None:
-    """Measure, print, write."""
+    """Run the benchmark and report its results."""
     parser = command_line.parser("faults.stopped_workers", __doc__)
     parser.add_argument("--workers", type=command_line.whole(3), default=WORKERS)
     parser.add_argument("--stopped", type=command_line.COUNT, default=STOPPED)

@@ -45,7 +45,7 @@ def devices(device: torch.device) -> dict[str, Any]:
 
 
 def main(arguments: list[str] | None = None) -> None:
-    """Measure, print, write."""
+    """Run the benchmark and report its results."""
     parser = command_line.parser("gpu", __doc__)
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=list(PARTS))
     parser.add_argument(

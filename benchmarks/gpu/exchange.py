@@ -47,7 +47,8 @@ class Worker:
     ) -> None:
         self._device = torch.device(kind, 0) if kind != "cpu" else torch.device("cpu")
         jobs = [Job(rank, workers, rank, directory, supervised=True) for directory in directories]
-        self._rank, self._counters = rank, SharedCounters(directories[0].path / "counters", workers)
+        self._rank = rank
+        self._counters = SharedCounters(directories[0].path / "counters", workers)
         chosen = NETWORKS[network]
         model = chosen.build().to(self._device)
         none, parallel, gossiped = (copy.deepcopy(model) for _ in range(3))

@@ -37,7 +37,8 @@ LEARNING_RATE = {"200k": 0.05, "7m": 0.02}
 TARGET = 0.5
 """Training loss; it starts at 2.3."""
 SLOWED = 5.0
-PAIRS, TURN = 5, 20
+PAIRS = 5
+TURN = 20
 LIMIT_S = 180.0
 PAGE = Path(__file__).parents[2] / "docs" / "other_libraries.md"
 QUICK = {"engines": "none,gosgd,persyn,ddp,averager", "models": "200k", "rounds": 1, "steps": 40, "patience": 5.0}
@@ -132,7 +133,7 @@ def _kept(path: Path) -> dict[str, Any]:
 
 
 def main(arguments: list[str] | None = None) -> None:
-    """Measure, print, write."""
+    """Run the benchmark and report its results."""
     parser = command_line.parser("other_libraries", __doc__)
     parser.add_argument(
         "--environments", type=Path, metavar="DIR", help="folder for the virtual environments of the libraries"

@@ -14,8 +14,11 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
-_TASK, _PHASES, _STEPS = "task.json", "phases", "steps"
-MODEL, DATA = "model.pt", "data.npz"
+_TASK = "task.json"
+_PHASES = "phases"
+_STEPS = "steps"
+MODEL = "model.pt"
+DATA = "data.npz"
 
 Steps = npt.NDArray[np.float64]
 """Steps of a worker, one per row: end of the step in seconds of the monotonic clock, training loss."""

@@ -29,7 +29,9 @@ ROOT = Path(__file__).parents[2]
 _POLL_S = 0.002
 _KILLED_S = 5.0
 _START_S = 120.0
-FINISHED, HANGS, FAILED = "goes on", "hangs", "ends with an error"
+FINISHED = "goes on"
+HANGS = "hangs"
+FAILED = "ends with an error"
 
 
 @dataclass
@@ -179,7 +181,8 @@ def _watch(
         done = [name for name in codes if (folder / RESULT.format(rank=name)).is_file()]
         failed = next((name for name, code in codes.items() if code and name not in done), None)
         if failed is not None:
-            job_result.outcome, job_result.message = FAILED, _last_line(folder / f"{failed}.log")
+            job_result.outcome = FAILED
+            job_result.message = _last_line(folder / f"{failed}.log")
             return job_result
         if len(done) == len(processes) - task.needs_server and all(codes[name] is not None for name in done):
             return job_result
@@ -188,7 +191,8 @@ def _watch(
             seen, moved = made, now
         training = step_log.count(0) < task.steps and step_log.reached(STARTED)
         if training and now - moved > patience_s:
-            job_result.outcome, job_result.message = HANGS, f"no step for {patience_s:.0f} s, then stopped"
+            job_result.outcome = HANGS
+            job_result.message = f"no step for {patience_s:.0f} s, then stopped"
             return job_result
         if now - began > limit_s or (now - began > _START_S and not step_log.reached(STARTED)):
             job_result.outcome = HANGS

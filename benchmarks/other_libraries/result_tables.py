@@ -10,7 +10,9 @@ from benchmarks.common.report import Spread, grid, spread, table
 from benchmarks.other_libraries.engine_table import BY_NAME
 from benchmarks.other_libraries.job_processes import FINISHED
 
-PLAIN, SLOW, KILLED = "plain", "slow", "killed"
+PLAIN = "plain"
+SLOW = "slow"
+KILLED = "killed"
 SCENARIOS = {
     PLAIN: "all workers alike",
     SLOW: "a step of the last worker takes five times as long",
@@ -38,13 +40,11 @@ def step_over_none(runs: Runs) -> Spread | None:
     return spread(found) if found else None
 
 
-STEP, SAMPLES, TARGET, GAP, KEPT = (
-    "step over none",
-    "samples/s",
-    "s to the target",
-    "longest gap, s",
-    "samples/s kept",
-)
+STEP = "step over none"
+SAMPLES = "samples/s"
+TARGET = "s to the target"
+GAP = "longest gap, s"
+KEPT = "samples/s kept"
 SCALE: dict[str, tuple[Measure, int, Callable[..., str]]] = {
     STEP: (step_over_none, 3, min),
     SAMPLES: (_of("samples_per_s"), 0, max),

@@ -32,7 +32,8 @@ from benchmarks.other_libraries.job_files import DATA, MODEL, StepLog, Task
 RESULT = "result-{rank}.json"
 EXIT = "exit-"
 """Prefix of the files with the exit codes of the processes."""
-READY, STARTED = 1, 2
+READY = 1
+STARTED = 2
 _PARENT_DEATH_SIGNAL = 1  # PR_SET_PDEATHSIG of Linux's prctl
 _CLOSING_S = 5
 _POLL_S = 0.01
@@ -42,7 +43,10 @@ class Loop:
     """Training loop with an engine; the batches depend only on the rank."""
 
     def __init__(self, engine: Engine, x: torch.Tensor, y: torch.Tensor, batch_size: int, rank: int) -> None:
-        self._engine, self._x, self._y, self._size = engine, x, y, batch_size
+        self._engine = engine
+        self._x = x
+        self._y = y
+        self._size = batch_size
         self._generator = torch.Generator().manual_seed(1000 + rank)
 
     def step(self) -> float:

@@ -58,7 +58,9 @@ class Workplace:
     """
 
     def __init__(self, folder: Path, root: Path, backgrounds: Path | None, earlier: Iterable[Row] = ()) -> None:
-        self.folder, self._root, self._backgrounds = folder, root, backgrounds
+        self.folder = folder
+        self._root = root
+        self._backgrounds = backgrounds
         self._earlier = {row["checksum"]: row for row in earlier if "checksum" in row}
 
     def known(self, task: Task) -> Row | None:

@@ -41,7 +41,12 @@ def render(name: str, recipe: Recipe, found: Found) -> str:
 
 def _places(recipe: Recipe) -> str:
     data = {key for change in (recipe.job, *recipe.rows.values()) for key in change.get("data", {})}
-    return " --data-root DIR" * bool(data & {"root", "path"}) + " --backgrounds IMAGES" * ("backgrounds" in data)
+    options = ""
+    if data & {"root", "path"}:
+        options += " --data-root DIR"
+    if "backgrounds" in data:
+        options += " --backgrounds IMAGES"
+    return options
 
 
 def _measured(found: Found) -> str:

@@ -72,7 +72,9 @@ class Worker:
         meeting = directories[0]
         jobs = [Job(rank, workers, rank, directory, supervised=True) for directory in directories]
         jobs[0].process_group(torch.device("cpu"))
-        self._rank, self._workers, self._meeting = rank, workers, meeting
+        self._rank = rank
+        self._workers = workers
+        self._meeting = meeting
         self._counters = SharedCounters(meeting.path / "counters", workers)
         self._network = NETWORKS[network]
         model = self._network.build()
@@ -140,7 +142,8 @@ class Idle:
     """Gossip worker that never sends."""
 
     def __init__(self, rank: int, workers: int, directory: JobDirectory) -> None:
-        self._rank, model = rank, NETWORKS["200k"].build()
+        self._rank = rank
+        model = NETWORKS["200k"].build()
         self._exchange = gosgd.GoSGD(model, job=Job(rank, workers, rank, directory, supervised=True), rho=0.0)
 
     def start(self) -> None:
@@ -240,7 +243,7 @@ def show(found: dict[str, Any]) -> None:
 
 
 def main(arguments: list[str] | None = None) -> None:
-    """Measure, print, write."""
+    """Run the benchmark and report its results."""
     parser = command_line.parser("speed.exchange", __doc__)
     parser.add_argument(
         "--models", type=command_line.some_of(NETWORKS), default="200k,7m,25m", help=f"of {', '.join(NETWORKS)}"

@@ -41,7 +41,8 @@ RATES = {"0.1": 0.1, "0.4": 0.4, "1": 1.0}
 WIRES = ["float32", "bfloat16"]
 FLOORS = {f"socket {wire}": getattr(torch, wire) for wire in WIRES}
 VARIANTS = ["none", "ddp", *FLOORS, *(f"{wire} {rate}" for wire in WIRES for rate in RATES)]
-DELAY_MS, MBITS_PER_S = 20.0, 1000.0
+DELAY_MS = 20.0
+MBITS_PER_S = 1000.0
 METHODS: dict[str, dict[str, Any]] = {
     "gossip": {"rho": 0.1},
     "gossip, bfloat16": {"rho": 0.1, "wire_dtype": "bfloat16"},
@@ -50,8 +51,10 @@ METHODS: dict[str, dict[str, Any]] = {
 }
 TARGET = 0.1
 HIDDEN = {"7m": [2600, 2600], "200k": [400, 400]}
-_RATE, _LOOK_EVERY = 0.05, 5
-_KEY, _WARM_UP = b"of this benchmark", 10
+_RATE = 0.05
+_LOOK_EVERY = 5
+_KEY = b"of this benchmark"
+_WARM_UP = 10
 HEADER = ["variant", "step ms", "over none", "baseline at rho", "exchange, us per step", "merged per step"]
 _NAMES = {"ddp": "DDP over gloo"} | {f"socket {wire}": f"baseline, {wire}, every step" for wire in WIRES}
 
@@ -80,7 +83,9 @@ class Worker:
         os.environ |= {"GLOO_SOCKET_IFNAME": "eth0", "UCX_TLS": "tcp", "UCX_NET_DEVICES": "eth0"}
         self._store = TCPStore(address, PORT, WORKERS, rank == 0, timedelta(seconds=60))
         dist.init_process_group("gloo", store=PrefixStore("group", self._store), rank=rank, world_size=WORKERS)
-        self._rank, self._name, self._batch = rank, network, batch
+        self._rank = rank
+        self._name = network
+        self._batch = batch
         self._counters = SharedCounters(directories[0][0].path / "counters", WORKERS)
         self._directories = [places[rank] for places in directories]
         self._network = NETWORKS[network]
@@ -275,7 +280,7 @@ def race(network: str, seeds: int, target: float, longest_s: float) -> dict[str,
 
 
 def main(arguments: list[str] | None = None) -> None:
-    """Measure, print, write."""
+    """Run the benchmark and report its results."""
     parser = command_line.parser("speed.hosts", __doc__)
     parser.add_argument("--model", default="7m", choices=list(HIDDEN))
     parser.add_argument("--batch", type=command_line.COUNT, default=BATCH_SIZE, help="batch size")

@@ -39,7 +39,8 @@ class Worker:
         job = Job(rank, workers, rank, directory, supervised=True)
         self._gossip = None if options is None else gosgd.GoSGD(model, job=job, rho=rho, **options)
         self._loop = Loop(model, built.shape, rank, exchange=None if self._gossip is None else self._gossip.step)
-        self._directory, self._workers = directory.path, workers
+        self._directory = directory.path
+        self._workers = workers
 
     def run(self, steps: int) -> dict[str, Any]:
         """Train; return the seconds of every step and exchange, the memory relative to the weights, and the counts."""
@@ -88,7 +89,7 @@ def show(found: dict[str, Any]) -> None:
 
 
 def main(arguments: list[str] | None = None) -> None:
-    """Measure, print, write."""
+    """Run the benchmark and report its results."""
     parser = command_line.parser("speed.memory", __doc__)
     parser.add_argument("--model", choices=NETWORKS, default="124m")
     parser.add_argument("--workers", type=command_line.whole(2), default=2)

@@ -177,7 +177,7 @@ def show(name: str, case: Case, batch: int, found: dict[str, Any]) -> None:
 
 
 def main(arguments: list[str] | None = None) -> None:
-    """Measure, print, write."""
+    """Run the benchmark and report its results."""
     parser = command_line.parser("speed.regularizers", __doc__)
     parser.add_argument("--models", nargs="+", choices=CASES, default=list(CASES))
     parser.add_argument("--rounds", type=command_line.COUNT, help="steps per variant (default: about two minutes)")

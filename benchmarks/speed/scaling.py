@@ -35,7 +35,8 @@ PAGE = Path(__file__).parents[2] / "docs" / "scaling.md"
 SIZES = [10, 1_000, 100_000]
 SIMULATED = [10, 1_000, 1_000_000]
 ROUNDS = {0.1: 20, 0.4: 10}
-PARAMETERS, STEP_S = 25_000_000, 0.2
+PARAMETERS = 25_000_000
+STEP_S = 0.2
 _TAU = 100
 
 

@@ -56,7 +56,9 @@ class Worker:
             os.sched_setaffinity(0, {cpu})
         synchronous, gossiping = (Job(rank, 2, rank, place, supervised=True) for place in directories)
         synchronous.process_group(torch.device("cpu"))
-        self._rank, self._rounds_done, self._round = rank, SharedCounters(directories[0].path / "counters", 2), 0
+        self._rank = rank
+        self._rounds_done = SharedCounters(directories[0].path / "counters", 2)
+        self._round = 0
         network = NETWORKS["200k"]
         models = {method: copy.deepcopy(network.build()) for method in METHODS}
         together = gosgd.FullySync(models["fully_sync"], job=synchronous)
@@ -201,7 +203,9 @@ def show_jobs(jobs: list[dict[str, Any]]) -> None:
         seconds = spread(one["seconds"] / other["seconds"] for one, other in pairs)
         points = spread(100 * (one["accuracy"] - other["accuracy"]) for one, other in pairs)
         ends = [[line["job_step"] for line in job["last"]] for job in gossip]
-        name = ", ".join(map(str, paces)) + killed * ", the last one is killed once"
+        name = ", ".join(map(str, paces))
+        if killed:
+            name += ", the last one is killed once"
         own_steps = ", ".join(str(line["step"]) for line in gossip[0]["last"])
         apart = max(max(steps) - min(steps) for steps in ends)
         rows.append([name, seconds.text(2), points.text(2), own_steps, str(apart)])
@@ -211,7 +215,7 @@ def show_jobs(jobs: list[dict[str, Any]]) -> None:
 
 
 def main(arguments: list[str] | None = None) -> None:
-    """Measure, print, write."""
+    """Run the benchmark and report its results."""
     parser = command_line.parser("speed.slow_worker", __doc__)
     parser.add_argument("--rounds", type=command_line.COUNT, default=20)
     parser.add_argument(

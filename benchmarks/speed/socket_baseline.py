@@ -21,8 +21,10 @@ class SocketExchange:
     """
 
     def __init__(self, vector: torch.Tensor, dtype: torch.dtype, peer: socket.socket) -> None:
-        self._vector, self._peer = vector, peer
-        self._mine, self._theirs = torch.empty_like(vector, dtype=dtype), torch.empty_like(vector, dtype=dtype)
+        self._vector = vector
+        self._peer = peer
+        self._mine = torch.empty_like(vector, dtype=dtype)
+        self._theirs = torch.empty_like(vector, dtype=dtype)
         self._pool = ThreadPoolExecutor(1)
 
     def exchange(self) -> None:

@@ -54,8 +54,10 @@ class PlainLoop:
 
     def __init__(self, model: nn.Module, source: TensorSource, batch_size: int) -> None:
         device = next(model.parameters()).device
-        self.x, self.y = source.x.to(device).float().div_(255).sub_(0.5), source.labels.to(device)
-        self.model, self.batch_size = model, batch_size
+        self.x = source.x.to(device).float().div_(255).sub_(0.5)
+        self.y = source.labels.to(device)
+        self.model = model
+        self.batch_size = batch_size
         self.optimizer = torch.optim.SGD(model.parameters(), lr=_LEARNING_RATE, fused=True)
         self.order = torch.empty(0, dtype=torch.long)
         self.at = 0
@@ -63,7 +65,8 @@ class PlainLoop:
     def batch(self) -> tuple[Tensor, Tensor]:
         """Next batch in random order."""
         if self.at + self.batch_size > len(self.order):
-            self.order, self.at = torch.randperm(len(self.y), device=self.y.device), 0
+            self.order = torch.randperm(len(self.y), device=self.y.device)
+            self.at = 0
         here = self.order[self.at : self.at + self.batch_size]
         self.at += self.batch_size
         return self.x[here], self.y[here]
@@ -166,7 +169,7 @@ def show(found: dict[str, Any]) -> None:
 
 
 def main(arguments: list[str] | None = None) -> None:
-    """Measure, print, write."""
+    """Run the benchmark and report its results."""
     parser = command_line.parser("speed.trainer", __doc__)
     parser.add_argument("--rounds", type=command_line.COUNT, default=40)
     parser.add_argument("--steps", type=command_line.COUNT, default=50, help="steps per round of each loop")
