@@ -66,6 +66,48 @@ wait_for() {
     wait "$1"
 }
 
+run_is_finished() {
+    local summary=$run/final/summary.json
+    [[ $summary -nt $run/launch.yaml ]] && grep -q '"interrupted": false' "$summary"
+}
+
+{% if job.gossip_between_nodes %}
+# With --no-kill SLURM only removes a failed node from the job. If this script ran there, nothing would pass on the
+# signal or requeue the job. So every node asks once a minute whether the batch host still belongs to the running job.
+export batch_host=$SLURMD_NODENAME
+# shellcheck disable=SC2329  # called by the shells that srun starts
+batch_host_has_failed() {
+    local nodes
+    nodes=$(squeue --noheader --jobs="$SLURM_JOB_ID" --states=RUNNING --format=%N) && [[ -n $nodes ]] || return 1
+    nodes=$(scontrol show hostnames "$nodes") || return 1
+    ! grep -qxF "$batch_host" <<< "$nodes"
+}
+
+# shellcheck disable=SC2329
+signal_if_batch_host_fails() {
+    while sleep 60; do
+        if batch_host_has_failed; then
+            kill -USR2 "$1"
+        fi
+    done
+}
+
+# shellcheck disable=SC2329
+release_job_if_batch_host_has_failed() {
+    batch_host_has_failed || return 0
+    sleep {{ 60 + given.signal_before }}  # until the other nodes have noticed it too, and have saved
+    batch_host_has_failed || return 0  # the job has been cancelled, or another node has released it
+    if run_is_finished; then
+        echo "job $SLURM_JOB_ID: $batch_host has failed; the run is finished"
+        scancel "$SLURM_JOB_ID"
+    else
+        echo "job $SLURM_JOB_ID: $batch_host has failed; back to the queue"
+        scontrol requeue "$SLURM_JOB_ID"
+    fi
+}
+export -f run_is_finished batch_host_has_failed signal_if_batch_host_fails release_job_if_batch_host_has_failed
+
+{% endif %}
 # shellcheck disable=SC2329  # called by the shells that srun starts
 # Runs on each node. The signal goes to the workers, which are children of torchrun: they save and end. torchrun
 # ignores the signal, which would end it at once, and ends after its workers.
@@ -77,7 +119,17 @@ node() {
     torchrun=$!
 {% set end = ' || kill -KILL "$torchrun" 2> /dev/null' if job.gossip_between_nodes else "" %}
     trap 'pkill -USR2 -P "$torchrun"{{ end }}' USR2 TERM
+{% if job.gossip_between_nodes %}
+    signal_if_batch_host_fails $$ &
+    watcher=$!
     wait_for "$torchrun"
+    code=$?
+    kill "$watcher" 2> /dev/null
+    release_job_if_batch_host_has_failed
+    return "$code"
+{% else %}
+    wait_for "$torchrun"
+{% endif %}
 }
 export -f start_torchrun wait_for node
 
@@ -92,8 +144,7 @@ trap : TERM
 wait_for "$step"
 code=$?
 
-summary=$run/final/summary.json
-if [[ $summary -nt $run/launch.yaml ]] && grep -q '"interrupted": false' "$summary"; then
+if run_is_finished; then
     echo "job $SLURM_JOB_ID: the run is finished"
     exit 0
 fi

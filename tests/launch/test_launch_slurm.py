@@ -68,6 +68,32 @@ SLEEP = """\
 #!/bin/bash
 command -p sleep 1  # in place of 5 s between two signals, which outlive the job
 """
+# For the failure of the batch host. The task of the second node is in a process group of its own, and survives srun.
+SRUN_OF_SECOND_NODE = """\
+#!/bin/bash
+while [[ $1 == --* ]]; do shift; done
+SLURM_NODEID=1 setsid "$@" &
+wait
+"""
+# Lists the nodes of the job if it is in the requested state, and fails like squeue without a controller if it has none.
+SQUEUE = """\
+#!/bin/bash
+echo >> asked
+read -r state nodes < state || exit 1
+if [[ $* != *--states=* || $* == *--states=$state* ]]; then echo "$nodes"; fi
+"""
+TORCHRUN_WITH_ONE_WORKER = f"""\
+#!{sys.executable}
+import os, pathlib, signal
+if os.fork():
+    os.wait()
+else:
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR2])
+    signal.signal(signal.SIGUSR2, signal.SIG_DFL)
+    pathlib.Path("training").touch()
+    signal.sigwait([signal.SIGUSR2])
+    pathlib.Path("saved").touch()
+"""
 
 
 @pytest.fixture
@@ -154,6 +180,55 @@ def test_a_job_that_fails_by_itself_is_not_queued_again_but_a_preempted_one_is(s
     )
     assert done.returncode == 3
     assert (slurm / "requeued").exists() == preempted
+
+
+@pytest.mark.parametrize("finished", [False, True])
+def test_the_other_nodes_save_and_release_the_job_if_the_batch_host_fails(slurm, finished):
+    """With --no-kill SLURM only removes a failed node from the running job, also the one with the batch script.
+
+    See `_foreach_kill_running_job_by_node` and `excise_node_from_job` in src/slurmctld/job_mgr.c of SLURM 26. The list
+    of nodes also shrinks while a cancelled job is COMPLETING: see %N in the manual of squeue.
+    """
+    commands = {
+        "srun": SRUN_OF_SECOND_NODE,
+        "squeue": SQUEUE,
+        "scancel": '#!/bin/bash\necho "$1" >> cancelled\n',
+        "python": TORCHRUN_WITH_ONE_WORKER,
+        "sleep": "#!/bin/bash\ncommand -p sleep 0.05\n",
+    }
+    for name, text in commands.items():
+        (slurm / "bin" / name).write_text(text)
+        (slurm / "bin" / name).chmod(0o755)
+
+    def set_state(state):
+        (slurm / "next").write_text(state)
+        (slurm / "next").replace(slurm / "state")
+        (slurm / "asked").write_text("")
+
+    assert main(["launch", "slurm", "small.yaml", "--nodes", "2", "--workers-per-node", "1", "--setup", "true"]) == 0
+    set_state("RUNNING node1,node10\n")
+    variables = environment() | {"SLURM_JOB_ID": "7", "SLURM_JOB_NODELIST": "node1,node10", "SLURMD_NODENAME": "node1"}
+    try:
+        with subprocess.Popen(["bash", "runs/small/slurm.sh"], env=variables, start_new_session=True) as batch:
+            try:
+                until((slurm / "training").exists)
+            finally:
+                os.killpg(batch.pid, signal.SIGKILL)
+        for no_failure in ("RUNNING node1,node10\n", "COMPLETING node10\n", ""):
+            set_state(no_failure)
+            until(lambda: len((slurm / "asked").read_text()) >= 3 or (slurm / "saved").exists())
+            assert not (slurm / "saved").exists(), no_failure
+        if finished:
+            (slurm / "runs/small/final").mkdir()
+            (slurm / "runs/small/final/summary.json").write_text('{"interrupted": false}')
+        set_state("RUNNING node10\n")
+        until(lambda: not processes(slurm))
+    finally:
+        for pid in processes(slurm):
+            os.kill(pid, signal.SIGKILL)
+    assert (slurm / "saved").exists()
+    actions = {name: (slurm / name).read_text() for name in ("requeued", "cancelled") if (slurm / name).exists()}
+    assert actions == {"cancelled" if finished else "requeued": "7\n"}
 
 
 @pytest.mark.parametrize(
