@@ -6,7 +6,10 @@ kubeflow.org/v1 (Kubeflow Training Operator). #}
 {% set namespace = " --namespace " ~ given.namespace if given.namespace else "" %}
 #   openssl rand -hex 32 | tr -d '\n' | kubectl create secret generic {{ secret }}{{ namespace }} --from-file=secret=/dev/stdin
 #
-# The image needs gosgd{{ "[cluster]" if job.gossip_between_nodes }} and all packages that the job imports.
+# The image needs gosgd and all packages that the job imports.
+{% if job.gossip_between_nodes %}
+# Gossip between nodes uses UCX. In a clone of gosgd, run: pip install '.[cluster]'
+{% endif %}
 # Relative paths in the configuration start at /storage:
 {% if given.storage_claim %}
 # the claim {{ given.storage_claim }}, to which all pods must be able to write (ReadWriteMany).

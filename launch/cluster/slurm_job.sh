@@ -28,7 +28,7 @@
 {{ "source " ~ files[line] | quote if line in files else line }}
 {% endfor %}
 {% if job.gossip_between_nodes %}
-# Gossip between nodes uses UCX. This Python needs: pip install 'gosgd[cluster]'
+# Gossip between nodes uses UCX. In a clone of gosgd, run with this Python: pip install '.[cluster]'
 {% endif %}
 {% if job.gossip_between_nodes or job.nodes > 1 and job.method.collective %}
 # If nodes have several networks, name the fast one (`ip -brief address` lists them):
