@@ -4,7 +4,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt
 
-.PHONY: train test coverage lint clean
+.PHONY: train test ci-packages coverage lint clean
 
 train: $(VENV)/.demo
 	$(BIN)/gosgd train digits --workers 4 run.dir=runs/digits-$$(date +%Y%m%d-%H%M%S)
@@ -12,6 +12,9 @@ train: $(VENV)/.demo
 # Three processes even on two cores, because many tests wait for processes and time limits.
 test: $(VENV)/.dev
 	$(BIN)/python -m pytest --numprocesses 3 --dist worksteal
+
+# Weights & Biases and MLflow, without which `make test` skips their tests.
+ci-packages: $(VENV)/.ci
 
 # What the tests run of every line, in all the processes that they start: each leaves a file, which are put together.
 coverage: export COVERAGE_FILE := $(CURDIR)/build/coverage/data
@@ -36,6 +39,10 @@ $(VENV)/.demo: setup.py pyproject.toml constraints.txt
 
 $(VENV)/.dev: $(VENV)/.demo
 	$(INSTALL) --editable '.[dev]'
+	touch $@
+
+$(VENV)/.ci: $(VENV)/.dev
+	$(INSTALL) --editable '.[ci]'
 	touch $@
 
 clean:

@@ -3,6 +3,7 @@
 import base64
 import io
 import json
+import os
 import shutil
 import subprocess
 import time
@@ -11,14 +12,13 @@ from html.parser import HTMLParser
 import pytest
 import yaml
 from support.commands import main
+from support.optional_software import need_chromium
 
 from gosgd.configs.loader import flatten
 from gosgd.launch.cli.main import main as command_line
 from gosgd.launch.report.page import render
 from gosgd.launch.report.run_reader import differences, read_all, read_lines
 from gosgd.trainers.run_directory import RunDirectory
-
-BROWSER = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
 
 
 @pytest.fixture(scope="module")
@@ -180,15 +180,20 @@ def test_mistakes_are_told_in_a_line(finished, tmp_path, capsys, arguments, said
     assert error.count("\n") == 1
 
 
-@pytest.mark.skipif(BROWSER is None, reason="no Chromium here; html.parser has read the page")
 def test_the_page_is_drawn_by_a_browser(finished, tmp_path):
     from matplotlib import image
 
+    browser = need_chromium()
     page = tmp_path / "page.html"
     assert report([*map(str, finished), "--out", str(page)]) == 0
     shot = tmp_path / "shot.png"
-    options = ["--headless", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage", "--window-size=1200,3000"]
-    command = [BROWSER, *options, f"--user-data-dir={tmp_path}/profile", f"--screenshot={shot}", f"file://{page}"]
+    options = ["--headless", "--disable-gpu", "--disable-dev-shm-usage", "--window-size=1200,3000", "--no-first-run"]
+    # The page needs no network, and the browser must not contact its vendor.
+    options += ["--disable-background-networking", "--disable-component-update", "--disable-sync", "--disable-quic"]
+    options += ["--host-resolver-rules=MAP * ~NOTFOUND", "--no-proxy-server"]
+    if os.geteuid() == 0:  # Chromium does not start as root with its sandbox
+        options.append("--no-sandbox")
+    command = [browser, *options, f"--user-data-dir={tmp_path}/profile", f"--screenshot={shot}", f"file://{page}"]
     subprocess.run(command, check=True, capture_output=True)
     seen = image.imread(shot)[..., :3]
     ground = seen[2, 2]

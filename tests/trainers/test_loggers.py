@@ -1,5 +1,6 @@
 """Loggers beside the JSON lines: TensorBoard, Weights & Biases, MLflow and custom functions."""
 
+import contextlib
 import json
 import logging
 import os
@@ -8,10 +9,11 @@ import subprocess
 import sys
 import threading
 import time
-from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
+from support.optional_software import need_package
+from support.remote_objects import in_new_process, reaped
 
 from gosgd.configs import load
 from gosgd.gossip.job import Job
@@ -94,12 +96,79 @@ def test_a_worker_that_has_to_stop_does_not_wait_for_a_logger_until_it_is_killed
     directory.release()
 
 
+@contextlib.contextmanager
+def offline(package, tmp_path, monkeypatch, **variables):
+    """A process of its own for a package, which starts threads and services, without servers and telemetry."""
+    need_package(package)
+    for name in [name for name in os.environ if name.startswith(("WANDB_", "MLFLOW_"))]:
+        monkeypatch.delenv(name)
+    variables |= {"HOME": str(tmp_path), "DO_NOT_TRACK": "true"}
+    with reaped([in_new_process(Services, tmp_path, **variables)]) as (process,):
+        process.answer()
+        yield process
+
+
+class Services:
+    """Writes lines with the real packages, and returns what they have stored."""
+
+    def __init__(self, folder):
+        self.folder = folder
+
+    def wandb(self):
+        import wandb
+
+        directory = write(self.folder, [1, 2], "wandb")
+        wandb.teardown()
+        return directory.identity, {path.stem: wandb_records(path) for path in directory.path.glob("wandb/*/*.wandb")}
+
+    def mlflow(self):
+        from mlflow import MlflowClient
+
+        for steps in ([1, 2], [3]):
+            write(self.folder, steps, "mlflow")
+        client = MlflowClient()
+        found = []
+        for run in client.search_runs([client.get_experiment_by_name("gosgd").experiment_id]):
+            history = [(one.step, one.value) for one in client.get_metric_history(run.info.run_id, "exchange/mass")]
+            found.append(
+                run.data.to_dictionary() | {"name": run.info.run_name, "status": run.info.status, "history": history}
+            )
+        return found
+
+
+def wandb_records(path):
+    """The run and the logged values in the file of an offline run, which is a LevelDB log of protocol buffers."""
+    from wandb.proto.wandb_internal_pb2 import Record
+
+    header = 7  # of the file, and of each record: checksum (4 bytes), length (2), type (1)
+    content, records = path.read_bytes(), []
+    assert len(content) < 32768, "records of several blocks would be split"
+    start = header
+    while start < len(content):
+        end = start + header + int.from_bytes(content[start + 4 : start + 6], "little")
+        records.append(Record.FromString(content[start + header : end]))
+        start = end
+    (run,) = [record.run for record in records if record.HasField("run")]
+    config = {item.key: json.loads(item.value_json) for item in run.config.update}
+    history = [
+        {item.key or ".".join(item.nested_key): json.loads(item.value_json) for item in record.history.item}
+        for record in records
+        if record.HasField("history")
+    ]
+    return {"name": run.display_name, "group": run.run_group, "config": config, "history": history}
+
+
 def test_weights_and_biases_has_a_group_for_the_job_and_a_run_for_each_series(tmp_path, monkeypatch):
-    pytest.importorskip("wandb")
-    monkeypatch.setenv("WANDB_MODE", "offline")
-    directory = write(tmp_path, [1, 2], "wandb")
-    runs = {path.stem for path in directory.path.glob("wandb/offline-run-*/*.wandb")}
-    assert runs == {f"run-{directory.identity}-{series}" for series in ("worker-0", "consensus")}
+    with offline("wandb", tmp_path, monkeypatch, WANDB_MODE="offline", WANDB_ERROR_REPORTING="false") as process:
+        identity, runs = process.ask("wandb")
+    assert len(runs) == 2
+    for series in ("worker-0", "consensus"):
+        run = runs[f"run-{identity}-{series}"]
+        assert (run["name"], run["group"], run["config"]["exchange"]["method"]) == (series, "run", "gosgd")
+        assert [(line["step"], line["loss"], line["exchange/mass"]) for line in run["history"]] == [
+            (1, 1.0, 0.5),
+            (2, 0.5, 0.5),
+        ]
 
 
 def test_a_sweep_of_weights_and_biases_has_one_run_for_each_job(tmp_path, monkeypatch):
@@ -110,19 +179,13 @@ def test_a_sweep_of_weights_and_biases_has_one_run_for_each_job(tmp_path, monkey
 
 
 def test_mlflow_continues_the_run_of_a_series_when_the_job_is_resumed(tmp_path, monkeypatch):
-    mlflow = pytest.importorskip("mlflow")
-    monkeypatch.setenv("MLFLOW_TRACKING_URI", str(tmp_path / "mlflow"))
-    monkeypatch.setenv("MLFLOW_ALLOW_FILE_STORE", "true")
-    for steps in ([1, 2], [3]):
-        write(tmp_path, steps, "mlflow")
-    client = mlflow.MlflowClient(str(tmp_path / "mlflow"))
-    found = {
-        run.info.run_name: run for run in client.search_runs([client.get_experiment_by_name("gosgd").experiment_id])
-    }
-    assert found.keys() == {"run/worker-0", "run/consensus"}
-    worker = found["run/worker-0"]
-    assert [one.step for one in client.get_metric_history(worker.info.run_id, "exchange/mass")] == [1, 2, 3]
-    assert worker.data.params["exchange.method"] == "gosgd" and worker.data.tags["group"] == "run"
+    store = {"MLFLOW_TRACKING_URI": str(tmp_path / "mlflow"), "MLFLOW_ALLOW_FILE_STORE": "true"}
+    with offline("mlflow", tmp_path, monkeypatch, MLFLOW_DISABLE_TELEMETRY="true", **store) as process:
+        runs = process.ask("mlflow")
+    assert sorted(run["name"] for run in runs) == ["run/consensus", "run/worker-0"]
+    for run in runs:
+        assert (run["status"], run["history"]) == ("FINISHED", [(1, 0.5), (2, 0.5), (3, 0.5)])
+        assert (run["params"]["exchange.method"], run["tags"]["group"]) == ("gosgd", "run")
 
 
 def test_names_have_only_characters_that_mlflow_accepts():
@@ -145,10 +208,10 @@ def test_unknown_loggers_are_refused(name, message):
         loggers.check([name])
 
 
-@pytest.mark.skipif(find_spec("wandb") is not None, reason="the package is installed")
 def test_the_folder_that_a_package_has_made_is_not_the_package(tmp_path, monkeypatch):
     (tmp_path / "wandb").mkdir()
-    monkeypatch.syspath_prepend(str(tmp_path))
+    monkeypatch.setattr(sys, "path", [str(tmp_path)])  # without the package, if it is installed
+    monkeypatch.delitem(sys.modules, "wandb", raising=False)
     with pytest.raises(ValueError, match="logger 'wandb' needs a package: pip install wandb"):
         loggers.check(["wandb"])
 

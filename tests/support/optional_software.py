@@ -1,0 +1,28 @@
+"""Software that some tests need, but that `make test` does not install. CI installs it and sets GOSGD_TEST_ALL."""
+
+import os
+import shutil
+from importlib.util import find_spec
+
+import pytest
+
+
+def _missing(what):
+    if os.environ.get("GOSGD_TEST_ALL"):
+        pytest.fail(f"got no {what}, expected it because GOSGD_TEST_ALL is set; .ci/run installs it")
+    pytest.skip(f"no {what}; .ci/run installs it")
+
+
+def need_package(name):
+    """Skip or fail the test if a package is not installed; the package is not imported."""
+    found = find_spec(name)
+    if found is None or found.origin is None:
+        _missing(f"package {name}")
+
+
+def need_chromium():
+    """The path of Chromium or Chrome; skips or fails the test if there is none in PATH."""
+    for name in ("chromium", "chromium-browser", "google-chrome"):
+        if path := shutil.which(name):
+            return path
+    return _missing("Chromium")
