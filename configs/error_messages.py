@@ -13,6 +13,8 @@ from gosgd.configs.errors import KeyPath, describe, dotted, one_line, suggestion
 from gosgd.configs.user_code_location import is_mistake
 
 MISSING = "got nothing"
+MOST_HINTS = 50
+"""Later unknown keys get no hint, because searching for one is slow and a message shows only the first problems."""
 
 # Expected values by pydantic's error types; the context of the error fills the braces.
 EXPECTED = {
@@ -58,7 +60,7 @@ def problems(error: ValidationError, schema: type[BaseModel]) -> list[Problem]:
     """Convert a validation error of `schema` to one problem for each key."""
     found: dict[KeyPath, Problem] = {}
     for details in error.errors(include_url=False):
-        problem = _problem(details, schema)
+        problem = _problem(details, schema, with_hint=len(found) < MOST_HINTS)
         known = found.get(problem.path)
         if known and known.expected and problem.expected:  # two members of a union reject the same value
             expected = f"{known.expected} or {problem.expected}"
@@ -73,7 +75,7 @@ def problems(error: ValidationError, schema: type[BaseModel]) -> list[Problem]:
     return [problem for path, problem in found.items() if not is_misspelt(path)]
 
 
-def _problem(details: Mapping[str, Any], schema: type[BaseModel]) -> Problem:
+def _problem(details: Mapping[str, Any], schema: type[BaseModel], with_hint: bool) -> Problem:
     kind, value, context = details["type"], details["input"], details.get("ctx", {})
     path, _, registry = _resolve(schema, details["loc"])
     if kind == "value_error":
@@ -84,7 +86,9 @@ def _problem(details: Mapping[str, Any], schema: type[BaseModel]) -> Problem:
         return Problem(path, MISSING, "a value (the key is required)")
     if kind == "extra_forbidden":
         fields = list(_resolve(schema, details["loc"][:-1])[1].model_fields)
-        hint = suggestion(str(path[-1]), fields) or _other_section(path, schema)
+        hint = ""
+        if with_hint:
+            hint = suggestion(str(path[-1]), fields) or _other_section(path, schema)
         return Problem(path, "got an unknown key", f"one of {', '.join(fields)}", hint)
     if registry and kind in ("union_tag_invalid", "union_tag_not_found"):
         return _component(path, value, registry)

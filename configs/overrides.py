@@ -44,7 +44,7 @@ def override(document: Document, text: str, schema: type[BaseModel]) -> None:
         if inner is None:
             inner = [] if following == "0" else {}
             _set_item(section, at, inner)
-            document.places[path] = place
+            document.set_place(path, place)
         if not isinstance(inner, dict | list):
             raise ConfigError(f"{place}: {dotted(path)}: got {describe(inner, kind=True)}, expected a section")
         section = inner
@@ -65,7 +65,8 @@ def override(document: Document, text: str, schema: type[BaseModel]) -> None:
             del section[option]
             _remove_places(document, (*path[:-1], option))
     _remove_places(document, path)
-    document.places |= new.places
+    for new_path in new.places:
+        document.set_place(new_path, place)
     _set_item(section, at, new.data)
 
 

@@ -7,6 +7,7 @@ errors.
 
 from __future__ import annotations
 
+import itertools
 import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
@@ -18,6 +19,8 @@ from gosgd.configs.errors import ConfigError, KeyPath, describe, dotted
 
 MAX_DEPTH = 50
 MAX_VALUES = 100_000
+MAX_BYTES = 4 << 20
+"""Size of a document. It has room for `MAX_VALUES` numbers, one on each line as in a resolved configuration."""
 
 HINTS = {
     "'\\t'": "; replace tabs by spaces",
@@ -51,11 +54,19 @@ class Document:
 
     data: Any = None
     places: dict[KeyPath, str] = field(default_factory=dict)
+    _positions: dict[KeyPath, int] = field(default_factory=dict, init=False, repr=False)
+    _counter: Iterator[int] = field(default_factory=itertools.count, init=False, repr=False, compare=False)
+
+    def set_place(self, path: KeyPath, place: str) -> None:
+        """Record the place of a key; a new key comes after all others."""
+        if path not in self.places:
+            self._positions[path] = next(self._counter)
+        self.places[path] = place
 
     def place(self, path: KeyPath) -> tuple[int, str]:
         """Position in the text and place of a key, or of the innermost known section that contains it."""
         nearest = next(path[:length] for length in range(len(path), -1, -1) if path[:length] in self.places)
-        return list(self.places).index(nearest), self.places[nearest]
+        return self._positions[nearest], self.places[nearest]
 
 
 def parse(text: str, place: Callable[[int], str], at: KeyPath = ()) -> Document:
@@ -66,8 +77,10 @@ def parse(text: str, place: Callable[[int], str], at: KeyPath = ()) -> Document:
         at: key path of the data within a larger document.
 
     Raises:
-        ConfigError: invalid or unsupported YAML.
+        ConfigError: invalid or unsupported YAML, or a text of more than `MAX_BYTES`.
     """
+    if len(text.encode(errors="replace")) > MAX_BYTES:
+        raise ConfigError(f"{place(1)}: got more than {MAX_BYTES >> 20} MiB of YAML, expected a configuration")
     try:
         return _Loader(text, place).document(at)
     except yaml.reader.ReaderError as error:
@@ -92,7 +105,11 @@ class _Loader(yaml.SafeLoader):
         super().__init__(text)
         self._place = place
         self._document = Document()
-        self._depth = self._values = 0
+        self._depth = 0
+        self._parsed_values = 0
+        # These two count an anchor once for each alias.
+        self._values = 0
+        self._characters = 0
 
     def document(self, at: KeyPath) -> Document:
         """Parse the text, which must contain a single document."""
@@ -102,7 +119,7 @@ class _Loader(yaml.SafeLoader):
             if isinstance(error, ConfigError):
                 raise
             raise ConfigError(f"{self._place(1)}: got broken YAML: {error}") from None
-        self._document.places[at] = self._place(1 if node is None else node.start_mark.line + 1)
+        self._document.set_place(at, self._place(1 if node is None else node.start_mark.line + 1))
         self._document.data = None if node is None else self._value(node, at, ())
         return self._document
 
@@ -110,6 +127,10 @@ class _Loader(yaml.SafeLoader):
         event: Any = self.peek_event()  # type: ignore[no-untyped-call]
         if getattr(event, "tag", None) is not None:
             raise self._error(event, (), f"got the YAML tag {event.tag!r}, expected a value without a tag")
+        if index is not None:  # keys and the root have no index
+            self._parsed_values += 1
+        if self._parsed_values > MAX_VALUES:
+            raise self._error(event, (), f"got more than {MAX_VALUES} values, expected fewer")
         self._depth += 1
         if self._depth > MAX_DEPTH:
             raise self._error(event, (), f"got more than {MAX_DEPTH} levels of nesting, expected fewer")
@@ -129,7 +150,7 @@ class _Loader(yaml.SafeLoader):
         if isinstance(node, yaml.SequenceNode):
             entries = []
             for index, entry in enumerate(node.value):
-                self._document.places[(*path, index)] = self._place(entry.start_mark.line + 1)
+                self._document.set_place((*path, index), self._place(entry.start_mark.line + 1))
                 entries.append(self._value(entry, (*path, index), inside))
             return entries
         return self._scalar(node, path)
@@ -158,11 +179,13 @@ class _Loader(yaml.SafeLoader):
                 raise self._error(key_node, path, f"got {describe(key)} without a value, expected a space after ':'")
             if key not in data:
                 lines[key] = key_node.start_mark.line + 1
-                self._document.places[(*path, key)] = self._place(lines[key])
+                self._document.set_place((*path, key), self._place(lines[key]))
                 data[key] = self._value(value_node, (*path, key), inside)
             elif own:
                 text = f"got a duplicate key, also given on line {lines[key]}, expected it once"
                 raise self._error(key_node, (*path, key), text)
+            else:  # an inherited key that is already there
+                self._count(key_node, path, inside)
         return data
 
     def _pairs(
@@ -181,6 +204,9 @@ class _Loader(yaml.SafeLoader):
                     yield from ((name, content, False) for name, content, _ in inherited)
 
     def _scalar(self, node: yaml.Node, path: KeyPath) -> Any:
+        self._characters += len(node.value)
+        if self._characters > MAX_BYTES:
+            raise self._error(node, path, f"got aliases that expand to more than {MAX_BYTES >> 20} MiB, expected less")
         try:
             value = self.construct_object(node)
         except ValueError:
