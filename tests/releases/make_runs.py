@@ -1,0 +1,83 @@
+"""Makes the run directories with which the tests check that stored data opens.
+
+    python tests/releases/make_runs.py COMMIT [RUN ...] [--into NAME]
+
+The code of COMMIT comes from `git archive` and trains tiny models in a temporary folder, with relative paths. The runs
+are copied to tests/releases/stored/NAME, which is the commit by default. Logs are left out, and in `env.json` the path
+of the program and the description of the system are replaced. All other files are as that code wrote them.
+"""
+
+import argparse
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+HERE = Path(__file__).resolve().parent
+STORED = HERE / "stored"
+COMMON = ["train.epochs=null", "train.steps=12", "run.workers=2", "run.log_every=4", "run.eval_every=6"]
+COMMON += ["run.checkpoint_every=8", "run.tensorboard=false"]
+DIGITS = ["model.filters=[2]", "model.hidden=[4]", "optimizer.momentum=0.9", *COMMON]
+TRACED = [*DIGITS, "exchange.trace=updates"]
+ADAM = "optimizer={name: adam, lr: 0.01, schedule: {name: cosine}}"
+GPT = ["data={name: text, path: text.txt, context: 8, batch_size: 4}", "optimizer.schedule.warmup=2"]
+GPT += ["model={name: gpt, layers: 1, heads: 1, width: 4}", *COMMON]
+RUNS = {
+    "gosgd": ["digits", *TRACED, "exchange.rho=0.5", "regularizers=[{name: shade, weight: 0.001}]"],
+    "gosgd_events": ["digits", *DIGITS, ADAM, "exchange.rho=0.5", "exchange.trace=events"],
+    "gosgd_total": ["digits", *DIGITS, "train.stop=total"],
+    "fully_sync": ["digits_fully_sync", *TRACED],
+    "persyn": ["digits_persyn", *TRACED, "exchange.tau=5"],
+    "easgd": ["digits_easgd", *TRACED, "exchange.tau=5"],
+    "easgd_async": ["digits_easgd_async", *TRACED, "exchange.tau=5"],
+    "downpour": ["digits_downpour", *TRACED],
+    "downpour_sharded": ["digits_downpour", *TRACED, "exchange.server=sharded"],
+    "gpt": ["gpt", *GPT],
+}
+LACKS = {"8fae1bd": "gpt"}
+"""The run that a commit cannot make; all others have no sharded server."""
+
+
+def extract(commit, folder):
+    """Write the code of a commit to a folder. Returns its import path, and the command that starts it."""
+    folder.mkdir()
+    archive = subprocess.run(["git", "archive", commit], cwd=HERE.parent.parent, check=True, stdout=subprocess.PIPE)
+    subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
+    if (folder / "src").is_dir():
+        return folder / "src", [sys.executable, "-m", "gosgd"]
+    return folder, [sys.executable, "-c", "import sys, launch.cli; sys.exit(launch.cli.main())"]
+
+
+def keep(run, target):
+    """Copy a run without anything that describes this machine."""
+    shutil.rmtree(target, ignore_errors=True)
+    shutil.copytree(run, target, ignore=shutil.ignore_patterns("logs"))
+    environment = json.loads((target / "env.json").read_text())
+    environment["command"][0] = "gosgd"
+    environment["system"] = "Linux"
+    (target / "env.json").write_text(json.dumps(environment, indent=2) + "\n")
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("commit")
+    parser.add_argument("runs", nargs="*", help=f"some of {', '.join(RUNS)} (default: all that the commit can make)")
+    parser.add_argument("--into", metavar="NAME")
+    given = parser.parse_args()
+    names = given.runs or [name for name in RUNS if name != LACKS.get(given.commit, "downpour_sharded")]
+    with tempfile.TemporaryDirectory() as temporary:
+        folder = Path(temporary)
+        path, program = extract(given.commit, folder / "code")
+        shutil.copy(STORED / "text.txt", folder)
+        environment = os.environ | {"PYTHONPATH": str(path), "OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": ""}
+        environment.pop("PYTHONDONTWRITEBYTECODE", None)
+        for name in names:
+            subprocess.run([*program, "train", *RUNS[name], f"run.dir={name}"], cwd=folder, env=environment, check=True)
+            keep(folder / name, STORED / (given.into or given.commit) / name)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,42 @@
+"""The run directories that releases of gosgd wrote; tests/releases/make_runs.py has made them."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+
+import torch
+from safetensors.torch import load_file
+
+STORED = Path(__file__).parent.parent / "releases" / "stored"
+RUNS = sorted(f"{path.parent.parent.name}/{path.parent.name}" for path in STORED.glob("*/*/env.json"))
+"""Names such as `8fae1bd/gosgd`."""
+RELEASES = sorted({name.partition("/")[0] for name in RUNS})
+WITH_SERVER = [name for name in RUNS if (STORED / name / "checkpoints" / "server").is_dir()]
+
+
+def copy_of(name: str) -> Path:
+    """Copy a run, and the text that it may train on, to the working directory."""
+    shutil.copy(STORED / "text.txt", Path.cwd())
+    return Path(shutil.copytree(STORED / name, Path("run")))
+
+
+def json_of(path: Path) -> dict:
+    return json.loads(path.read_text())
+
+
+def newest_checkpoint(run: Path, rank: int) -> Path:
+    return max((run / "checkpoints" / f"worker-{rank}").glob("step-*"))
+
+
+def stored_center(run: Path) -> tuple[int, torch.Tensor]:
+    """Number of moves and vector of the newest snapshot, read without gosgd."""
+    server = run / "checkpoints" / "server"
+    files = [max(folder.glob("version-*")) for folder in sorted(server.glob("part-*")) or [server]]
+    return int(files[0].stem.removeprefix("version-")), torch.cat([load_file(file)["vector"] for file in files])
+
+
+def contents(folder: Path) -> dict[Path, bytes]:
+    """All files below a folder."""
+    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
