@@ -7,6 +7,7 @@ the trace of a killed sender contains every message that a peer may have merged.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import logging
 import time
@@ -18,6 +19,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from gosgd.configs import format_versions
+from gosgd.configs.format_versions import TRACE
 from gosgd.gossip.membership.control_words import Member
 from gosgd.gossip.queue.message import MessageId
 
@@ -35,6 +38,20 @@ def message(message_id: MessageId) -> str:
     return f"{row(sender)}>{receiver.rank}#{sequence}" + (f".{block}" if block else "")
 
 
+def check_versions(folder: Path) -> None:
+    """Check that no later release has written a trace in this folder.
+
+    Raises:
+        NewerFormatError: a trace has a newer format.
+    """
+    for path in sorted(folder.glob("*.jsonl")):
+        first = None
+        with contextlib.suppress(OSError, ValueError), path.open("rb") as file:  # damage is reported by a replay
+            first = json.loads(file.readline())
+        if isinstance(first, dict):
+            TRACE.check_object(path, first)
+
+
 class Recorder:
     """Writes the events of one worker process.
 
@@ -44,19 +61,24 @@ class Recorder:
         updates: whether to store every local update too, D elements per step.
         about: further data for the replay: dimension, dtype and number of workers.
         job_step: returns the step of the learning-rate schedule in a local update; None for the local step.
+
+    Raises:
+        NewerFormatError: the folder has traces of a later release, which would be overwritten.
     """
 
     def __init__(
         self, folder: Path, member: Member, updates: bool, about: dict[str, Any], job_step: Callable[[], int] | None
     ) -> None:
         folder.mkdir(parents=True, exist_ok=True)
+        check_versions(folder)
         name = f"{member.rank}-{member.generation}"
         self._lines = (folder / f"{name}.jsonl").open("wb", buffering=0)
         self._vectors = (folder / f"{name}.vectors").open("wb", buffering=0)
         self._updates, self._job_step = updates, job_step
         self._broken = False
         self._before = torch.empty(0)
-        self._write({"do": "begin", "member": list(member), "updates": updates, **about})
+        begin = {"do": "begin", format_versions.KEY: TRACE.version, "member": list(member), "updates": updates}
+        self._write(begin | about)
 
     def place(self, vector: Tensor, step: int) -> None:
         """Record weights that did not come from an exchange: initial ones, or a published snapshot."""

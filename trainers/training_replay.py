@@ -38,7 +38,8 @@ def replay(directory: RunDirectory) -> Replay:
         made = Replay(traces)
         made.run()
         return made
-    if directory.read_environment().get("devices"):
+    # Version 1 of the run directory also lists GPUs that were not used.
+    if run.run.device != "cpu" and directory.read_environment().get("devices"):
         raise UserError(
             f"{directory.path}: got events of a run on GPUs, whose rounding and random numbers the CPU cannot repeat;"
             " expected exchange.trace: updates"

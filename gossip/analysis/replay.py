@@ -8,17 +8,21 @@ that satisfies these rules leads to the same weights.
 from __future__ import annotations
 
 import json
+import sys
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from gosgd.configs import format_versions
 from gosgd.configs.errors import UserError
 from gosgd.gossip.communication_matrices import Average, Copy, Elastic, Flush, Merge, Mix, Move, Row
+from gosgd.gossip.trace import check_versions
 
 Array = NDArray[Any]
 State = dict[Row, Array]
@@ -36,12 +40,15 @@ class Trace:
         name: rank.generation of the worker process.
         about: the first event, which describes the job.
         events: the other events; a vector is an array [D].
+        next: index of the next event to replay.
+        parts_moved: number of parts of the central variable that the next event has moved already.
     """
 
     name: str
     about: Event
     events: list[Event]
     next: int = 0
+    parts_moved: int = 0
 
     @property
     def event(self) -> Event | None:
@@ -53,8 +60,9 @@ def read(folder: Path) -> list[Trace]:
     """The traces of all worker processes of a job.
 
     Raises:
-        UserError: there are no traces, or they are damaged.
+        UserError: there are no traces, or they are damaged or of a newer format.
     """
+    check_versions(folder)
     traces = []
     for path in folder.glob("*.jsonl"):
         try:
@@ -84,7 +92,18 @@ def _read(path: Path) -> Trace:
         stored = np.memmap(vectors, dtype, "r", shape=(len(named), dimension))
         for event, vector in zip(named, stored, strict=True):
             event["vector"] = vector
+    if about.get(format_versions.KEY, 1) == 1:
+        _complete_version_1(events, dimension)
     return Trace(f"{about['member'][0]}.{about['member'][1]}", about, events[1:])
+
+
+def _complete_version_1(events: list[Event], dimension: int) -> None:
+    """Add the fields that version 1 lacks. A trace without a number may be of version 2, and then has them."""
+    for event in events:
+        if event["do"] == "update":
+            event.setdefault("job_step", event["step"] - 1)  # the learning rate followed the worker's own steps
+        elif event["do"] in ("push", "merge"):
+            event.setdefault("part", [0, dimension])  # a message held all weights
 
 
 def _lines(path: Path) -> Iterator[Event]:
@@ -130,7 +149,7 @@ class Replay:
         self.moves: Counter[str] = Counter()
         self.deviations: list[Deviation] = []
         self._turn = 0
-        self._central = 0
+        self._central: Counter[int] = Counter()  # the moves made with each part of the central variable
         self._accumulates = any(event["do"] == "flush" for trace in traces for event in trace.events)
         self._moves_before_updates = any("order" in event for trace in traces for event in trace.events)
         self._before: dict[str, Array] = {}
@@ -145,7 +164,8 @@ class Replay:
             UserError: the traces do not belong to one complete job.
         """
         while waiting := [trace for trace in self._traces.values() if trace.event is not None]:
-            replayed = sum([self._advance(trace) for trace in waiting])
+            central_moves = self._central.total()
+            replayed = sum([self._advance(trace) for trace in waiting]) or self._central.total() > central_moves
             if not replayed and not self._collective_move(waiting):
                 raise UserError(self._contradiction(waiting))
 
@@ -154,11 +174,13 @@ class Replay:
         weights += weight * (received - weights)
 
     def _contradiction(self, waiting: list[Trace]) -> str:
-        recorded = [event["at"] for trace in waiting for event in trace.events[trace.next :] if "at" in event]
-        if recorded and min(recorded) > (number := self._central + 1):
-            killed = "its worker was killed before it recorded the move"
-            expected = "expected a run in which no worker was killed during a move"
-            return f"got no record of move {number} of the central variable: {killed}; {expected}"
+        moves = [event for trace in waiting for event in trace.events[trace.next :] if "at" in event]
+        for index, parts in enumerate(zip(*map(_central_parts, moves), strict=True)):
+            missing = self._central[index] + 1
+            if all(number != missing for number, _ in parts) and any(number > missing for number, _ in parts):
+                killed = "its worker was killed before it recorded the move"
+                expected = "expected a run in which no worker was killed during a move"
+                return f"got no record of move {missing} of the central variable: {killed}; {expected}"
         waits = "; ".join(f"worker {trace.name} waits to {_describe(trace.event)}" for trace in waiting)
         return f"got traces that do not fit together: {waits}; expected those of one complete job"
 
@@ -233,12 +255,17 @@ class Replay:
             self.state[_accumulator(row)] += update
 
     def _central_move(self, trace: Trace, event: Event) -> bool:
-        """Make a move with the central variable if it is the next one."""
-        if event["at"] != self._central + 1:
+        """Move each part of the central variable for which this is the next move; returns whether all are moved."""
+        parts = _central_parts(event)
+        for index, (number, coordinates) in enumerate(parts):
+            if number == self._central[index] + 1:
+                for part, move in _central_moves(trace.name, event, coordinates):
+                    self._move([trace.name], event, move, part)
+                self._central[index] = number
+                trace.parts_moved += 1
+        if trace.parts_moved < len(parts):
             return False
-        for part, move in _central_moves(trace.name, event):
-            self._move([trace.name], event, move, part)
-        self._central += 1
+        trace.parts_moved = 0
         return True
 
     def _collective_move(self, waiting: list[Trace]) -> bool:
@@ -275,14 +302,25 @@ class Replay:
         self.deviations.append(Deviation(row, largest, largest / max(float(np.abs(real).max()), 1e-300)))
 
 
-def _central_moves(row: str, event: Event) -> list[tuple[slice | None, Move]]:
-    """Moves with their coordinates, None for all: a flush adds up parameters, but averages the buffers behind them."""
+def _central_parts(event: Event) -> list[tuple[int, slice]]:
+    """Number of a move and its coordinates, for each part of the central variable.
+
+    Only version 1 has several parts: each server of `exchange.server: sharded` made the moves in its own order.
+    """
+    if "cuts" not in event:
+        return [(event["at"], slice(0, sys.maxsize))]
+    return [(number, slice(*ends)) for number, ends in zip(event["at"], pairwise(event["cuts"]), strict=True)]
+
+
+def _central_moves(row: str, event: Event, part: slice) -> list[tuple[slice, Move]]:
+    """Moves of a part with their coordinates: a flush adds up parameters, but averages the buffers behind them."""
     if event["do"] == "elastic":
-        return [(None, Elastic([row], CENTER, event["alpha"]))]
+        return [(part, Elastic([row], CENTER, event["alpha"]))]
     if event["do"] == "fetch":
-        return [(None, Copy(row, CENTER))]
+        return [(part, Copy(row, CENTER))]
     assert event["do"] == "flush"
-    added, averaged = slice(event["parameters"]), slice(event["parameters"], None)
+    border = min(max(event["parameters"], part.start), part.stop)
+    added, averaged = slice(part.start, border), slice(border, part.stop)
     return [(added, Flush(CENTER, _accumulator(row))), (averaged, Merge(CENTER, row, event["share"]))]
 
 
