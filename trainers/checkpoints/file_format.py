@@ -20,11 +20,10 @@ from safetensors import safe_open
 from torch import Tensor
 
 from gosgd.configs.errors import UserError
+from gosgd.configs.format_versions import CHECKPOINT, NewerFormatError
 from gosgd.gossip.sharded_replicas import Shard
 from gosgd.trainers.checkpoints.state_tree import from_tree, to_tree
 from gosgd.trainers.checkpoints.tensor_file import DIGITS, LONGEST_HEADER, START, TensorFile, Writers
-
-FORMAT = "gosgd checkpoint 1"
 
 
 @dataclass(frozen=True)
@@ -71,7 +70,7 @@ def to_file(about: About, state: dict[str, Any], writers: Writers | None = None,
     """
     tree, tensors = to_tree(state)
     metadata = {name: value if isinstance(value, str) else json.dumps(value) for name, value in asdict(about).items()}
-    return TensorFile(tensors, metadata | {"format": FORMAT, "tree": json.dumps(tree)}, writers, copy)
+    return TensorFile(tensors, metadata | {"format": CHECKPOINT.label, "tree": json.dumps(tree)}, writers, copy)
 
 
 def peek(path: Path) -> About:
@@ -79,6 +78,7 @@ def peek(path: Path) -> About:
 
     Raises:
         UserError: the file is not a checkpoint, or its header is damaged.
+        NewerFormatError: a later release wrote it.
     """
     with _errors_with(path):
         return _about(_header(path)[1])
@@ -93,6 +93,7 @@ def read(path: Path, shard: Shard | None = None) -> tuple[About, dict[str, Any]]
 
     Raises:
         UserError: the file is damaged or not a checkpoint.
+        NewerFormatError: a later release wrote it.
     """
     shard = shard or Shard()
     with _errors_with(path):
@@ -116,6 +117,9 @@ def read(path: Path, shard: Shard | None = None) -> tuple[About, dict[str, Any]]
         vector = state.get("vector") if isinstance(state, dict) else None
         if not isinstance(vector, Tensor) or vector.shape != (about.dimension,):
             raise UserError(f"it does not contain a vector of {about.dimension} weights")
+        exchange = state.get("exchange", {})
+        if "versions" in exchange:  # older files count the moves of each part of the central variable
+            exchange["version"] = min(exchange.pop("versions"))
         return about, state
 
 
@@ -124,6 +128,8 @@ def _errors_with(path: Path) -> Iterator[None]:
     """Convert every exception that a damaged or forged file causes to a `UserError` with its path."""
     try:
         yield
+    except NewerFormatError:
+        raise
     except Exception as error:
         raise UserError(f"{path}: {str(error).partition(chr(10))[0][:300] or type(error).__name__}") from error
 
@@ -137,14 +143,14 @@ def _header(path: Path) -> tuple[bytes, dict[str, str]]:
             raise UserError("it is not a regular file")
         size = file.read(8)
         length = int.from_bytes(size, "little")
-        if not DIGITS.stop <= length <= min(status.st_size - 8, LONGEST_HEADER):
+        if not 0 < length <= min(status.st_size - 8, LONGEST_HEADER):
             raise UserError(f"it is truncated, or not a checkpoint: {status.st_size} bytes with a header of {length}")
         header = file.read(length)
-    if not header.startswith(START):
+    metadata: dict[str, str] = json.loads(header).get("__metadata__", {})
+    if "format" in metadata:  # first, because a newer format may differ in everything else
+        CHECKPOINT.check_label(path, metadata["format"])
+    if "format" not in metadata or not header.startswith(START):
         raise UserError("it is not a checkpoint of gosgd")
-    metadata: dict[str, str] = json.loads(header)["__metadata__"]
-    if metadata.get("format") != FORMAT:
-        raise UserError(f"got format {metadata.get('format')!r}, expected {FORMAT!r}: another release wrote it")
     return size + header, metadata
 
 

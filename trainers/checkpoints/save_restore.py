@@ -13,7 +13,7 @@ from gosgd.gossip.methods import Exchange, FullySync
 from gosgd.gossip.methods.collective import Collective
 from gosgd.trainers.checkpoints.file_format import About
 from gosgd.trainers.checkpoints.model_state import load_local_state, local_state
-from gosgd.trainers.checkpoints.selection import Checkpoints, find_common_step
+from gosgd.trainers.checkpoints.selection import Checkpoints, find_common_step, job_step_of
 from gosgd.trainers.checkpoints.tensor_file import Writers
 from gosgd.trainers.config import Run
 from gosgd.trainers.run_directory import RunDirectory, packages
@@ -108,6 +108,8 @@ class WorkerCheckpoints:
         # A job of `train.epochs` continues in the same epoch, which may have another number of steps now.
         before, now = state["local"].get("epoch_steps"), local.epoch_steps
         scale = now / before if before and now else 1.0
+        if "model" not in state and exchange.rejoins:  # an older file, without the position of the job
+            state["exchange"]["job_step"] = job_step_of(self._directory.checkpoints, about.job)
         if "job_step" in state["exchange"]:
             state["exchange"]["job_step"] = round(scale * state["exchange"]["job_step"])
         steps = round(scale * about.step)

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from gosgd.configs.errors import UserError
+from gosgd.configs.format_versions import NewerFormatError
 from gosgd.trainers.checkpoints.file_format import About, peek, read, to_file
 from gosgd.trainers.checkpoints.tensor_file import TensorFile, Writers
 
@@ -167,7 +168,9 @@ class Checkpoints:
         oldest = newest - max(10, newest // 100, 2 * self._interval)
 
         def order(about: About) -> tuple[bool, int, int, int]:
-            own = about.worker == self._rank and about.job == last and position(about) >= oldest
+            # Older files have only the worker's own steps, which are also few if it was slow.
+            left_early = 0 < about.job_step < oldest
+            own = about.worker == self._rank and about.job == last and not left_early
             return not own, -about.job, -position(about), about.worker
 
         return ((about.step, about.worker) for about in sorted(known, key=order))
@@ -177,6 +180,8 @@ class Checkpoints:
         found = None
         try:
             found = read(_checkpoint_path(self._folder, worker, step), self._writers.shard)
+        except NewerFormatError:
+            raise
         except ValueError as error:
             _log.warning("checkpoint is damaged and skipped: %s", error)
         return None if any(self._writers.shard.sum(found is None)) else found
@@ -228,11 +233,19 @@ def find_common_step(folder: Path, workers: int, damaged: Collection[tuple[int, 
     return None
 
 
+def job_step_of(folder: Path, job: int) -> int:
+    """Position of a job whose checkpoints do not state it: the mean of the newest steps of its workers."""
+    abouts = [about for about in _readable(folder) if about.job == job]
+    newest = {about.worker: about.step for about in sorted(abouts, key=lambda about: about.step)}
+    return sum(newest.values()) // max(1, len(newest))
+
+
 def check_size(folder: Path, dimension: int) -> None:
     """Check that the newest checkpoints have this many weights, before the files of their run are replaced.
 
     Raises:
         UserError: they are of another model, or none can be read.
+        NewerFormatError: a later release wrote any checkpoint of the run.
     """
     last = max(_readable(folder), key=lambda about: about.job, default=None)
     if last is not None and last.dimension != dimension:
@@ -260,6 +273,8 @@ def _readable(folder: Path) -> list[About]:
 def _peek(path: Path) -> About | None:
     try:
         return peek(path)
+    except NewerFormatError:
+        raise
     except ValueError as error:
         if os.path.lexists(path):  # otherwise its worker has just removed it
             _log.warning("checkpoint is damaged and skipped: %s", error)
