@@ -10,6 +10,7 @@ from torch import Tensor, nn
 
 from gosgd.configs import load
 from gosgd.configs.errors import UserError
+from gosgd.configs.format_versions import NewerFormatError
 from gosgd.gossip.flat_parameters import FlatParameters
 from gosgd.trainers import data as datasets
 from gosgd.trainers import regularizer_setup, tasks
@@ -17,7 +18,7 @@ from gosgd.trainers.checkpoints.file_format import read
 from gosgd.trainers.config import Run
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.final_model import TENSORS, load_model
-from gosgd.trainers.run_directory import RunDirectory, read_object
+from gosgd.trainers.run_directory import RunDirectory
 from gosgd.trainers.tasks import Task
 from gosgd.trainers.train_step import initial_model
 
@@ -37,8 +38,9 @@ def load_config(directory: RunDirectory) -> Run:
     """Load the configuration of a run.
 
     Raises:
-        UserError: the folder is not a run directory.
+        UserError: the folder is not a run directory, or is of a newer format.
     """
+    directory.check_version()
     if not directory.resolved.is_file():
         raise UserError(f"got {directory.path} without {directory.resolved.name}, expected a run directory")
     return load(directory.resolved, [], Run).config
@@ -54,12 +56,12 @@ def load_completed_run(directory: RunDirectory, device: torch.device | None = No
         UserError: the folder is not a run directory, the run is incomplete, or its data or model cannot be built.
     """
     run = load_config(directory)
+    steps = directory.stored_summary().get("steps", 0)
     if not (directory.final / TENSORS).is_file():
         raise UserError(f"got {directory.path} without final/{TENSORS}, expected a finished run")
     data = datasets.build(run.data)
     model = initial_model(run, data, device or torch.device("cpu"))
     load_model(model, directory.final)
-    steps = read_object(directory.summary).get("steps", 0)
     return CompletedRun(run, data, tasks.build(run.task, data), model, steps)
 
 
@@ -67,6 +69,9 @@ def earlier_weights(completed: CompletedRun, directory: RunDirectory) -> list[tu
     """Initial weights and checkpoints of one worker as (step of the job, state of the model), by step.
 
     Checkpoints that are damaged or belong to another model are skipped.
+
+    Raises:
+        NewerFormatError: a later release wrote a checkpoint.
     """
     run = completed.run
     model = initial_model(run, completed.data, torch.device("cpu"))
@@ -78,6 +83,8 @@ def earlier_weights(completed: CompletedRun, directory: RunDirectory) -> list[tu
     for path in sorted(folders[0].glob("step-*.safetensors")) if folders else []:
         try:
             about, state = read(path)
+        except NewerFormatError:
+            raise
         except ValueError:
             continue
         step = state["exchange"].get("job_step", about.step)

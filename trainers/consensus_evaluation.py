@@ -10,6 +10,7 @@ from typing import Any
 from torch import Tensor
 
 from gosgd.configs.atomic_files import to_json, write_atomically
+from gosgd.configs.format_versions import SUMMARY
 from gosgd.gossip.consensus import Consensus
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.methods.collective import Collective
@@ -196,6 +197,7 @@ class ConsensusEvaluation:
             self._write(exchange.job_step, score, consensus, ledger)
         samples = exchange.total_steps() * self._local.batches.batch_size * self._run.train.grad_accum_steps
         summary: RunSummary = {
+            "format_version": SUMMARY.version,
             "name": self._run.name,
             "method": self._run.exchange.method,
             "workers": exchange.job.workers,

@@ -12,6 +12,8 @@ checkpoints/server/                              snapshots of the central variab
 logs/                                            output of the workers, one folder per attempt
 trace/                                           trace of the exchange, with exchange.trace
 final/model.safetensors  final/summary.json      the consensus model and its evaluation
+
+`env.json` has the format version of the directory.
 """
 
 from __future__ import annotations
@@ -34,10 +36,14 @@ from typing import Any, NamedTuple, TypedDict
 
 import torch
 
+from gosgd.configs import format_versions
 from gosgd.configs.atomic_files import private_folder, write_atomically
 from gosgd.configs.errors import UserError
+from gosgd.configs.format_versions import RUN_DIRECTORY, SUMMARY
 from gosgd.configs.installed_packages import installed_version
 from gosgd.configs.loader import Loaded, dump
+from gosgd.gossip import trace
+from gosgd.gossip.central import snapshots
 from gosgd.gossip.membership.job_directory import JobDirectory, in_use
 from gosgd.gossip.membership.liveness_locks import is_held
 
@@ -54,6 +60,7 @@ _SAVE_TIMEOUT_S = 8.0
 class RunSummary(TypedDict):
     """Entries of final/summary.json for every task; the others are the figures of the task, such as `loss`."""
 
+    format_version: int
     name: str
     method: str
     workers: int
@@ -106,6 +113,7 @@ class RunDirectory:
 
         Raises:
             UserError: the directory is not empty and `resume` is false, or it cannot be created or written to.
+            NewerFormatError: a later release wrote the directory, its summary, a snapshot or a trace.
         """
         nearest = next(path for path in [self.path, *self.path.absolute().parents] if os.access(path, os.F_OK))
         if not nearest.is_dir():
@@ -122,7 +130,22 @@ class RunDirectory:
             raise UserError(
                 f"run.dir: got {self.path}, which is not empty; expected a new directory (run.dir=...) or --resume auto"
             )
+        if resume:
+            self.check_version()
+            self.stored_summary()
+            snapshots.check_versions(self.snapshots)
+            trace.check_versions(self.traces)
         self._expected_new = not resume
+
+    def check_version(self) -> int:
+        """Return the format version of the directory.
+
+        Raises:
+            NewerFormatError: a later release wrote it.
+        """
+        entries = read_object(self._environment)
+        unnumbered = 1 if "packages" in entries and "id" not in entries else 2
+        return RUN_DIRECTORY.check_object(self._environment, entries) or unnumbered
 
     def prepare(self, loaded: Loaded[Any], workers: int) -> None:
         """Lock the directory and write the configuration and the environment.
@@ -178,10 +201,11 @@ class RunDirectory:
             outdated.unlink(missing_ok=True)  # of processes that ended with their host
         shutil.rmtree(self.traces, ignore_errors=True)  # a trace covers one job, not the run that it resumes
         job = {"workers": workers, "job": self.job_number() + 1, "id": self.identity or uuid.uuid4().hex[:12]}
+        described = {format_versions.KEY: RUN_DIRECTORY.version} | environment() | job
         for name, text in (
             (self.resolved.name, dump(loaded.config)),  # first: it marks the directory of a run
             ("config.yaml", loaded.text),
-            (self._environment.name, json.dumps(environment() | job, indent=2) + "\n"),
+            (self._environment.name, json.dumps(described, indent=2) + "\n"),
         ):
             write_atomically(self.path / name, lambda draft, text=text: draft.write_text(text))  # type: ignore[misc]
         for folder in (self.checkpoints, self.logs, self.tensorboard, self.traces, self.final, self.path / "workers"):
@@ -208,8 +232,14 @@ class RunDirectory:
             write_atomically(self._environment, lambda draft: draft.write_text(text))
 
     def read_environment(self) -> dict[str, Any]:
-        """Contents of `env.json`; empty if it does not exist."""
-        return read_object(self._environment)
+        """Contents of `env.json`; empty if it does not exist.
+
+        Raises:
+            NewerFormatError: a later release wrote it.
+        """
+        entries = read_object(self._environment)
+        RUN_DIRECTORY.check_object(self._environment, entries)
+        return entries
 
     @property
     def identity(self) -> str:
@@ -288,14 +318,29 @@ class RunDirectory:
         except (OSError, ValueError, KeyError, TypeError):
             return None
 
+    def stored_summary(self) -> dict[str, Any]:
+        """Contents of `final/summary.json` in the present format, of whichever job; empty if there is none.
+
+        Raises:
+            NewerFormatError: a later release wrote it.
+        """
+        summary = read_object(self.summary)
+        version = SUMMARY.check_object(self.summary, summary)
+        if version is None and "job" not in summary and {"steps_total", "workers"} <= summary.keys():
+            # Version 1 has the steps of the worker that ended last. It is of an earlier job if a later release has
+            # resumed the run since.
+            job = self.job_number() if self.check_version() == 1 else -1
+            return summary | {"steps": summary["steps_total"] // summary["workers"], "epochs": None, "job": job}
+        return summary
+
     def summary_of_last_job(self) -> dict[str, Any]:
         """Contents of `final/summary.json`; empty if the last job of the run has not written it."""
-        summary, job = read_object(self.summary), self.job_number()
+        summary, job = self.stored_summary(), self.job_number()
         return summary if summary.get("job", job) == job else {}
 
     def read_summary(self) -> dict[str, Any] | None:
         """Contents of `final/summary.json`; None until the present job has written it."""
-        summary = read_object(self.summary)
+        summary = self.stored_summary()
         return summary if summary.get("job") == self.job_number() else None
 
     def pid_file(self, rank: int | None) -> Path:

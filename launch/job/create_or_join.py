@@ -92,6 +92,7 @@ def find_running_job(folder: str) -> Running:
     directory = RunDirectory(Path(folder).absolute())
     if not directory.resolved.is_file():
         raise UserError(f"--join: got {folder}, expected the run directory of a job that is running")
+    directory.check_version()
     running = directory.running()
     if running is None and directory.locked():
         raise UserError(

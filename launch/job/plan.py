@@ -30,7 +30,7 @@ from gosgd.trainers.checkpoints.selection import check_size
 from gosgd.trainers.config import Run
 from gosgd.trainers.optim.learning_rate_schedule import check_warmup
 from gosgd.trainers.precision import Precision
-from gosgd.trainers.run_directory import RunDirectory, read_object
+from gosgd.trainers.run_directory import RunDirectory
 from gosgd.trainers.tasks.base import check_model
 from gosgd.trainers.train_step import LocalTrainer, needs_check, step_count
 
@@ -73,7 +73,7 @@ class Plan:
 
     def is_finished(self) -> bool:
         """Whether the run that this job would continue has made all its steps."""
-        summary = read_object(self.directory.summary)
+        summary = self.directory.stored_summary()
         made, epochs = summary.get("steps", 0), self.run.train.epochs
         if epochs and summary.get("epochs"):  # an epoch may have another number of steps now
             made = round(self.steps * summary["epochs"] / epochs)

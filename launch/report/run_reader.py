@@ -93,6 +93,7 @@ def _read(path: Path, name: str) -> RunData:
     directory = RunDirectory(path)
     if not directory.resolved.is_file():
         raise UserError(f"got {path} without {directory.resolved.name}, expected a run directory")
+    version = directory.check_version()
     try:
         config = flatten(yaml.safe_load(directory.resolved.read_text()))
     except (yaml.YAMLError, UnicodeDecodeError) as error:
@@ -102,6 +103,8 @@ def _read(path: Path, name: str) -> RunData:
     if not workers:
         raise UserError(f"got {path}, which has no metrics yet; expected a run with at least one line of metrics")
     environment = {"samples_per_step": 1} | directory.read_environment()
+    if version == 1:
+        _complete_version_1(config, environment, workers)
     return RunData(
         name=name,
         config=config,
@@ -112,6 +115,14 @@ def _read(path: Path, name: str) -> RunData:
         summary=directory.summary_of_last_job(),
         began=min(_start(lines[0], config, environment["samples_per_step"]) for lines in workers.values()),
     )
+
+
+def _complete_version_1(config: dict[str, Any], environment: dict[str, Any], workers: dict[int, list[Line]]) -> None:
+    """Add the fields that the first version of the run directory lacks."""
+    environment["samples_per_step"] = config.get("data.batch_size", 1) * config.get("train.grad_accum_steps", 1)
+    for lines in workers.values():
+        for line in lines:
+            line.setdefault("job_step", line["step"])
 
 
 def _start(first: Line, config: dict[str, Any], samples_per_step: int) -> float:

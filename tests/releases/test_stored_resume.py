@@ -1,0 +1,148 @@
+"""Runs of all releases continue where they ended."""
+
+import dataclasses
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from support.run_files import lines
+from support.stored_runs import RUNS, WITH_SERVER, copy_of, json_of, newest_checkpoint, stored_center
+
+from gosgd.gossip.analysis import replay
+from gosgd.gossip.central import snapshots
+from gosgd.launch.cli.main import main
+from gosgd.trainers.checkpoints.file_format import peek, read
+from gosgd.trainers.checkpoints.selection import Checkpoints
+from gosgd.trainers.train_step import LocalTrainer
+
+pytestmark = pytest.mark.filterwarnings("ignore:server. sharded is deprecated")
+STEPS = 16
+
+
+@pytest.fixture(autouse=True)
+def first_steps(tmp_path, monkeypatch):
+    """Each worker, a fork of this process, saves its optimizer and regularizers before its first step."""
+    monkeypatch.chdir(tmp_path)
+    step = LocalTrainer.step
+
+    def observed(self, position):
+        if not (file := tmp_path / f"first-{os.environ['RANK']}.pt").exists():
+            torch.save(self.state_dict(), file)
+        step(self, position)
+
+    monkeypatch.setattr(LocalTrainer, "step", observed)
+
+
+def resume(run):
+    """Train until STEPS; returns the new traces."""
+    more = [f"train.steps={STEPS}", "exchange.trace=updates"]
+    assert main(["train", str(run / "config.resolved.yaml"), *more, "--resume", "auto"]) == 0
+    return replay.read(run / "trace")
+
+
+def vector_of(trace, do):
+    return torch.tensor(next(event["vector"] for event in trace.events if event["do"] == do))
+
+
+def assert_same_state(stored, rank):
+    """The tensors of the optimizer and the regularizers before a worker's first step are those of its checkpoint."""
+    first = torch.load(f"first-{rank}.pt")
+    found = {
+        f"local.optimizer.state.{index}.{name}": value
+        for index, state in first["optimizer"]["state"].items()
+        for name, value in state.items()
+    }
+    for index, state in enumerate(first["regularizers"]):
+        found |= {f"local.regularizers.{index}.{name}": value for name, value in state.items()}
+    expected = {name: stored[name] for name in stored if name.startswith(("local.optimizer.", "local.regularizers."))}
+    assert expected
+    torch.testing.assert_close({name: found[name] for name in expected}, expected, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("name", RUNS)
+def test_a_run_continues_with_its_weights_optimizer_step_mass_and_central_variable(name):
+    run = copy_of(name)
+    files = [newest_checkpoint(run, rank) for rank in (0, 1)]
+    steps, stored = [peek(file).step for file in files], [load_file(file) for file in files]
+    center = stored_center(run)[1] if name in WITH_SERVER else stored[0].get("exchange.center")
+    stored = [{key: tensor.clone() for key, tensor in one.items()} for one in stored]
+    earlier_lines = lines(run / "workers/0/metrics.jsonl")
+
+    traces = resume(run)
+
+    for rank, trace in enumerate(traces):
+        assert trace.events[0]["step"] == steps[rank]
+        if not ("downpour" in name and steps[rank] % 5 == 0):  # otherwise it begins with a fetch
+            assert torch.equal(vector_of(trace, "place"), stored[rank]["vector"])
+        if Path(f"first-{rank}.pt").exists():  # with `stop: total`, the other worker may have made all steps
+            assert_same_state(stored[rank], rank)
+    if center is not None:
+        assert torch.equal(vector_of(traces[0], "center"), center)
+    positions = [event["job_step"] for trace in traces for event in trace.events if event["do"] == "update"]
+    assert 11 <= min(positions) <= 12, "the learning rate continues"
+    assert 8 <= len(positions) <= 11, "only the missing steps are made"
+    summary = json_of(run / "final/summary.json")
+    assert (summary["steps"], summary["job"]) == (STEPS, 1)
+    assert summary["mass_total"] == (1 if summary["method"] == "gosgd" else None)
+    assert lines(run / "workers/0/metrics.jsonl")[: len(earlier_lines)] == earlier_lines
+
+
+@pytest.mark.parametrize("name", [name for name in WITH_SERVER if name.startswith("8fae1bd")])
+def test_a_snapshot_in_parts_is_used_if_it_is_newer_than_the_checkpoints(name):
+    """The job was killed after its snapshot, and before its last checkpoints."""
+    run = copy_of(name)
+    version, center = stored_center(run)
+    center = center.clone()
+    for rank in (0, 1):
+        newest_checkpoint(run, rank).unlink()
+    (run / "final/summary.json").unlink()
+    traces = resume(run)
+    assert torch.equal(vector_of(traces[0], "center"), center)
+    about = peek(newest_checkpoint(run, 0))
+    moves = sum("at" in event for trace in traces for event in trace.events)
+    assert snapshots.newest(run / "checkpoints/server", about.dimension, about.fingerprint).version == version + moves
+
+
+def test_without_a_snapshot_the_newest_central_variable_of_the_checkpoints_is_used():
+    run = copy_of("8fae1bd/downpour")
+    shutil.rmtree(run / "checkpoints/server")
+    newest_checkpoint(run, 0).unlink()
+    center = load_file(newest_checkpoint(run, 1))["exchange.center"].clone()
+    assert not torch.equal(load_file(newest_checkpoint(run, 0))["exchange.center"], center)
+    assert torch.equal(vector_of(resume(run)[0], "center"), center)
+
+
+def test_a_snapshot_with_a_damaged_part_is_skipped_with_a_warning(caplog):
+    run = copy_of("8fae1bd/downpour_sharded")
+    about, server = peek(newest_checkpoint(run, 0)), run / "checkpoints/server"
+    (part,) = server.glob("part-1-of-2/*")
+    part.write_bytes(part.read_bytes()[:-4] + b"1234")
+    assert snapshots.newest(server, about.dimension, about.fingerprint) is None
+    assert f"{part} is skipped: its checksum is wrong" in caplog.text
+
+
+@pytest.mark.parametrize("name", ["8fae1bd/gosgd", "8fae1bd/gosgd_total", "3d812c8/gosgd"])
+def test_a_finished_run_is_not_trained_again(name, capsys):
+    run = copy_of(name)
+    assert main(["train", str(run / "config.resolved.yaml"), "--resume", "auto"]) == 0
+    assert "the run is finished" in capsys.readouterr().out
+
+
+def test_a_snapshot_of_a_later_job_replaces_the_parts_even_if_it_has_fewer_moves():
+    """Commit 3d812c8 ignored the parts when it resumed such a run, and counted the moves from 0 again."""
+    run = copy_of("8fae1bd/downpour")
+    about, server = peek(newest_checkpoint(run, 0)), run / "checkpoints/server"
+    parts = snapshots.newest(server, about.dimension, about.fingerprint)
+    snapshots.write(server, parts._replace(version=2))
+    assert snapshots.newest(server, about.dimension, about.fingerprint).version == 2 < parts.version
+
+
+def test_a_slow_worker_of_the_first_release_continues_from_its_own_checkpoint():
+    """Its few steps do not mean that it left the job early."""
+    folder = copy_of("8fae1bd/gosgd_total") / "checkpoints"
+    about, state = read(newest_checkpoint(folder.parent, 1))
+    assert Checkpoints(folder, 1).save(dataclasses.replace(about, step=1000), state)
+    assert Checkpoints(folder, 0).newest()[0].worker == 0
