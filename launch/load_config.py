@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from pydantic import BaseModel
@@ -14,12 +15,14 @@ from torch import nn
 
 from gosgd.configs import ConfigError, Custom, Loaded, import_object, load
 from gosgd.configs.errors import UserError
+from gosgd.configs.loader import recipes
 from gosgd.configs.user_code_location import is_mistake, message
 from gosgd.gossip.flat_parameters import FlatParameters
 from gosgd.gossip.methods import METHODS, Exchange
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.launch.argument_parser import NOT_RESUMED
 from gosgd.launch.process_setup import add_working_directory_to_path
+from gosgd.launch.stored_settings import assignment, defaults_of_new_method, with_stored_settings
 from gosgd.trainers import regularizer_setup
 from gosgd.trainers.config import Run, options
 from gosgd.trainers.data.base import Data
@@ -28,21 +31,57 @@ from gosgd.trainers.run_directory import RESOLVED, RunDirectory
 from gosgd.trainers.train_step import build_model, needs_check
 
 
-def read(config: str, overrides: Sequence[str], workers: int | None = None) -> Loaded[Run]:
+class _Request(NamedTuple):
+    """The arguments of `read`, and what it has loaded: a file may be a pipe, which can be read only once."""
+
+    recipe: str | None
+    overrides: Sequence[str]
+    workers: int | None
+    given: Loaded[Run]
+
+
+@dataclasses.dataclass(frozen=True)
+class _Requested(Loaded[Run]):
+    request: _Request
+
+
+def read(config: str, overrides: Sequence[str], workers: int | None = None, resume: str = NOT_RESUMED) -> Loaded[Run]:
     """Load a configuration.
 
     Args:
         config: a YAML file or the name of a recipe.
         overrides: `key=value` each.
         workers: replaces `run.workers`.
+        resume: `never`, `auto`, or the directory of an earlier run. If there is a run to resume, each key that the user
+            has not set keeps its stored value.
 
     Raises:
-        UserError: the configuration is invalid, a custom component is not found, or there are more workers than
-            `run.max_workers`.
+        UserError: the configuration is invalid, a custom component is not found, there are more workers than
+            `run.max_workers`, or a later release wrote the run.
     """
     add_working_directory_to_path()
     seed_all(0)  # an override imports the component that it names
-    loaded = load(config, overrides, Run)
+    if Path(config).name == RESOLVED:
+        RunDirectory(Path(config).parent).check_version()  # otherwise its new keys would be reported as mistakes
+    recipe = config if config in recipes() and not Path(config).is_file() else None
+    first = overrides
+    if recipe and resume != NOT_RESUMED:
+        # These locate the run. The others may fit only its stored configuration, because recipes change.
+        first = [one for one in overrides if one.partition("=")[0].strip() in ("name", "run", "run.dir")]
+    return _complete(_Request(recipe, overrides, workers, load(config, first, Run)), resume)
+
+
+def for_resuming(loaded: Loaded[Run], resume: str) -> Loaded[Run]:
+    """The configuration that `read` would have returned with this value of `resume`."""
+    if resume != NOT_RESUMED and isinstance(loaded, _Requested):
+        return _complete(loaded.request, resume)
+    return loaded
+
+
+def _complete(request: _Request, resume: str) -> Loaded[Run]:
+    """Add the stored settings and the number of workers, and import the custom components."""
+    found = request.given if resume == NOT_RESUMED else _load_resumed(request, resume)
+    loaded, workers = _Requested(**vars(found), request=request), request.workers
     run = loaded.config
     for section, path in custom_components(run):
         seed_all(0)  # as in the workers: a module may split its data when it is imported
@@ -59,6 +98,38 @@ def read(config: str, overrides: Sequence[str], workers: int | None = None) -> L
         )
     asked_for = run.run.model_copy(update={"workers": workers})
     return dataclasses.replace(loaded, config=run.model_copy(update={"run": asked_for}))
+
+
+def stored_config(directory: RunDirectory) -> Run | None:
+    """The configuration of the last job of a run; None if no job has used the directory.
+
+    Raises:
+        UserError: the file is invalid, or a later release wrote the run.
+    """
+    directory.check_version()
+    return load(directory.resolved, [], Run).config if directory.resolved.is_file() else None
+
+
+def _load_resumed(request: _Request, resume: str) -> Loaded[Run]:
+    """Load a configuration in which the keys that the user has not set have the values of the resumed run."""
+    recipe, overrides, _, given = request
+    directory = RunDirectory(run_folder(given, resume))
+    stored = stored_config(directory)
+    if recipe is not None:
+        text = directory.given_config()
+        if stored is None or _is_of_another_recipe(text, recipe):
+            given = load(recipe, overrides, Run)
+        else:  # the user has not set the values of a recipe
+            folder = assignment("run.dir", str(directory.path))
+            found = load(directory.resolved, [*defaults_of_new_method(stored, overrides), *overrides, folder], Run)
+            given = dataclasses.replace(found, text=text or given.text)
+    return given if stored is None else with_stored_settings(given, stored)
+
+
+def _is_of_another_recipe(text: str, recipe: str) -> bool:
+    """Whether the configuration with which a run was started is that of another recipe."""
+    name = re.search(r"^name: (\S+)$", text, re.MULTILINE)
+    return name is not None and name[1] != recipe and name[1] in recipes()
 
 
 def run_folder(loaded: Loaded[Run], resume: str) -> Path:

@@ -95,6 +95,7 @@ class RunDirectory:
     def __init__(self, path: Path | str) -> None:
         self.path = Path(path)
         self.resolved = self.path / RESOLVED
+        self._given = self.path / "config.yaml"
         self._environment = self.path / "env.json"
         self.metrics = self.path / "metrics.jsonl"
         self.tensorboard = self.path / "tb"
@@ -120,7 +121,7 @@ class RunDirectory:
             raise UserError(f"run.dir: got {nearest}, which is a file; expected a directory")
         if not os.access(nearest, os.W_OK | os.X_OK):
             raise UserError(f"run.dir: got {self.path}, where {nearest} is not writable; expected a writable directory")
-        theirs = [self.path / "config.yaml", self._environment, self._job, self.traces, self.final]
+        theirs = [self._given, self._environment, self._job, self.traces, self.final]
         if resume and not self.resolved.exists() and (found := [path for path in theirs if path.exists()]):
             raise UserError(
                 f"run.dir: got {self.path}, which is not the directory of a run, but has {found[0].name}; expected a"
@@ -204,7 +205,7 @@ class RunDirectory:
         described = {format_versions.KEY: RUN_DIRECTORY.version} | environment() | job
         for name, text in (
             (self.resolved.name, dump(loaded.config)),  # first: it marks the directory of a run
-            ("config.yaml", loaded.text),
+            (self._given.name, loaded.text),
             (self._environment.name, json.dumps(described, indent=2) + "\n"),
         ):
             write_atomically(self.path / name, lambda draft, text=text: draft.write_text(text))  # type: ignore[misc]
@@ -224,6 +225,13 @@ class RunDirectory:
                 f"run.dir: got {self.path}, which belongs to user {owner}, who could replace its files; expected a"
                 " directory that you own"
             )
+
+    def given_config(self) -> str:
+        """Text of the file or recipe with which the last job was started; empty if it cannot be read."""
+        try:
+            return self._given.read_text()
+        except (OSError, ValueError):
+            return ""
 
     def add_to_environment(self, **facts: Any) -> None:
         """Add entries to `env.json`, unless the disk is full."""

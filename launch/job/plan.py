@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from dataclasses import dataclass
 
 import torch
@@ -23,7 +24,16 @@ from gosgd.launch.job.memory_check import (
     memory_per_worker,
     shared_memory,
 )
-from gosgd.launch.load_config import custom_components, exchange_options, locate_errors, planned_model, run_folder
+from gosgd.launch.load_config import (
+    custom_components,
+    exchange_options,
+    for_resuming,
+    locate_errors,
+    planned_model,
+    run_folder,
+    stored_config,
+)
+from gosgd.launch.stored_settings import changed_settings
 from gosgd.trainers import data as datasets
 from gosgd.trainers import loggers, regularizer_setup, tasks
 from gosgd.trainers.checkpoints.selection import check_size
@@ -96,6 +106,8 @@ def make_plan(
 ) -> Plan:
     """Check a job by building the data, model and regularizers of its workers.
 
+    A job that resumes a run keeps its stored settings, except those that the user has set. These changes are printed.
+
     Args:
         resume: `never`, `auto`, or the directory of an earlier run.
         workers: number of workers to start; `run.workers` by default.
@@ -106,6 +118,7 @@ def make_plan(
         UserError: a component cannot be built, an option is out of range, the run directory cannot be used, or the
             shared memory or the limit of open files is too small.
     """
+    loaded = for_resuming(loaded, resume)
     run = loaded.config
     directory = RunDirectory(run_folder(loaded, resume))
     if resume not in (NOT_RESUMED, "auto") and not directory.resolved.is_file():
@@ -167,7 +180,11 @@ def make_plan(
         check_socket_path(root())
     samples = batches.batch_size * run.train.grad_accum_steps
     going_on, dimension = resume != NOT_RESUMED, flat.dimension
-    return Plan(loaded, directory, going_on, method, dimension, steps, samples, needed, accelerators)
+    plan = Plan(loaded, directory, going_on, method, dimension, steps, samples, needed, accelerators)
+    if going_on and not plan.is_finished() and (stored := stored_config(directory)):
+        for change in changed_settings(stored, run):
+            print(f"{directory.path}: {change}", file=sys.stderr)
+    return plan
 
 
 def _check_shard(run: Run, method: type[Exchange], batch_size: int) -> None:
