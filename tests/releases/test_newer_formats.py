@@ -5,15 +5,26 @@ from pathlib import Path
 
 import pytest
 import torch
+from safetensors import safe_open
 from safetensors.torch import save_file
-from support.stored_runs import contents, copy_of, json_of, newest_checkpoint
+from support.run_files import lines
+from support.stored_runs import STORED, WITH_SERVER, contents, copy_of, json_of, newest_checkpoint
 
 from gosgd.configs.errors import UserError
+from gosgd.configs.format_versions import CHECKPOINT, RUN_DIRECTORY, SNAPSHOT, SUMMARY, TRACE
 from gosgd.gossip.central import snapshots
 from gosgd.gossip.membership.control_words import Member
 from gosgd.gossip.trace import Recorder
 from gosgd.launch.cli.main import main
 from gosgd.trainers.checkpoints.selection import Checkpoints, find_common_step
+
+PRESENT = {
+    "run directory": RUN_DIRECTORY.version,
+    "summary": SUMMARY.version,
+    "trace": TRACE.version,
+    "checkpoint": CHECKPOINT.label,
+    "snapshot": SNAPSHOT.label,
+}
 
 
 @pytest.fixture(autouse=True)
@@ -112,3 +123,29 @@ def test_a_recorder_does_not_overwrite_a_newer_trace():
     with pytest.raises(UserError, match="format version 17, expected at most 2"):
         Recorder(run / "trace", Member(1, 0), False, {}, None)
     assert contents(run) == before
+
+
+def test_a_run_of_each_present_format_is_kept():
+    """Otherwise the next change of a format would have no file to test its conversion with."""
+    runs = [STORED / name for name in WITH_SERVER]
+    assert PRESENT in [versions_of(run) for run in runs]
+
+
+def test_a_new_run_has_the_versions_of_all_its_formats():
+    small = ["model={name: mlp, hidden: [2]}", "train.steps=5", "run.workers=1", "run.tensorboard=false"]
+    assert main(["train", "digits_downpour", *small, "exchange.trace=events", "run.dir=new"]) == 0
+    assert versions_of(Path("new")) == PRESENT
+
+
+def versions_of(run):
+    def label(path):
+        with safe_open(path, "pt") as file:
+            return file.metadata()["format"]
+
+    return {
+        "run directory": json_of(run / "env.json").get("format_version"),
+        "summary": json_of(run / "final/summary.json").get("format_version"),
+        "trace": lines(run / "trace/0-0.jsonl")[0].get("format_version"),
+        "checkpoint": label(newest_checkpoint(run, 0)),
+        "snapshot": label(max(run.glob("checkpoints/server/**/version-*"))),
+    }
