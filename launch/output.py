@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from gosgd.configs.errors import UserError
+from gosgd.configs.installed_packages import install_command
 
 
 def size(count: float) -> str:
@@ -98,7 +99,7 @@ def load_pyplot(purpose: str) -> Any:
     try:
         import matplotlib
     except ImportError:
-        raise UserError(f"{purpose}: matplotlib is not installed; pip install 'gosgd[plots]'") from None
+        raise UserError(f"{purpose}: matplotlib is not installed; {install_command('plots')}") from None
     matplotlib.use("Agg")
     from matplotlib import pyplot
 

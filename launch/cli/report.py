@@ -5,7 +5,7 @@ examples:
   gosgd report runs/gossip runs/persyn --out compared.html
 
 The page includes all plots, which are also written as PNG files in the same directory. Works while the job is running.
-Requires matplotlib (pip install 'gosgd[plots]').
+Requires matplotlib (pip install '.[plots]' in a checkout of gosgd).
 """
 
 from __future__ import annotations

@@ -14,6 +14,7 @@ from torch import nn
 
 from gosgd import gossip
 from gosgd.configs.errors import UserError
+from gosgd.configs.installed_packages import install_command
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.queue.mass import TOTAL
@@ -123,7 +124,7 @@ class Probe:
         try:
             check_installed()
         except ValueError:
-            return "between hosts: nixl is not installed (optional), pip install 'gosgd[cluster]'"
+            return f"between hosts: nixl is not installed (optional), {install_command('cluster')}"
         rank, store = self.jobs[0].rank, self.jobs[0].store("nixl")
         agent = Agent(f"doctor-{rank}")
         mine, theirs = torch.full((_NUMBERS,), float(rank)), torch.full((_NUMBERS,), -1.0)

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from launching import environment, job_directories, processes, until
 
+from gosgd.configs.installed_packages import install_command
 from gosgd.gossip.analysis.simulator import Settings
 from gosgd.launch.cli.main import main
 from gosgd.launch.consensus.live_workers import LiveWorker
@@ -239,6 +240,6 @@ def test_without_matplotlib_it_says_what_to_install(here, capsys, monkeypatch):
     monkeypatch.setitem(sys.modules, "matplotlib", None)
     assert main([*SMALL, "--plot", "picture.png", "--json", "figures.json"]) == 2
     assert capsys.readouterr().err.splitlines() == [
-        "gosgd: --plot: matplotlib is not installed; pip install 'gosgd[plots]'"
+        f"gosgd: --plot: matplotlib is not installed; {install_command('plots')}"
     ]
     assert list(here.iterdir()) == []

@@ -47,7 +47,7 @@ def test_the_digits_are_those_of_scikit_learn(moved, monkeypatch):
 
 def test_a_missing_package_names_what_to_install(monkeypatch):
     monkeypatch.setitem(sys.modules, "sklearn", None)
-    with pytest.raises(ValueError, match=r"'digits' needs scikit-learn: pip install 'gosgd\[demo\]'"):
+    with pytest.raises(ValueError, match=r"'digits' needs scikit-learn: pip install .*\[demo\]"):
         built(name="digits")
 
 

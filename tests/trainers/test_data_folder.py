@@ -83,5 +83,5 @@ def test_a_folder_that_cannot_be_read_says_why(tmp_path, make, says):
 def test_without_pillow_the_error_names_what_to_install(tmp_path, monkeypatch):
     folder(tmp_path, {"a": 2, "b": 2})
     monkeypatch.setitem(sys.modules, "PIL", None)
-    with pytest.raises(ValueError, match=r"'image_folder' needs Pillow: pip install 'gosgd\[data\]'"):
+    with pytest.raises(ValueError, match=r"'image_folder' needs Pillow: pip install .*\[data\]"):
         built(name="image_folder", root=str(tmp_path))

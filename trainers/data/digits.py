@@ -11,6 +11,7 @@ import numpy.typing as npt
 import torch
 
 from gosgd.configs.errors import UserError
+from gosgd.configs.installed_packages import install_command
 from gosgd.trainers.data.base import DATA, ImageConfig
 from gosgd.trainers.data.samples import RawData, TensorSource
 from gosgd.trainers.data.stratified_split import stratified_split
@@ -43,7 +44,7 @@ def _table() -> npt.NDArray[Any]:
     """
     package = importlib.util.find_spec("sklearn")
     if package is None or package.origin is None:
-        raise UserError("data set 'digits' needs scikit-learn: pip install 'gosgd[demo]'")
+        raise UserError(f"data set 'digits' needs scikit-learn: {install_command('demo')}")
     file = Path(package.origin).parent / _FILE
     if file.exists():
         return np.loadtxt(file, delimiter=",")

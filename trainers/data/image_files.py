@@ -8,6 +8,7 @@ import numpy as np
 import numpy.typing as npt
 
 from gosgd.configs.errors import UserError
+from gosgd.configs.installed_packages import install_command
 from gosgd.trainers.data.downloads import damaged
 
 SUFFIXES = (".bmp", ".gif", ".jpeg", ".jpg", ".pgm", ".png", ".ppm", ".tif", ".tiff", ".webp")
@@ -32,7 +33,7 @@ def read_image(path: Path, mode: str, needed_by: str, size: int | None = None) -
     try:
         from PIL import Image, ImageOps
     except ImportError as error:
-        raise UserError(f"{needed_by} needs Pillow: pip install 'gosgd[data]'") from error
+        raise UserError(f"{needed_by} needs Pillow: {install_command('data')}") from error
     try:
         with Image.open(path) as image:
             if image.format == "EPS":  # whatever its name is: Pillow would run it with Ghostscript

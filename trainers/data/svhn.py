@@ -9,6 +9,7 @@ import numpy as np
 import torch
 
 from gosgd.configs.errors import UserError
+from gosgd.configs.installed_packages import install_command
 from gosgd.trainers.data.base import DATA, FilesConfig
 from gosgd.trainers.data.downloads import PublishedDataset, RemoteFile, damaged
 from gosgd.trainers.data.samples import RawData, TensorSource
@@ -42,7 +43,7 @@ def _read(path: Path) -> TensorSource:
     try:
         from scipy.io import loadmat
     except ImportError as error:
-        raise UserError("data set 'svhn' needs SciPy to read .mat files: pip install 'gosgd[data]'") from error
+        raise UserError(f"data set 'svhn' needs SciPy to read .mat files: {install_command('data')}") from error
     try:
         held = loadmat(path, variable_names=["X", "y"])
     except Exception as error:  # a damaged file may raise anything

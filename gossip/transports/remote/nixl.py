@@ -17,12 +17,8 @@ import torch
 from torch import Tensor
 
 from gosgd.configs.errors import UserError
+from gosgd.configs.installed_packages import install_command
 from gosgd.gossip.transports.cuda_driver import Driver
-
-MISSING = (
-    "got workers on several hosts, or of several torchruns, without nixl, which carries messages between them;"
-    " pip install 'gosgd[cluster]'"
-)
 
 _DEFAULTS = {
     "UCX_TCP_CONN_NB": "y",  # otherwise a host that does not answer delays messages to all others for minutes
@@ -61,7 +57,10 @@ def check_installed() -> None:
         UserError: nixl is not installed.
     """
     if importlib.util.find_spec("nixl") is None:
-        raise UserError(MISSING)
+        raise UserError(
+            "got workers on several hosts, or of several torchruns, without nixl, which carries messages between them;"
+            f" {install_command('cluster')}"
+        )
 
 
 def _api() -> Any:
