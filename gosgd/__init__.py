@@ -27,6 +27,8 @@ if TYPE_CHECKING:
         consensus_of,
     )
 
+__version__ = "0.2.0"
+
 __all__ = [
     "EASGD",
     "METHODS",

@@ -5,7 +5,7 @@ from __future__ import annotations
 from argparse import Namespace
 from collections.abc import Sequence
 
-from gosgd.configs.installed_packages import installed_version
+from gosgd import __version__
 from gosgd.launch.argument_parser import Parser
 from gosgd.launch.cli import (
     analyze,
@@ -55,7 +55,7 @@ def parser() -> Parser:
         "`gosgd COMMAND --help` shows options and examples of a command.\n"
         "Exit codes: 0 done, 1 failed, 2 invalid input, 128 + N ended by signal N."
     )
-    whole.add_argument("--version", action="version", version=f"gosgd {installed_version('gosgd')}")
+    whole.add_argument("--version", action="version", version=f"gosgd {__version__}")
     parsers = whole.add_subparsers(dest="command", required=True, metavar="command")
     for module in COMMANDS:
         first, _, epilog = str(module.__doc__).partition("\n\n")

@@ -18,6 +18,7 @@ import torch
 import torch.distributed as dist
 from packaging.requirements import Requirement
 
+from gosgd import __version__
 from gosgd.configs.installed_packages import installed_version
 from gosgd.configs.usable_processors import usable_processors
 from gosgd.gossip.membership.job_directory import PREFIX, in_use, root
@@ -91,7 +92,7 @@ def check_everything(timeout_s: float) -> dict[str, list[Finding]]:
 
 def versions() -> Iterator[Finding]:
     """Versions of Python, of the required packages and of the optional ones."""
-    yield Finding("gosgd", importlib.metadata.version("gosgd"))
+    yield Finding("gosgd", __version__)
     yield Finding("python", f"{platform.python_version()} ({platform.python_implementation()})")
     for line in importlib.metadata.requires("gosgd") or []:
         wanted = Requirement(line)

@@ -127,7 +127,7 @@ def test_an_installation_activates_the_hook_without_importing_anything_else(tmp_
     program = f"from setuptools import build_meta; build_meta.{build}('dist')"
     built = subprocess.run([sys.executable, "-c", program], cwd=project, capture_output=True, text=True)
     assert built.returncode == 0, built.stderr
-    with zipfile.ZipFile(next(project.glob("dist/*.whl"))) as wheel:
+    with zipfile.ZipFile(next(project.glob(f"dist/gosgd-{gosgd.__version__}-*.whl"))) as wheel:
         wheel.extractall(tmp_path / "site")
 
     program = (
