@@ -16,8 +16,11 @@ if the member dies in between.
 
 from __future__ import annotations
 
-from enum import IntEnum
 from typing import NamedTuple, Protocol
+
+from gosgd.gossip.membership.member import MAX_BLOCKS as MAX_BLOCKS
+from gosgd.gossip.membership.member import Member as Member
+from gosgd.gossip.membership.member import State as State
 
 WORD = 8
 MASK = (1 << 64) - 1
@@ -32,28 +35,8 @@ class Words(Protocol):
     def __setitem__(self, index: int, value: int, /) -> None: ...
 
 
-class Member(NamedTuple):
-    """One process of the job: the `generation`-th with this `rank`, from 0. Ordered by rank."""
-
-    rank: int
-    generation: int
-
-
-class State(IntEnum):
-    """Life cycle of a member; the state never decreases."""
-
-    ABSENT = 0
-    STARTING = 1
-    JOINING = 2
-    ACTIVE = 3
-    LEAVING = 4
-    GONE = 5
-
-
-MAX_BLOCKS = 8
-"""Largest number of blocks that a weight vector is exchanged in."""
-
 HEADER = 40
+VALID = 0  # MAGIC once the member has described its model
 STATE = 1
 STEP = 2  # position in the learning-rate schedule
 DONE = 3  # local steps made by this process

@@ -1,0 +1,61 @@
+"""Name of a process in a job, and the states through which it passes."""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import NamedTuple
+
+MAX_BLOCKS = 8
+"""Largest number of blocks that a member can split its weights into."""
+
+
+class Member(NamedTuple):
+    """One process of a job. Members are ordered by rank.
+
+    Attributes:
+        rank: number of the worker.
+        generation: number of earlier processes that had this rank.
+    """
+
+    rank: int
+    generation: int
+
+    def predecessors(self) -> list[Member]:
+        """Return the earlier processes with this rank, oldest first."""
+        return [Member(self.rank, generation) for generation in range(self.generation)]
+
+
+class State(IntEnum):
+    """Life cycle of a member. The state never decreases."""
+
+    ABSENT = 0
+    """The member has not written its control words."""
+    STARTING = 1
+    """It has taken its rank and prepares to train."""
+    JOINING = 2
+    """It has no weights and waits for those of a peer."""
+    ACTIVE = 3
+    """It has weights, and sends and receives messages."""
+    LEAVING = 4
+    """It hands its mass over to a worker that stays."""
+    GONE = 5
+    """It has left the job."""
+
+
+class Finish(IntEnum):
+    """Reason why a member makes no more local steps."""
+
+    NOT_FINISHED = 0
+    ALL_STEPS_DONE = 1
+    WITHDRAWN = 2
+    """It leaves early, after a signal or an error."""
+
+
+class JobPhase(IntEnum):
+    """Life cycle of a gossip job."""
+
+    NOT_BEGUN = 0
+    BEGUN = 1
+    """A worker has begun to train."""
+    OVER = 2
+    """The last worker has left with the consensus model."""

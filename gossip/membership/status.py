@@ -1,0 +1,273 @@
+"""Status of a member: `MemberStatus` reads that of any member, and `OwnStatus` writes that of this process.
+
+Both are views of the header of the control words. They cache nothing that another process can change.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from gosgd.gossip.membership import control_words
+from gosgd.gossip.membership.control_words import DONE, HELD, STATE, STEP, Words
+from gosgd.gossip.membership.member import Finish, JobPhase, State
+
+_NEXT_STATES: dict[int, set[State]] = {
+    State.ABSENT: {State.STARTING},
+    State.STARTING: {State.JOINING, State.ACTIVE, State.GONE},
+    State.JOINING: {State.ACTIVE, State.LEAVING, State.GONE},
+    State.ACTIVE: {State.LEAVING, State.GONE},
+    State.LEAVING: {State.GONE},
+    State.GONE: set(),
+}
+
+
+class IllegalTransitionError(RuntimeError):
+    """A member tried to enter a state that it must not enter. This is a defect of the exchange method."""
+
+
+class ModelIdentity(NamedTuple):
+    """What two workers compare to find out whether they train the same model."""
+
+    dimension: int
+    fingerprint: int
+
+
+class MemberStatus:
+    """Read-only status of a member, which may be another process or may have ended.
+
+    Args:
+        words: control words of the member.
+    """
+
+    __slots__ = ("_words",)
+
+    def __init__(self, words: Words) -> None:
+        self._words = words
+
+    # ---- life cycle
+
+    @property
+    def state(self) -> int:
+        """The `State` of the member. It is a plain number, because damaged memory may hold any value."""
+        return self._words[STATE]
+
+    @property
+    def started(self) -> bool:
+        """Whether the member has completed its start."""
+        return self._words[STATE] > State.STARTING
+
+    @property
+    def gone(self) -> bool:
+        """Whether the member has left the job. A member that was killed keeps its last state."""
+        return self._words[STATE] == State.GONE
+
+    @property
+    def finish(self) -> int:
+        """The reason why the member makes no more local steps, as a value of `Finish`."""
+        return self._words[control_words.FINISHED]
+
+    @property
+    def finished(self) -> bool:
+        """Whether the member makes no more local steps."""
+        return self.finish != Finish.NOT_FINISHED
+
+    @property
+    def job_phase(self) -> int:
+        """The `JobPhase` that this member has reported."""
+        return self._words[control_words.JOB]
+
+    @property
+    def model(self) -> ModelIdentity | None:
+        """The model of the member, or None if it has not described it yet."""
+        words = self._words
+        if not words[control_words.VALID]:
+            return None
+        return ModelIdentity(words[control_words.DIMENSION], words[control_words.FINGERPRINT])
+
+    @property
+    def reads_gpu(self) -> bool:
+        """Whether the member reads messages in the GPU memory of others. The value is final once it has appeared."""
+        return bool(self._words[control_words.READS_GPU])
+
+    # ---- steps
+
+    @property
+    def step(self) -> int:
+        """The number of local steps that the member's weights contain."""
+        return self._words[STEP]
+
+    @property
+    def steps_made(self) -> int:
+        """The number of local steps that this process has made."""
+        return self._words[DONE]
+
+    @property
+    def earlier_steps(self) -> int:
+        """The steps of all workers in the earlier job that this job resumes, as far as the member knows."""
+        return self._words[control_words.EARLIER]
+
+    @property
+    def lost_steps(self) -> int:
+        """The steps that no weights contain because all workers died. Only the member that began again knows them."""
+        return self._words[control_words.LOST]
+
+    @property
+    def known_steps(self) -> int:
+        """The steps of all workers that the member knows of, including lost ones. It is 0 in a job on one host."""
+        return self._words[control_words.KNOWN]
+
+    @property
+    def published_at(self) -> int:
+        """The step of the job at which the member last published its weights."""
+        return self._words[control_words.PUBLISHED_AT]
+
+    def has_published(self, job_step: int) -> bool:
+        """Return whether the member's newest weights were published at exactly this step of the job."""
+        return job_step > 0 and self.published_at == job_step
+
+    # ---- mass
+
+    @property
+    def initial_mass(self) -> int:
+        """The shares with which the member began. Only founders have any."""
+        return self._words[control_words.INITIAL]
+
+    @property
+    def minted_mass(self) -> int:
+        """The shares that the member has added because it held almost none."""
+        return self._words[control_words.MINTED]
+
+    @property
+    def held_mass(self) -> int:
+        """The shares of the first block that the member holds. This is a hint; the ledger does not use it."""
+        return self._words[HELD]
+
+    @property
+    def drift(self) -> float:
+        """The member's estimate of its distance from the mean, which adaptive peers use."""
+        return self._words[control_words.DRIFT] / control_words.DRIFT_SCALE
+
+
+class OwnStatus(MemberStatus):
+    """Status of this process, and the only writer of it.
+
+    A method that changes the state does nothing if the member is in that state already. It raises
+    `IllegalTransitionError` if the new state cannot follow the present one.
+
+    Args:
+        words: control words of this member.
+        blocks: number of blocks that the weights are split into.
+    """
+
+    __slots__ = ("_missing_blocks",)
+
+    def __init__(self, words: Words, blocks: int = 1) -> None:
+        super().__init__(words)
+        self._missing_blocks = set(range(blocks))
+
+    # ---- transitions
+
+    def become_starting(self, model: ModelIdentity) -> None:
+        """Describe the model and mark the control words as valid."""
+        self._enter(State.STARTING)
+        self._words[control_words.DIMENSION] = model.dimension
+        self._words[control_words.FINGERPRINT] = model.fingerprint
+        self._words[control_words.VALID] = control_words.MAGIC
+
+    def become_joining(self) -> None:
+        """Ask the peers for weights."""
+        self._enter(State.JOINING)
+
+    def become_active(self) -> None:
+        """Begin to exchange. A joining member needs weights first, or it would spread an untrained model."""
+        if self.state == State.JOINING and self._missing_blocks:
+            raise IllegalTransitionError(
+                f"a joining member cannot become active without weights; blocks {sorted(self._missing_blocks)} have"
+                " not arrived"
+            )
+        self._enter(State.ACTIVE)
+
+    def become_leaving(self) -> None:
+        """Tell the peers that this member takes no further mass."""
+        self._enter(State.LEAVING)
+
+    def become_gone(self) -> None:
+        """Tell the peers that this member reads no further message."""
+        self._enter(State.GONE)
+
+    def _enter(self, state: State) -> None:
+        present = self.state
+        if state == present:
+            return
+        if state not in _NEXT_STATES[present]:
+            raise IllegalTransitionError(f"a member in state {State(present).name} cannot enter state {state.name}")
+        self._words[STATE] = state
+
+    # ---- weights of a joining member
+
+    def lacks(self, block: int) -> bool:
+        """Return whether this member is joining and has not received a block of the weights yet."""
+        return self.state == State.JOINING and block in self._missing_blocks
+
+    def receive_block(self, block: int) -> None:
+        """Record that a joining member has received a block. With the last block it becomes active."""
+        self._missing_blocks.discard(block)
+        if not self._missing_blocks:
+            self.become_active()
+
+    def begin_again(self) -> None:
+        """Become active without a message, because no living worker has weights. The caller has chosen them."""
+        self._missing_blocks.clear()
+        self.become_active()
+
+    # ---- other values
+
+    def set_finish(self, reason: int) -> None:
+        """Report a value of `Finish`."""
+        self._words[control_words.FINISHED] = reason
+
+    def set_job_phase(self, phase: JobPhase) -> None:
+        """Report that the job has begun, or that this member has ended it."""
+        self._words[control_words.JOB] = phase
+
+    def set_reads_gpu(self, reads: bool) -> None:
+        """Report whether this member can read the GPU memory of others. Call it before the member appears."""
+        self._words[control_words.READS_GPU] = reads
+
+    def set_steps(self, step: int, made: int) -> None:
+        """Set `step` and `steps_made`."""
+        words = self._words
+        words[STEP] = step
+        words[DONE] = made
+
+    def set_earlier_steps(self, steps: int) -> None:
+        """Set `earlier_steps`."""
+        self._words[control_words.EARLIER] = steps
+
+    def set_lost_steps(self, steps: int) -> None:
+        """Set `lost_steps`."""
+        self._words[control_words.LOST] = steps
+
+    def set_known_steps(self, steps: int) -> None:
+        """Set `known_steps`."""
+        self._words[control_words.KNOWN] = steps
+
+    def set_published_at(self, job_step: int) -> None:
+        """Set `published_at`, after the weights have been published."""
+        self._words[control_words.PUBLISHED_AT] = job_step
+
+    def set_initial_mass(self, shares: int) -> None:
+        """Set `initial_mass`. Call it before the member appears."""
+        self._words[control_words.INITIAL] = shares
+
+    def add_minted_mass(self, shares: int) -> None:
+        """Add to `minted_mass`."""
+        self._words[control_words.MINTED] += shares
+
+    def set_held_mass(self, shares: int) -> None:
+        """Set `held_mass`."""
+        self._words[HELD] = shares
+
+    def set_drift(self, drift: float) -> None:
+        """Set `drift`."""
+        self._words[control_words.DRIFT] = int(drift * control_words.DRIFT_SCALE)

@@ -1,0 +1,73 @@
+"""Transitions of a member's state, and what others read."""
+
+import itertools
+
+import pytest
+
+from gosgd.gossip.membership import control_words
+from gosgd.gossip.membership.member import State
+from gosgd.gossip.membership.status import IllegalTransitionError, MemberStatus, ModelIdentity, OwnStatus
+
+MODEL = ModelIdentity(dimension=10, fingerprint=77)
+ENTER = {
+    State.STARTING: lambda status: status.become_starting(MODEL),
+    State.JOINING: OwnStatus.become_joining,
+    State.ACTIVE: OwnStatus.become_active,
+    State.LEAVING: OwnStatus.become_leaving,
+    State.GONE: OwnStatus.become_gone,
+}
+LEGAL = {
+    "ABSENT STARTING",
+    "STARTING JOINING",
+    "STARTING ACTIVE",
+    "STARTING GONE",
+    "JOINING LEAVING",
+    "JOINING GONE",
+    "ACTIVE LEAVING",
+    "ACTIVE GONE",
+    "LEAVING GONE",
+}
+
+
+def words_in(state):
+    words = [0] * control_words.HEADER
+    words[control_words.STATE] = state
+    return words
+
+
+@pytest.mark.parametrize(("before", "after"), [*itertools.product(State, ENTER)], ids=lambda state: state.name)
+def test_only_legal_transitions_change_the_state(before, after):
+    words = words_in(before)
+    if before == after or f"{before.name} {after.name}" in LEGAL:
+        ENTER[after](OwnStatus(words))
+        assert MemberStatus(words).state == after
+    else:
+        with pytest.raises(IllegalTransitionError):
+            ENTER[after](OwnStatus(words))
+        assert words == words_in(before)
+
+
+def test_a_joining_member_becomes_active_with_its_last_block_and_not_before():
+    status = OwnStatus(words_in(State.JOINING), blocks=3)
+    for block in (2, 0, 2):
+        status.receive_block(block)
+    assert [status.lacks(block) for block in range(3)] == [False, True, False]
+    with pytest.raises(IllegalTransitionError, match=r"without weights; blocks \[1\]"):
+        status.become_active()
+    assert status.state == State.JOINING
+    status.receive_block(1)
+    assert status.state == State.ACTIVE
+
+
+def test_a_joining_member_can_begin_again_with_weights_of_its_own_choice():
+    status = OwnStatus(words_in(State.JOINING), blocks=2)
+    status.begin_again()
+    assert status.state == State.ACTIVE
+    assert not status.lacks(0)
+
+
+def test_the_model_is_unknown_until_the_member_has_described_it():
+    words = words_in(State.ABSENT)
+    assert MemberStatus(words).model is None
+    OwnStatus(words).become_starting(MODEL)
+    assert MemberStatus(words).model == MODEL
