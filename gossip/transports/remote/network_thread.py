@@ -16,7 +16,9 @@ from functools import cache
 from operator import itemgetter
 
 from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.control_words import Lanes, Member, State, Words
+from gosgd.gossip.membership.control_words import Lanes, Words
+from gosgd.gossip.membership.member import Member, State
+from gosgd.gossip.membership.status import MemberStatus
 from gosgd.gossip.transports.remote.connection import Connection
 from gosgd.gossip.transports.remote.nixl import LinkError
 from gosgd.gossip.transports.remote.remote_member import RemoteMember
@@ -82,8 +84,14 @@ class NetworkThread(threading.Thread):
         ended: Callable[[], dict[Member, Words]],
     ) -> None:
         super().__init__(name="gosgd-network", daemon=True)
-        self._codec, self._fetcher, self._current_address, self._ended = codec, fetcher, address, ended
-        self._me, self._agent, self._words, self._lanes = fetcher.me, fetcher.agent, fetcher.words, fetcher.lanes
+        self._codec = codec
+        self._fetcher = fetcher
+        self._current_address = address
+        self._ended = ended
+        self._me = fetcher.me
+        self._agent = fetcher.agent
+        self._words = fetcher.words
+        self._lanes = fetcher.lanes
         self.members: dict[Member, RemoteMember] = {}
         self.generations = [0] * self._lanes.capacity
         self._new_addresses: list[MemberAddress] = []
@@ -255,7 +263,7 @@ class NetworkThread(threading.Thread):
         current = (*_read_important(remote.member.rank, self._lanes)(words), self._address.edition)
         remote.unread |= current != remote.last_sent
         pause = max(_UPDATE_S, _UPDATE_COST_S * len(self.members))
-        if remote.reachable and words[control_words.STATE] in (State.JOINING, State.ACTIVE, State.LEAVING):
+        if remote.reachable and MemberStatus(words).state in (State.JOINING, State.ACTIVE, State.LEAVING):
             pause = max(_TRAINING_UPDATE_S, pause / 4)
         if remote.answer or current != remote.last_sent or now > remote.updated_at + pause:
             if not remote.reachable or current[-1:] != remote.last_sent[-1:]:

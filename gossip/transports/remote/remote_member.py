@@ -8,7 +8,10 @@ from dataclasses import dataclass, field
 from torch import Tensor
 
 from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.control_words import FLAG, Lanes, Member, State, Words
+from gosgd.gossip.membership.control_words import Lanes, Words
+from gosgd.gossip.membership.lanes import Announcement, LaneReader
+from gosgd.gossip.membership.member import Member, State
+from gosgd.gossip.membership.status import MemberStatus
 from gosgd.gossip.transports.remote.connection import Connection
 from gosgd.gossip.transports.remote.state_updates import MemberAddress, StateUpdate
 
@@ -76,6 +79,11 @@ class RemoteMember:
     last_sent: tuple[int, ...] = ()
     unread: bool = False
 
+    @property
+    def status(self) -> MemberStatus:
+        """The status of the member, as of its last update."""
+        return MemberStatus(self.words)
+
     def apply(self, update: StateUpdate, me: Member, lanes: Lanes) -> bool:
         """Apply the control words of an update.
 
@@ -88,7 +96,8 @@ class RemoteMember:
         """
         if update.serial <= self.serial and self.complete >= update.complete:
             return False
-        self.serial, self.confirmed = update.serial, max(self.confirmed, update.confirmed)
+        self.serial = update.serial
+        self.confirmed = max(self.confirmed, update.confirmed)
         first = control_words.announcement(lanes.of(me.rank, 0))
         own = range(first, first + lanes.blocks * control_words.ANNOUNCEMENT_SIZE)
         for index in sorted(update.words, reverse=True):
@@ -99,23 +108,25 @@ class RemoteMember:
         for block in range(lanes.blocks):
             words = own[block * control_words.ANNOUNCEMENT_SIZE :][: control_words.ANNOUNCEMENT_SIZE]
             word = update.words.get(words[0], 0)  # absent if its weights are in fewer blocks; then its model is refused
-            addressed = control_words.sequence_of(word) and control_words.generation_of(word) == me.generation
-            if addressed and not word & FLAG and word != self.words[words[0]]:
+            announcement = Announcement.decode(word)
+            addressed = announcement.sequence > 0 and announcement.generation == me.generation
+            if addressed and not announcement.taken_back and word != self.words[words[0]]:
                 self.announcements[block] = {index: update.words[index] for index in words}
         self.published = max(self.published, update.words[control_words.PUBLISHED])
-        self.complete, self.ended = update.complete, self.ended or update.ended
+        self.complete = update.complete
+        self.ended = self.ended or update.ended
         return True
 
     def may_read(self, me: Member, words: Words, lanes: Lanes) -> bool:
-        """Whether it may be reading a message of this member; the read needs frequent calls of the agent.
+        """Return whether it may be reading a message of this member. The read needs frequent calls of the agent.
 
         Args:
             words: of this member.
         """
+        own = LaneReader(words, lanes)
+        theirs = LaneReader(self.words, lanes)
         for block in range(lanes.blocks):
-            word = words[control_words.announcement(lanes.of(self.member.rank, block))]
-            sequence, back = control_words.sequence_of(word), lanes.of(me.rank, block)
-            read = control_words.acknowledged(self.words, lanes.total, back, me.generation, sequence)
-            if control_words.outstanding(word) and not read:
+            announcement = own.announcement(self.member.rank, block)
+            if announcement.outstanding and not theirs.has_acknowledged(me, block, announcement.sequence):
                 return True
         return False

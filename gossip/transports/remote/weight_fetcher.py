@@ -8,7 +8,9 @@ import torch
 from torch import Tensor
 
 from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.control_words import FLAG, ON_GPU, SLOT_INDEX, Lanes, Member, Words
+from gosgd.gossip.membership.control_words import ON_GPU, SLOT_INDEX, Lanes, Words
+from gosgd.gossip.membership.lanes import LaneReader
+from gosgd.gossip.membership.member import Member
 from gosgd.gossip.membership.published_weights import newest
 from gosgd.gossip.transports.remote.nixl import IN_HOST, Agent, whole_pages
 from gosgd.gossip.transports.remote.remote_member import RemoteMember
@@ -37,7 +39,12 @@ class WeightFetcher:
     def __init__(
         self, me: Member, agent: Agent, words: Words, lanes: Lanes, spec: VectorSpec, buffers: Sequence[Tensor]
     ) -> None:
-        self.me, self.agent, self.words, self.lanes, self._spec, self._buffers = me, agent, words, lanes, spec, buffers
+        self.me = me
+        self.agent = agent
+        self.words = words
+        self.lanes = lanes
+        self._spec = spec
+        self._buffers = buffers
         self._users: list[tuple[RemoteMember, int] | None] = [None] * len(buffers)
         self._snapshots: dict[int, tuple[RemoteMember, Tensor, Tensor]] = {}
         self._registered: Tensor | None = None
@@ -96,14 +103,11 @@ class WeightFetcher:
         return index
 
     def _released(self, user: RemoteMember, block: int) -> bool:
-        """Whether the message in a buffer has been merged, or cannot arrive because its connection has failed."""
+        """Return whether the message in a buffer has been merged, or cannot arrive after a failed connection."""
         if block in user.announcements:
             return not user.connection.name
-        announcement = control_words.announcement(self.lanes.of(self.me.rank, block))
-        sequence = control_words.sequence_of(user.words[announcement])
-        lane = self.lanes.of(user.member.rank, block)
-        acknowledged = self.words[control_words.acknowledgement(self.lanes.total, lane)] & ~FLAG
-        return user.discarded or acknowledged == control_words.pack(sequence, user.member.generation)
+        sequence = LaneReader(user.words, self.lanes).announcement(self.me.rank, block).sequence
+        return user.discarded or LaneReader(self.words, self.lanes).has_acknowledged(user.member, block, sequence)
 
     def _fetch_initial(self, remote: RemoteMember, address: int, vector: Tensor, arrived: Callable[[], None]) -> None:
         if vector is not self._registered:

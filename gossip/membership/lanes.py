@@ -1,0 +1,166 @@
+"""Announcements and acknowledgements in the control words of a member.
+
+A lane is the queue between a member and one other rank, for one block of the weights. The message protocol, the audit
+of the mass and the network thread all read lanes through `LaneReader`. Only the protocol writes them.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from gosgd.gossip.membership import control_words
+from gosgd.gossip.membership.control_words import FLAG, GIVEN_UP, MASK, Lanes, Words
+from gosgd.gossip.membership.member import Member
+from gosgd.gossip.membership.memory_fence import load as load_fence
+
+
+class Announcement(NamedTuple):
+    """The newest message in a lane.
+
+    Attributes:
+        sequence: number of the message in its lane, from 1. It is 0 if the lane has never been used.
+        generation: of the member that the message is for.
+        taken_back: whether the sender has merged the message itself, because the receiver ended without reading it.
+        given_up: whether the receiver has ended, and it is unknown whether it had read the message.
+    """
+
+    sequence: int
+    generation: int
+    taken_back: bool
+    given_up: bool
+
+    @classmethod
+    def decode(cls, word: int) -> Announcement:
+        """Return the announcement that a control word contains."""
+        sequence = control_words.sequence_of(word)
+        generation = control_words.generation_of(word)
+        return cls(sequence, generation, taken_back=bool(word & FLAG), given_up=bool(word & GIVEN_UP))
+
+    @property
+    def outstanding(self) -> bool:
+        """Whether there is a message that its sender has neither taken back nor given up."""
+        return self.sequence > 0 and not self.taken_back and not self.given_up
+
+
+class Details(NamedTuple):
+    """What the receiver of an announced message needs in order to merge it.
+
+    Attributes:
+        shares: mass of the message.
+        step: step of the sender when it sent the message.
+        location: the SLOT word, with the number of the slot and the format of the weights.
+    """
+
+    shares: int
+    step: int
+    location: int
+
+
+class LaneReader:
+    """Reads the lanes of one member. In every method, `rank` is the rank at the other end of the lane.
+
+    Args:
+        words: control words of the member.
+        lanes: numbering of the lanes in this job.
+    """
+
+    __slots__ = ("_lanes", "_words")
+
+    def __init__(self, words: Words, lanes: Lanes) -> None:
+        self._words = words
+        self._lanes = lanes
+
+    def used(self, rank: int, block: int) -> bool:
+        """Return whether a message has ever passed through a lane, in either direction."""
+        lane = self._lanes.of(rank, block)
+        announced = self._words[control_words.announcement(lane)]
+        return bool(announced or self._words[control_words.acknowledgement(self._lanes.total, lane)])
+
+    def announcement(self, rank: int, block: int) -> Announcement:
+        """Return the member's newest announcement to a rank."""
+        return Announcement.decode(self._words[control_words.announcement(self._lanes.of(rank, block))])
+
+    def details(self, rank: int, block: int, sequence: int) -> Details:
+        """Return the details of an announced message. They stay valid until the message is acknowledged."""
+        first = control_words.details(self._lanes.of(rank, block), sequence)
+        shares = self._words[first + control_words.MASS]
+        step = self._words[first + control_words.AT_STEP]
+        location = self._words[first + control_words.SLOT]
+        return Details(shares, step, location)
+
+    def has_acknowledged(self, sender: Member, block: int, sequence: int) -> bool:
+        """Return whether the member has acknowledged a message, or a later one in the same lane."""
+        lane = self._lanes.of(sender.rank, block)
+        word = self._words[control_words.acknowledgement(self._lanes.total, lane)]
+        return word & ~FLAG >= control_words.pack(sequence, sender.generation)
+
+    def sent_shares(self, rank: int, block: int, sequence: int) -> int:
+        """Return the shares of all messages to a rank, up to and including the announced one."""
+        return self._words[control_words.details(self._lanes.of(rank, block), sequence) + control_words.SENT]
+
+    def received_shares(self, rank: int, block: int) -> int:
+        """Return the shares of all messages from a rank that the member has acknowledged."""
+        index = control_words.acknowledgement(self._lanes.total, self._lanes.of(rank, block))
+        word = self._words[index]
+        if not word:
+            return 0
+        turn = 1 if word & FLAG else 0
+        return self._words[index + control_words.RECEIVED + turn]
+
+    def given_up_shares(self, rank: int, block: int) -> int:
+        """Return the shares of all messages to a rank that the member has given up."""
+        return self._words[control_words.announcement(self._lanes.of(rank, block)) + control_words.GIVEN_UP_MASS]
+
+
+class LaneWriter:
+    """Writes the lanes of this member.
+
+    The last store of each method makes the change visible. A process may die before that store without any harm.
+
+    Args:
+        words: control words of this member.
+        lanes: numbering of the lanes in this job.
+    """
+
+    def __init__(self, words: Words, lanes: Lanes) -> None:
+        self._words = words
+        self._lanes = lanes
+        self._fence = load_fence()
+
+    def announce(self, receiver: Member, block: int, sequence: int, details: Details, sent_shares: int) -> None:
+        """Announce a message. `sent_shares` is the running total of the lane, including this message."""
+        lane = self._lanes.of(receiver.rank, block)
+        first = control_words.details(lane, sequence)
+        self._words[first + control_words.SLOT] = details.location
+        self._words[first + control_words.MASS] = details.shares
+        self._words[first + control_words.AT_STEP] = details.step
+        self._words[first + control_words.SENT] = sent_shares & MASK
+        self._fence()
+        self._words[control_words.announcement(lane)] = control_words.pack(sequence, receiver.generation)
+
+    def acknowledge(self, sender: Member, block: int, sequence: int, received_shares: int, receipts: int) -> None:
+        """Acknowledge a message.
+
+        Args:
+            received_shares: running total of the lane, including this message.
+            receipts: number of acknowledgements in the lane, including this one. It decides which of the two totals is
+                written, because the last acknowledgement still selects the other one.
+        """
+        index = control_words.acknowledgement(self._lanes.total, self._lanes.of(sender.rank, block))
+        turn = receipts % 2
+        self._words[index + control_words.RECEIVED + turn] = received_shares & MASK
+        self._fence()
+        self._words[index] = control_words.pack(sequence, sender.generation) | (FLAG if turn else 0)
+
+    def take_back(self, receiver: Member, block: int, sequence: int) -> None:
+        """Mark an announced message as merged by this member."""
+        index = control_words.announcement(self._lanes.of(receiver.rank, block))
+        self._words[index] = control_words.pack(sequence, receiver.generation) | FLAG
+
+    def give_up(self, receiver: Member, block: int, sequence: int, shares: int) -> None:
+        """Mark an announced message as lost."""
+        index = control_words.announcement(self._lanes.of(receiver.rank, block))
+        total = index + control_words.GIVEN_UP_MASS
+        self._words[total] = (self._words[total] + shares) & MASK
+        self._fence()
+        self._words[index] = control_words.pack(sequence, receiver.generation) | GIVEN_UP
