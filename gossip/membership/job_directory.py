@@ -22,6 +22,7 @@ from gosgd.configs.atomic_files import write_atomically
 from gosgd.configs.errors import UserError
 from gosgd.gossip.membership import open_file_limit
 from gosgd.gossip.membership.liveness_locks import is_held, keep, lock, renamed, try_lock, unlock, unlock_all
+from gosgd.gossip.membership.member import Member
 
 PREFIX = "gosgd-"
 SHM_DIR = "GOSGD_SHM_DIR"
@@ -127,6 +128,10 @@ class JobDirectory:
     def of_all_shards(self) -> JobDirectory:
         """The directory that contains this one if this is for one shard, else this one."""
         return replace(self, path=self.path.parent) if self.path.name.startswith(_SHARD) else self
+
+    def file(self, member: Member, kind: str) -> Path:
+        """Return the path of one of a member's files."""
+        return self.path / f"{member.rank}-{member.generation}.{kind}"
 
     def host(self) -> str:
         """Identifier of this host's directory among those of other hosts with the same token."""

@@ -11,9 +11,11 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from gosgd.gossip.membership import control_words, open_file_limit
-from gosgd.gossip.membership.control_words import Member, Words
+from gosgd.gossip.membership.control_words import Words
 from gosgd.gossip.membership.job_directory import JobDirectory, map_file
 from gosgd.gossip.membership.liveness_locks import Probe
+from gosgd.gossip.membership.member import Member
+from gosgd.gossip.membership.member_table import MemberTable
 from gosgd.gossip.membership.memory_fence import load as load_fence
 
 _log = logging.getLogger("gosgd")
@@ -21,7 +23,7 @@ _SIDES = "sides"
 
 
 def map_words(path: Path, count: int, create: bool = False) -> memoryview:
-    """A file as an array of 64-bit words."""
+    """Map a file as an array of 64-bit words."""
     return memoryview(map_file(path, control_words.WORD * count, create)).cast("Q")
 
 
@@ -34,12 +36,12 @@ def make_partition(directory: JobDirectory) -> memoryview:
     return map_words(directory.path / _SIDES, directory.capacity, create=True)
 
 
-class JobMembers:
-    """Read access to the members of a job, for any process of the same user. Not thread-safe.
+class JobMembers(MemberTable):
+    """Read access to the members on this host, for any process of the same user. The class is not thread-safe.
 
     Args:
         directory: of the job.
-        blocks: that the weights are exchanged in; found from the words of the members by default.
+        blocks: number of blocks that the weights are split into. By default it is found from the members' words.
 
     Attributes:
         board: per rank, the number of members so far.
@@ -61,7 +63,7 @@ class JobMembers:
 
     @property
     def blocks(self) -> int:
-        """Blocks that the weights are exchanged in; 1 while there is no member."""
+        """Number of blocks that the weights are split into. It is 1 while there is no member."""
         if not self._blocks:
             files = [file.stat().st_size for file in self.directory.path.glob("*.words")]
             self._blocks = control_words.blocks(max(files, default=0) // control_words.WORD, self.capacity)
@@ -72,7 +74,7 @@ class JobMembers:
         return control_words.size(self.capacity * self.blocks)
 
     def generations(self) -> Sequence[int]:
-        """Per rank, one more than the generation of its newest member."""
+        """Return the number of members that each rank has had."""
         if self.board != self._seen:
             self._fence()
             self._seen = memoryview(bytes(self.board)).cast("Q")
@@ -84,7 +86,8 @@ class JobMembers:
     def _add(self, rank: int, count: int) -> None:
         """Add the new members of a rank. Each has created its lock file before it appeared on the board."""
         if self.file(Member(rank, count - 1), "lock").exists():
-            before, self._counts[rank] = self._counts[rank], count
+            before = self._counts[rank]
+            self._counts[rank] = count
             for generation in range(max(0, before - 1), count - 1):
                 self._archive(Member(rank, generation))
             for generation in range(before, count):
@@ -92,36 +95,17 @@ class JobMembers:
         elif self.directory.path.is_dir():  # otherwise the job has ended
             _log.warning("worker %d: ignored, because generation %d has no lock file", rank, count - 1)
 
-    def members(self) -> list[Member]:
-        """The newest member of every rank."""
-        return [Member(rank, count - 1) for rank, count in enumerate(self.generations()) if count]
-
-    def all_members(self) -> list[Member]:
-        """All members so far, including those that have ended."""
-        return [Member(rank, number) for rank, count in enumerate(self.generations()) for number in range(count)]
-
     def all_words(self) -> list[Words]:
-        """Control words of all members so far; faster than `open` for each."""
+        """Return the control words of all members so far. This is faster than `open` for each of them."""
         self.generations()
         return [*self._words.values()]
 
-    def total_steps(self, earlier: bool = False) -> int:
-        """Local steps of all members so far, including those that have ended.
-
-        Args:
-            earlier: count the steps that the weights contain: those of an earlier job that this one resumes too, but
-                none that were lost because all workers died.
-        """
-        words, columns = self.all_words(), (control_words.DONE, control_words.EARLIER, control_words.LOST)
-        done, before, lost = ([own[column] for own in words] for column in columns)
-        return sum(done) + (max(before, default=0) - max(lost, default=0) if earlier else 0)
-
     def file(self, member: Member, kind: str) -> Path:
-        """The path of one of a member's files."""
-        return self.directory.path / f"{member.rank}-{member.generation}.{kind}"
+        """Return the path of one of a member's files."""
+        return self.directory.file(member, kind)
 
     def open(self, member: Member) -> Words:
-        """A member's control words; zeros if it died before it wrote them, or if its file is invalid."""
+        """Return a member's control words. They are zeros if it died before it wrote them, or its file is invalid."""
         if member not in self._words:
             self._words[member] = self._map(member)
             if member in self._probes and self._probes[member] is None:
@@ -140,7 +124,7 @@ class JobMembers:
             if open_file_limit.limit_reached(error):
                 raise
             return empty  # it died while it created the file
-        if mapped[0] not in (0, control_words.MAGIC):
+        if mapped[control_words.VALID] not in (0, control_words.MAGIC):
             _log.warning("worker %d: control words ignored, because they begin with %#x", member.rank, mapped[0])
             return empty
         if present < size:  # a member with a smaller model: its header is enough to reject it
@@ -148,7 +132,7 @@ class JobMembers:
         return mapped
 
     def dead(self, member: Member) -> bool:
-        """Whether the member's process has ended: its lock is no longer held."""
+        """Return whether the member's process has ended, which releases its lock."""
         if member not in self._probes:
             try:
                 self._probes[member] = Probe(self.file(member, "lock"))

@@ -1,8 +1,8 @@
 """Ledger of a job's mass, computed from the control words of all workers.
 
-What a worker holds is not stored anywhere: it is its initial shares, plus those it minted, plus what its
+What a worker holds is not stored anywhere. It is its initial shares, plus those it minted, plus what its
 acknowledgements say it received, less what its announcements say it sent. Each of these changes with one store, so
-the sum is right at every instant. It covers all blocks of the weights.
+the sum is right at every instant. The ledger covers all blocks of the weights.
 """
 
 from __future__ import annotations
@@ -11,13 +11,44 @@ import math
 import time
 from collections import Counter
 from collections.abc import Callable, Container, Mapping
+from typing import NamedTuple
 
 from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.control_words import FLAG, GIVEN_UP, MASK, Member, State, Words
-from gosgd.gossip.membership.members import JobMembers
+from gosgd.gossip.membership.control_words import MASK, Lanes, Words
+from gosgd.gossip.membership.lanes import LaneReader
+from gosgd.gossip.membership.member import Member
+from gosgd.gossip.membership.member_table import MemberTable
 from gosgd.gossip.membership.memory_fence import load as load_fence
+from gosgd.gossip.membership.status import MemberStatus
 from gosgd.gossip.queue.mass import Ledger, share_out
-from gosgd.gossip.transports.base import Transport
+
+_Route = tuple[int, int, int]
+"""Rank of a sender, rank of a receiver, and block."""
+
+
+class _Sent(NamedTuple):
+    """What a member has sent in one lane.
+
+    Attributes:
+        shares: of all messages, except those that it has taken back.
+        unread: shares of the last message if its receiver has not acknowledged it, otherwise 0.
+        receiver: of the last message.
+        given_up: whether the member has given up the last message.
+    """
+
+    shares: int
+    unread: int
+    receiver: Member
+    given_up: bool = False
+
+
+class _Transfers(NamedTuple):
+    """The words of a member that change whenever its mass changes."""
+
+    initial: int
+    minted: int
+    announcements: Words
+    acknowledgements: Words
 
 
 def _always(one: Member, other: Member) -> bool:
@@ -32,7 +63,7 @@ def balance(
     same_host: Callable[[Member, Member], bool] = _always,
     blocks: int = 1,
 ) -> Ledger:
-    """The ledger of a consistent set of words.
+    """Return the ledger of a consistent set of words.
 
     Args:
         words: control words of all workers, including ended ones.
@@ -40,123 +71,127 @@ def balance(
         capacity: of the job.
         founders: number of workers that share the initial mass. The shares of a founder that has not recorded them,
             because it has not started or died too early, count as lost.
-        same_host: whether two workers are on one host. A dead worker's message to another host is lost, and so is a
-            message whose receiver died with its host before it acknowledged it.
-        blocks: that the weights are exchanged in.
+        same_host: returns whether two workers are on one host. A dead worker's message to another host is lost, and so
+            is a message whose receiver died with its host before it acknowledged it.
+        blocks: number of blocks that the weights are split into.
     """
+    lanes = Lanes(capacity, blocks)
+    readers = {member: LaneReader(own, lanes) for member, own in words.items()}
     held: dict[tuple[int, int], int] = {}
-    in_flight = lost = minted = 0
-    lanes = capacity * blocks
-    # By (sender, receiver, block): what was sent, but neither received nor unread, and the most that lost messages
-    # explain of it.
-    missing: Counter[tuple[int, int, int]] = Counter()
-    unknown: Counter[tuple[int, int, int]] = Counter()
-    for rank, shares in enumerate(share_out(founders)):
-        founder = words.get(Member(rank, 0))
-        if founder is None or not founder[control_words.INITIAL]:
-            lost += shares
-    for member, own in words.items():
-        minted += own[control_words.MINTED]
-        amount = own[control_words.INITIAL] + own[control_words.MINTED]
-        for lane in range(lanes):
-            if not (own[control_words.announcement(lane)] or own[control_words.acknowledgement(lanes, lane)]):
-                continue  # never used, like those of most ranks
+    in_flight = 0
+    minted = 0
+    lost = _unclaimed(words, founders)
+    # Shares that were sent, but are neither received nor unread. Later messages have overwritten their traces.
+    missing: Counter[_Route] = Counter()
+    # The most shares that lost messages can explain. If more are missing, the ledger must not balance.
+    explained: Counter[_Route] = Counter()
+    for member, reader in readers.items():
+        status = MemberStatus(words[member])
+        minted += status.minted_mass
+        amount = status.initial_mass + status.minted_mass
+        for lane in range(lanes.total):
             rank, block = divmod(lane, blocks)
-            received = _received(own, lanes, lane)
-            sent, unread, receiver = _sent(words, member, lane, lanes, blocks)
-            amount += received - sent
+            if not reader.used(rank, block):
+                continue
+            received = reader.received_shares(rank, block)
+            sent = _sent(readers, member, rank, block)
+            amount += received - sent.shares
+            route = (member.rank, rank, block)
             missing[rank, member.rank, block] -= received
-            missing[member.rank, rank, block] += sent - unread
-            announcement = control_words.announcement(lane)
-            unknown[member.rank, rank, block] += own[announcement + control_words.GIVEN_UP_MASS]
-            local = same_host(member, receiver)
-            if member not in alive and not unread and not local:
-                unknown[member.rank, rank, block] += own[control_words.details(lane, 0) + control_words.MASS]
-                unknown[member.rank, rank, block] += own[control_words.details(lane, 1) + control_words.MASS]
-            kept = member in alive or (receiver in alive and local)
-            if kept and not own[announcement] & GIVEN_UP:
-                in_flight += unread
+            missing[route] += sent.shares - sent.unread
+            explained[route] += reader.given_up_shares(rank, block)
+            local = same_host(member, sent.receiver)
+            if member not in alive and not sent.unread and not local:
+                # Either of the last two messages may have been lost on its way to the other host.
+                explained[route] += sum(reader.details(rank, block, sequence).shares for sequence in (0, 1))
+            recoverable = member in alive or (sent.receiver in alive and local)
+            if recoverable and not sent.given_up:
+                in_flight += sent.unread
             else:
-                lost += unread
+                lost += sent.unread
         if member in alive:
             held[member] = amount & MASK
         else:
             lost += amount & MASK
-    lost += sum(shares & MASK for pair, shares in missing.items() if shares & MASK <= unknown[pair])
+    lost += sum(shares & MASK for route, shares in missing.items() if shares & MASK <= explained[route])
     return Ledger(held, in_flight, lost, minted)
 
 
-def _received(own: Words, lanes: int, lane: int) -> int:
-    """Shares that a worker has received in a lane."""
-    acknowledgement = control_words.acknowledgement(lanes, lane)
-    word = own[acknowledgement]
-    return own[acknowledgement + control_words.RECEIVED + bool(word & FLAG)] if word else 0
+def _unclaimed(words: Mapping[Member, Words], founders: int) -> int:
+    """Return the initial shares that their founders have not recorded."""
+    unclaimed = 0
+    for rank, shares in enumerate(share_out(founders)):
+        founder = words.get(Member(rank, 0))
+        if founder is None or not MemberStatus(founder).initial_mass:
+            unclaimed += shares
+    return unclaimed
 
 
-def _sent(words: Mapping[Member, Words], member: Member, lane: int, lanes: int, blocks: int) -> tuple[int, int, Member]:
-    """(shares that a worker has sent in a lane, those of them that are unread, the receiver of the last message)."""
-    own = words[member]
-    word = own[control_words.announcement(lane)]
-    sequence, receiver = control_words.sequence_of(word), Member(lane // blocks, control_words.generation_of(word))
+def _sent(readers: Mapping[Member, LaneReader], member: Member, rank: int, block: int) -> _Sent:
+    """Return what a member has sent to a rank."""
+    own = readers[member]
+    announcement = own.announcement(rank, block)
+    sequence = announcement.sequence
     if sequence == 0:
-        return 0, 0, member
-    details = control_words.details(lane, sequence)
-    sent, shares = own[details + control_words.SENT], own[details + control_words.MASS]
-    if word & FLAG:
-        return sent - shares, 0, member
-    # A later acknowledgement counts, too: messages of a successor are read after those of the sender.
-    back = member.rank * blocks + lane % blocks
-    read = receiver in words and control_words.acknowledged(words[receiver], lanes, back, member.generation, sequence)
-    return sent, 0 if read else shares, receiver
+        return _Sent(0, 0, member)
+    total = own.sent_shares(rank, block, sequence)
+    last = own.details(rank, block, sequence).shares
+    if announcement.taken_back:
+        return _Sent(total - last, 0, member)
+    receiver = Member(rank, announcement.generation)
+    # A later acknowledgement counts, too: the messages of a successor are read after those of the sender.
+    read = receiver in readers and readers[receiver].has_acknowledged(member, block, sequence)
+    return _Sent(total, 0 if read else last, receiver, announcement.given_up)
 
 
-def audit(job: JobMembers | Transport, founders: int, attempts: int = 100, timeout_s: float = math.inf) -> Ledger:
-    """The ledger of a running job, from a snapshot that no transfer of mass interrupted.
+def audit(job: MemberTable, founders: int, attempts: int = 100, timeout_s: float = math.inf) -> Ledger:
+    """Return the ledger of a running job, from a snapshot that no transfer of mass interrupted.
 
-    The words by which mass changes hands are read, then all words are copied, then the first are read again, until they
-    are unchanged: then what the copied announcements and acknowledgements select has not changed either. Words of ended
-    workers do not change. With hundreds of those, mass would move during every copy.
+    The words by which mass changes hands are read, then all words are copied, then the first are read again. If they
+    are unchanged, the details and totals that they select have not changed either. The words of ended workers are not
+    copied, because they cannot change; with hundreds of those, mass would move during every copy.
 
     Raises:
         TimeoutError: mass changed hands during each of `attempts` copies, or of those made in `timeout_s` seconds.
     """
     fence = load_fence()
-    blocks = getattr(job, "blocks", 1)
-    size = control_words.size(job.capacity * blocks)
-    ended = {member: job.open(member) for member in _members(job) if job.dead(member)}
-    before, made, deadline = _transfers(job, ended), 0, time.monotonic() + timeout_s
-    while not made or (made < attempts and time.monotonic() < deadline):
+    size = control_words.size(job.capacity * job.blocks)
+    ended = {member: job.open(member) for member in job.all_members() if job.dead(member)}
+    before = _transfers(job, ended)
+    deadline = time.monotonic() + timeout_s
+    made = 0
+    while made == 0 or (made < attempts and time.monotonic() < deadline):
         made += 1
         fence()
         words = {member: _copy(job.open(member), range(size)) for member in before}
         fence()
         after = _transfers(job, ended)
         if after == before:
-            alive = {m for m in words if words[m][control_words.STATE] != State.GONE and not job.dead(m)}
-            return balance(ended | words, alive, job.capacity, founders, getattr(job, "same_host", _always), blocks)
+            alive = {member for member, own in words.items() if not MemberStatus(own).gone and not job.dead(member)}
+            return balance(ended | words, alive, job.capacity, founders, job.same_host, job.blocks)
         before = after
     raise TimeoutError(f"mass kept moving during {made} copies of the control words; try again")
 
 
 def _copy(words: Words, indices: range) -> Words:
-    """Some control words; those in memory in one call, because the longer it takes, the more mass moves meanwhile."""
+    """Copy some control words. Those in memory are copied in one call, because mass keeps moving meanwhile."""
     if isinstance(words, memoryview):
         return memoryview(words[indices.start : indices.stop : indices.step].tobytes()).cast("Q")
     return [words[index] for index in indices]
 
 
-def _members(job: JobMembers | Transport) -> list[Member]:
-    return [Member(rank, age) for rank, count in enumerate(job.generations()) for age in range(count)]
-
-
-def _transfers(job: JobMembers | Transport, ended: Container[Member]) -> dict[Member, tuple[int, int, Words, Words]]:
-    """Per worker not in `ended`: its initial and minted shares, its announcements and its acknowledgements."""
-    found, lanes = {}, job.capacity * getattr(job, "blocks", 1)
-    first, end = control_words.acknowledgement(lanes, 0), control_words.size(lanes)
-    for member in _members(job):
+def _transfers(job: MemberTable, ended: Container[Member]) -> dict[Member, _Transfers]:
+    """Copy the words by which mass changes hands, for every member that is not in `ended`."""
+    lanes = job.capacity * job.blocks
+    first_acknowledgement = control_words.acknowledgement(lanes, 0)
+    announcements = range(control_words.HEADER, first_acknowledgement, control_words.ANNOUNCEMENT_SIZE)
+    acknowledgements = range(first_acknowledgement, control_words.size(lanes), control_words.ACKNOWLEDGEMENT_SIZE)
+    found = {}
+    for member in job.all_members():
         if member not in ended:
             own = job.open(member)
-            announcements = _copy(own, range(control_words.HEADER, first, control_words.ANNOUNCEMENT_SIZE))
-            acknowledgements = _copy(own, range(first, end, control_words.ACKNOWLEDGEMENT_SIZE))
-            found[member] = own[control_words.INITIAL], own[control_words.MINTED], announcements, acknowledgements
+            status = MemberStatus(own)
+            found[member] = _Transfers(
+                status.initial_mass, status.minted_mass, _copy(own, announcements), _copy(own, acknowledgements)
+            )
     return found

@@ -1,103 +1,119 @@
-"""Interface between the queue protocol and the memory that workers share.
+"""Interface between a worker and the memory that workers share.
 
-A transport knows nothing of mass or announcements. It provides control words, slots for weight vectors, and proof that
-a worker's process has ended.
+A transport provides control words, slots for messages, memory for published weights, and proof that a worker's process
+has ended. It knows nothing of mass or announcements. `SharedMemory` implements it for one host, and `MultiHost` for
+several hosts.
 """
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from abc import abstractmethod
+from collections.abc import Callable
+from functools import cached_property
 from typing import Any
 
-from gosgd.gossip.membership.control_words import Member, Words
+import torch
+from torch import Tensor
+
+from gosgd.gossip.membership.control_words import Words
+from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.membership.member import Member
+from gosgd.gossip.membership.member_table import MemberTable
+from gosgd.gossip.membership.status import OwnStatus
+from gosgd.gossip.transports.vector_layout import VectorSpec
 
 Slot = Any
-"""Memory for one block of a weight vector: a tensor for real transports, opaque to the protocol."""
+"""Memory for one block of a weight vector. It is a tensor in real transports, and the protocol never looks into it."""
 
 
 class SlotLostError(LookupError):
     """A message was lost with the process that sent it."""
 
 
-class Transport(ABC):
+class Transport(MemberTable):
     """One member's access to the memory of a job.
+
+    The methods that have a default describe a transport within one host, with messages in host memory.
 
     Attributes:
         me: this member.
-        capacity: number of members that can be alive at once.
-        words: control words of this member; no other member writes them.
+        words: control words of this member. No other member writes them.
+        spec: size and format of the weight vectors.
+        directory: of the job on this host.
     """
 
     me: Member
-    capacity: int
     words: Words
+    spec: VectorSpec
+    directory: JobDirectory
 
-    @property
-    def blocks(self) -> int:
-        """Number of blocks that the weights are exchanged in."""
-        return 1
+    # ---- this member
+
+    @cached_property
+    def status(self) -> OwnStatus:
+        """The status of this member."""
+        return OwnStatus(self.words, self.blocks)
 
     @abstractmethod
-    def generations(self) -> Sequence[int]:
-        """Per rank, one more than the generation of its newest member; 0 for a rank without any. Cheap."""
+    def appear(self) -> None:
+        """Make this member visible to the others. Its control words must be complete."""
 
     @abstractmethod
-    def open(self, member: Member) -> Words:
-        """The control words of any member, also of one that has ended: the audit of the mass needs them."""
+    def close(self) -> None:
+        """Release all mappings. This member's memory stays while its messages are unread."""
 
-    def check(self, member: Member) -> None:  # noqa: B027 (optional)
-        """Refuse a living member that runs another model.
+    # ---- other members
+
+    def check(self, member: Member) -> None:
+        """Check that a living member runs the same model.
 
         Raises:
             UserError: the models differ.
         """
 
-    def map_slots(self, member: Member) -> None:  # noqa: B027 (optional)
-        """Prepare for the messages of a new member."""
+    def long_unreachable(self, member: Member) -> bool:
+        """Return whether a member has been out of reach for so long that leaving members no longer wait for it."""
+        return False
 
-    @abstractmethod
-    def slot(self, member: Member, word: int) -> Slot:
-        """The slot of a member that a SLOT word describes.
+    def acknowledgements_known(self, member: Member) -> bool:
+        """Return whether all acknowledgements of an ended member are known. Only then can messages be taken back."""
+        return True
 
-        Raises:
-            SlotLostError: its memory ended with the member.
-        """
+    def auditable(self) -> bool:
+        """Return whether all control words of all members are known, so that the mass can be audited."""
+        return True
+
+    # ---- slots for messages
+
+    @property
+    def in_gpu_memory(self) -> bool:
+        """Whether this member's messages lie in GPU memory. The value is final when `reserve` has returned."""
+        return False
+
+    def describe_slots(self, device: torch.device) -> str:
+        """Describe the memory that stores the messages of weights on a device. The text is empty without messages."""
+        if not self.spec.slots:
+            return ""
+        if self.in_gpu_memory:
+            return "GPU memory (verified)"
+        return "shared memory" if device.type == "cpu" else "host memory"
+
+    def reserve(self) -> None:
+        """Allocate this member's slots if it has none. Founders call this when all others have appeared."""
 
     @abstractmethod
     def slots(self) -> int:
-        """Number of slots of this member."""
+        """Return the number of slots of this member."""
 
     @abstractmethod
     def grow(self) -> None:
         """Start to add a slot in the background, unless one is being added."""
 
-    @abstractmethod
-    def dead(self, member: Member) -> bool:
-        """Whether the member's process is proven to have ended. Never true of a stopped process."""
-
-    def reachable(self, member: Member) -> bool:
-        """Whether this member's words and slots can be read now; otherwise it is unknown whether it is alive."""
-        return True
-
-    def long_unreachable(self, member: Member) -> bool:
-        """Whether a member has been out of reach for so long that leaving members no longer wait for it."""
-        return False
-
-    def acknowledgements_known(self, member: Member) -> bool:
-        """Whether all acknowledgements of an ended member are known; only then can unread messages be taken back."""
-        return True
-
-    def same_host(self, one: Member, other: Member) -> bool:
-        """Whether two members are on one host, so that each can read the other's messages after the other has ended."""
-        return True
-
-    def auditable(self) -> bool:
-        """Whether all control words of all members are known, so that the mass can be audited."""
-        return True
+    def map_slots(self, member: Member) -> None:
+        """Prepare for the messages of a new member."""
 
     def slot_word(self, slot: int, exact: bool, receiver: Member) -> int | None:
-        """The SLOT word that announces a message; None if the receiver cannot read this member's memory yet.
+        """Return the SLOT word that announces a message, or None if the receiver cannot read this slot yet.
 
         Args:
             exact: whether the weights must not be rounded.
@@ -105,9 +121,36 @@ class Transport(ABC):
         return slot
 
     @abstractmethod
-    def discard(self, member: Member) -> None:
-        """Free the slots of a member whose messages have all been read; a second call changes nothing."""
+    def slot(self, member: Member, word: int) -> Slot:
+        """Return the slot of a member that a SLOT word describes.
+
+        Raises:
+            SlotLostError: its memory ended with the member.
+        """
 
     @abstractmethod
-    def close(self) -> None:
-        """Release all mappings; this member's memory stays while its messages are unread."""
+    def discard(self, member: Member) -> None:
+        """Free the slots of a member whose messages have all been read. A second call changes nothing."""
+
+    # ---- whole weight vectors
+
+    def publication(self, member: Member, create: bool = False) -> Tensor:
+        """Return the memory for the blocks that a member has published last, with shape [blocks + 1, block_size].
+
+        A transport that is used for messages only need not implement this.
+
+        Raises:
+            FileNotFoundError: the member has published nothing, or nothing has arrived from its host yet.
+        """
+        raise NotImplementedError(f"{type(self).__name__} has no memory for published weights")
+
+    def offer_initial(self, weights: Tensor) -> None:
+        """Let other hosts read the initial weights of the founders."""
+
+    def fetch_initial(self, place: Callable[[], Tensor], arrived: Callable[[], None]) -> None:
+        """Begin to read the initial weights of the founders from another host, if there is one.
+
+        Args:
+            place: allocates memory for the weights.
+            arrived: is called by another thread when they are complete.
+        """

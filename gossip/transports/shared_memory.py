@@ -5,16 +5,17 @@ from __future__ import annotations
 import logging
 import math
 import threading
-from collections.abc import Callable
 
 from torch import Tensor
 
 from gosgd.configs.errors import UserError
 from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.control_words import ON_GPU, SLOT_INDEX, Member, State, Words
+from gosgd.gossip.membership.control_words import ON_GPU, SLOT_INDEX, Words
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.membership.liveness_locks import lock, unlock
+from gosgd.gossip.membership.member import Member, State
 from gosgd.gossip.membership.members import JobMembers, map_words
+from gosgd.gossip.membership.status import ModelIdentity
 from gosgd.gossip.transports.base import SlotLostError, Transport
 from gosgd.gossip.transports.cuda_ipc import CudaIpc
 from gosgd.gossip.transports.gpu_memory import GpuSlots, free_retired
@@ -56,20 +57,17 @@ class SharedMemory(JobMembers, Transport):
             mapped = map_words(self.file(self.me, "words"), self._size, create=True)
             self.words: Words = mapped
             self._words[self.me] = mapped
-            mapped[control_words.READS_GPU] = self._gpu is not None and self._gpu.verify()
-            if not mapped[control_words.READS_GPU]:
+            self.status.set_reads_gpu(self._gpu is not None and self._gpu.verify())
+            if not self.status.reads_gpu:
                 self.reserve()
         except ValueError:
             self.close()
             raise
-        mapped[control_words.DIMENSION] = spec.dimension
-        mapped[control_words.FINGERPRINT] = spec.fingerprint
-        mapped[control_words.STATE] = State.STARTING
-        mapped[0] = control_words.MAGIC
+        self.status.become_starting(ModelIdentity(spec.dimension, spec.fingerprint))
 
     @property
     def in_gpu_memory(self) -> bool:
-        """Whether this worker's messages lie in GPU memory; final when `reserve` has returned."""
+        """Whether this worker's messages lie in GPU memory. The value is final when `reserve` has returned."""
         return self._storage is self._gpu
 
     @property
@@ -80,7 +78,7 @@ class SharedMemory(JobMembers, Transport):
         """Allocate this worker's slots if it has none; founders call this when all others have appeared."""
         if self._storage.count:
             return
-        if self._gpu is not None and all(self.open(one)[control_words.READS_GPU] for one in self._living()):
+        if self._gpu is not None and all(self.status_of(one).reads_gpu for one in self._living()):
             self._gpu.reserve(self.spec.slots)
         while self._storage.count < self.spec.slots and self._storage is self._host:
             self._host.add()
@@ -107,7 +105,7 @@ class SharedMemory(JobMembers, Transport):
                 generation += 1
 
     def reachable(self, member: Member) -> bool:
-        """Whether no simulated partition lies between this worker and another; see `make_partition`."""
+        """Return whether no simulated partition lies between this worker and another; see `make_partition`."""
         sides = self._sides
         return sides is None or sides[member.rank] == sides[self.me.rank]
 
@@ -117,13 +115,12 @@ class SharedMemory(JobMembers, Transport):
         Raises:
             UserError: the models differ.
         """
-        words, spec = self.open(member), self.spec
-        dimension, fingerprint = words[control_words.DIMENSION], words[control_words.FINGERPRINT]
-        other_model = words[0] and (dimension, fingerprint) != (spec.dimension, spec.fingerprint)
-        if other_model and not self.dead(member):
+        theirs = self.status_of(member).model
+        ours = ModelIdentity(self.spec.dimension, self.spec.fingerprint)
+        if theirs is not None and theirs != ours and not self.dead(member):
             raise UserError(
-                f"got another model on worker {member.rank} than on worker {self.me.rank} ({dimension:,} and"
-                f" {spec.dimension:,} elements), expected the same model on every worker (names, shapes, dtype, frozen"
+                f"got another model on worker {member.rank} than on worker {self.me.rank} ({theirs.dimension:,} and"
+                f" {ours.dimension:,} elements), expected the same model on every worker (names, shapes, dtype, frozen"
                 " values)"
             )
 
@@ -133,9 +130,9 @@ class SharedMemory(JobMembers, Transport):
             self._gpu.map_all(member)
 
     def slot_word(self, slot: int, exact: bool, receiver: Member) -> int | None:
-        """The SLOT word for a message; None while memory that the receiver can read is being allocated."""
+        """Return the SLOT word for a message, or None while memory that the receiver can read is being allocated."""
         word = self.spec.encode(slot, exact)
-        if self._storage is self._gpu and self.open(receiver)[control_words.READS_GPU]:
+        if self._storage is self._gpu and self.status_of(receiver).reads_gpu:
             return word | ON_GPU
         if slot < self._host.count:
             return word
@@ -143,7 +140,7 @@ class SharedMemory(JobMembers, Transport):
         return None
 
     def slot(self, member: Member, word: int) -> Tensor:
-        """The message [block_size] that a SLOT word describes.
+        """Return the message [block_size] that a SLOT word describes.
 
         Raises:
             SlotLostError: it was in GPU memory that had not been mapped before its owner ended.
@@ -159,7 +156,7 @@ class SharedMemory(JobMembers, Transport):
             raise SlotLostError(str(error)) from error
 
     def slots(self) -> int:
-        """Number of slots of this member."""
+        """Return the number of slots of this member."""
         return self._storage.count
 
     def grow(self) -> None:
@@ -186,28 +183,25 @@ class SharedMemory(JobMembers, Transport):
         self._background.start()
 
     def publication(self, member: Member, create: bool = False) -> Tensor:
-        """Memory for the blocks that a member has published last [blocks + 1, block_size].
+        """Return the memory for the blocks that a member has published last, with shape [blocks + 1, block_size].
 
         When a member creates its own, those of its predecessors are removed. The newest complete one stays if this
         member has no weights yet: a job whose workers have all died continues from it.
         """
         if create:
-            before = [Member(member.rank, age) for age in range(member.generation)]
-            before = [one for one in before if self.file(one, "published").exists()]
-            complete = [one for one in before if self.open(one)[control_words.PUBLISHED] >= self.spec.blocks]
-            kept = complete[-1:] if self.words[control_words.STATE] < State.ACTIVE else []
-            for outdated in {*before} - {*kept}:
-                self.file(outdated, "published").unlink(missing_ok=True)
+            self._remove_publications(member.predecessors())
         shape = self.spec.blocks + 1, self.spec.block_size
-        path, size = self.file(member, "published"), math.prod(shape)
+        path = self.file(member, "published")
         # An evaluation maps the file of every worker once for each block, and reads only this block.
-        return map_tensor(path, size, self.spec.dtype, create, load=create).view(shape)
+        return map_tensor(path, math.prod(shape), self.spec.dtype, create, load=create).view(shape)
 
-    def offer_initial(self, weights: Tensor) -> None:
-        """Let other hosts read the initial weights of the founders."""
-
-    def fetch_initial(self, place: Callable[[], Tensor], arrived: Callable[[], None]) -> None:
-        """Read the initial weights of the founders from another host, if there is one."""
+    def _remove_publications(self, predecessors: list[Member]) -> None:
+        outdated = [one for one in predecessors if self.file(one, "published").exists()]
+        complete = [one for one in outdated if self.open(one)[control_words.PUBLISHED] >= self.spec.blocks]
+        if complete and self.status.state < State.ACTIVE:
+            outdated.remove(complete[-1])
+        for member in outdated:
+            self.file(member, "published").unlink(missing_ok=True)
 
     def discard(self, member: Member) -> None:
         """Remove a member's slots; mappings that are in use stay valid until they are released."""

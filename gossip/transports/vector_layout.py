@@ -7,7 +7,8 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from gosgd.gossip.membership.control_words import MAX_BLOCKS, ON_GPU
+from gosgd.gossip.membership.control_words import ON_GPU
+from gosgd.gossip.membership.member import MAX_BLOCKS
 
 _WIRE_DTYPES = (None, torch.float32, torch.float16, torch.bfloat16)
 _SHIFT = 32

@@ -9,6 +9,7 @@ from support.in_process import InProcess, Meeting
 
 from gosgd.gossip.membership import control_words
 from gosgd.gossip.membership.control_words import State
+from gosgd.gossip.membership.member_table import MemberTable
 from gosgd.gossip.queue.mass import MINT, SCANT, TOTAL, share_out
 from gosgd.gossip.queue.mass_audit import audit
 from gosgd.gossip.queue.protocol import MessageQueue
@@ -157,7 +158,7 @@ def test_a_worker_that_mints_does_not_outweigh_others_that_hold_little_too():
     assert poorest.mass == SCANT // 2 + 4 * SCANT
 
 
-class Interrupted:
+class Interrupted(MemberTable):
     """Control words that change while they are copied: `act` is called at a given read."""
 
     def __init__(self, job: Job, moment: int, act) -> None:

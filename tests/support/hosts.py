@@ -21,6 +21,7 @@ from benchmarks.common import network_namespaces
 from benchmarks.common.network_namespaces import Network
 from gosgd.gossip.membership.control_words import Member
 from gosgd.gossip.membership.job_directory import JobDirectory, root
+from gosgd.gossip.membership.member_table import MemberTable
 from gosgd.gossip.membership.members import JobMembers
 from gosgd.gossip.transports.remote.multi_host import MultiHost
 from gosgd.gossip.transports.remote.state_updates import MemberAddress
@@ -114,7 +115,7 @@ class AbroadOnGpuThroughHost(AbroadThroughHost):
     kind = "cuda"
 
 
-class Union:
+class Union(MemberTable):
     """View of the members on all hosts, for audits."""
 
     def __init__(self, views: Sequence[JobMembers]) -> None:

@@ -13,10 +13,11 @@ from torch import Tensor
 
 from gosgd.gossip.membership import control_words
 from gosgd.gossip.membership.control_words import Member, State, Words
+from gosgd.gossip.membership.member_table import MemberTable
 from gosgd.gossip.transports.base import Transport
 
 
-class Meeting:
+class Meeting(MemberTable):
     """Shared state of the members of a job.
 
     Args:
@@ -28,7 +29,7 @@ class Meeting:
     """
 
     def __init__(self, capacity: int, blocks: int = 1) -> None:
-        self.capacity, self.blocks = capacity, blocks
+        self.capacity, self._blocks = capacity, blocks
         self._size = control_words.size(capacity * blocks) * control_words.WORD
         self.sides = [0] * capacity
         self._board = [0] * capacity
@@ -37,6 +38,10 @@ class Meeting:
         self._slots: dict[Member, list[Tensor]] = {}
         self._dead: set[Member] = set()
         self._lock = threading.Lock()
+
+    @property
+    def blocks(self) -> int:
+        return self._blocks
 
     def generations(self) -> Sequence[int]:
         """Number of members that have taken each rank."""

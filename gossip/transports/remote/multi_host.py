@@ -13,9 +13,9 @@ import torch
 from torch import Tensor
 
 from gosgd.configs.errors import UserError
-from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.control_words import ON_GPU, SLOT_INDEX, Lanes, Member, State, Words
+from gosgd.gossip.membership.control_words import ON_GPU, SLOT_INDEX, Lanes, Words
 from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.membership.member import Member
 from gosgd.gossip.membership.members import JobMembers
 from gosgd.gossip.transports.cuda_driver import DriverError
 from gosgd.gossip.transports.cuda_ipc import CudaIpc
@@ -31,7 +31,8 @@ from gosgd.gossip.transports.vector_layout import VectorSpec
 
 _log = logging.getLogger("gosgd")
 _STILL_S = 10.0
-"""Longer than an update from another host takes, during which the number may not grow either."""
+"""Time after which steps that only other members know of are counted as steps of a lost host. It is longer than an
+update from another host takes, so that steps of living workers are not counted twice."""
 _UNREADABLE = (
     "got memory that other hosts cannot read ({}), expected permission to lock the memory of the slots; raise the"
     " limit (ulimit -l unlimited)"
@@ -72,9 +73,12 @@ class MultiHost(SharedMemory):
         self._published: Tensor | None = None
         self._initial: Tensor | None = None
         self._registered: dict[str, int] = {}
-        self._missing, self._known = 0, (0, 0.0)
+        self._missing_steps = 0
+        self._most_known_steps = 0
+        self._grew_at = 0.0
         self._metadata = b""
-        codec, words = Codec(hosts.key), self._words[self.me]
+        codec = Codec(hosts.key)
+        words = self._words[self.me]
         self._header = torch.frombuffer(words, dtype=torch.int64)
         try:
             self._agent = Agent(f"{codec.tag.hex()}/{self.me.rank}.{self.me.generation}", ipc.device if ipc else None)
@@ -90,16 +94,16 @@ class MultiHost(SharedMemory):
             raise
 
     def _allocate_buffers(self, agent: Agent, count: int) -> list[Tensor]:
-        """Memory for messages from other hosts: in the GPU if other hosts can read and write it there."""
+        """Allocate memory for messages from other hosts. It is GPU memory if the network can write to that."""
         spec = self.spec
-        if self._gpu is not None and self.words[control_words.READS_GPU]:
+        if self._gpu is not None and self.status.reads_gpu:
             try:
                 buffers = [self._gpu.allocate(spec.block_size, spec.dtype)[0] for _ in range(count)]
                 agent.register(*buffers)
                 return buffers
             except (DriverError, LinkError) as error:
                 _log.warning("worker %d: messages go through host memory: %s", self.me.rank, error)
-                self.words[control_words.READS_GPU] = 0
+                self.status.set_reads_gpu(False)
                 self.reserve()
         buffers = [whole_pages(spec.block_size, dtype=spec.dtype) for _ in range(count)]
         agent.register(*buffers)
@@ -129,7 +133,7 @@ class MultiHost(SharedMemory):
             self._network.add_member(address)
 
     def address(self) -> MemberAddress:
-        """The present address of this member; registers memory that has been added.
+        """Return the present address of this member, after registering memory that has been added.
 
         Raises:
             LinkError: memory cannot be registered, and this member has not appeared yet.
@@ -139,14 +143,15 @@ class MultiHost(SharedMemory):
         gpu = {} if self._gpu is None else dict(enumerate(self._gpu.own()))
         slots = host | {index | ON_GPU: self._register(f"GPU slot {index}", slot) for index, slot in gpu.items()}
         words = self._register("words", self._header)
-        published, initial = self._register("snapshots", self._published), self._register("weights", self._initial)
+        published = self._register("snapshots", self._published)
+        initial = self._register("weights", self._initial)
         if not self._metadata:
             self._metadata = self._agent.metadata()
         device = self._buffers[0].get_device()
         return MemberAddress(self.me, self._metadata, words, slots, published, initial, device)
 
     def _register(self, name: str, memory: Tensor | None) -> int:
-        """The address of registered memory; 0 if there is none, or if other hosts cannot read it."""
+        """Register memory once and return its address. That is 0 without memory, or if other hosts cannot read it."""
         if memory is None:
             return 0
         if name not in self._registered:
@@ -164,7 +169,7 @@ class MultiHost(SharedMemory):
         return self._registered[name]
 
     def _ended_here(self) -> dict[Member, Words]:
-        """Members of this host that have ended, if this member is the lowest one that can report them."""
+        """Return the members of this host that have ended, if this member is the lowest one that can report them."""
         ended = {}
         for member in self._watcher.all_members():
             if self._is_local(member):
@@ -183,44 +188,46 @@ class MultiHost(SharedMemory):
     # ---- Transport
 
     def generations(self) -> Sequence[int]:
-        """Per rank, one more than the generation of its newest member, here or elsewhere."""
+        """Return the number of members that each rank has had, on any host."""
         here = super().generations()
         return here if self._network is None else list(map(max, here, self._network.generations))
 
     def all_words(self) -> list[Words]:
-        """Control words of all members so far, those of other hosts as of their last update."""
+        """Return the control words of all members so far, those of other hosts as of their last update."""
         remote = [] if self._network is None else [one.words for one in [*self._network.members.values()]]
         return [*super().all_words(), *remote]
 
     def total_steps(self, earlier: bool = False) -> int:
-        """See `JobMembers`.
+        """Return the local steps of all members so far; see `MemberTable.total_steps`.
 
         If a host has lost its memory, only members that had met its workers know their steps. They tell the others, who
-        add the difference once the number does not grow any more: then nobody who knew the steps is left.
+        add the difference once the number has stopped growing, because then nobody who knew the steps is left.
         """
         total = super().total_steps(earlier)
         if not earlier:
             return total
-        words, now = self.all_words(), time.monotonic()
-        lost = max(one[control_words.LOST] for one in words)
-        seen = total + lost + self._missing
-        known = max(seen, *(one[control_words.KNOWN] for one in words))
-        if known > self._known[0]:
-            self._known = known, now
-        elif known > seen and now - self._known[1] > _STILL_S:
-            self._missing += known - seen
-        self.words[control_words.KNOWN] = known
+        statuses = self.all_statuses()
+        lost = max(status.lost_steps for status in statuses)
+        seen = total + lost + self._missing_steps
+        known = max(seen, *(status.known_steps for status in statuses))
+        now = time.monotonic()
+        if known > self._most_known_steps:
+            self._most_known_steps = known
+            self._grew_at = now
+        elif known > seen and now - self._grew_at > _STILL_S:
+            self._missing_steps += known - seen
+        self.status.set_known_steps(known)
         return known - lost
 
     def open(self, member: Member) -> Words:
-        """A member's control words, as far as they are known here."""
+        """Return a member's control words, as far as they are known here."""
         remote = self._remote(member)
         if remote is None and self._network is not None and member not in self._words and not self._is_local(member):
             remote = self._network.remote(member)
         return super().open(member) if remote is None else remote.words
 
     def slot_word(self, slot: int, exact: bool, receiver: Member) -> int | None:
-        """The SLOT word for a message; None if the receiver is on another host, which cannot read this slot yet."""
+        """Return the SLOT word for a message, or None if the host of the receiver cannot read this slot yet."""
         word = super().slot_word(slot, exact, receiver)
         if word is None or self._remote(receiver) is None:
             return word
@@ -228,40 +235,40 @@ class MultiHost(SharedMemory):
         return word if self._registered.get(name) else None
 
     def slot(self, member: Member, word: int) -> Tensor:
-        """The message [block_size] that a SLOT word describes; from another host, the buffer that it was read to."""
+        """Return the message that a SLOT word describes. One from another host lies in the buffer it was read to."""
         if self._remote(member) is None:
             return super().slot(member, word)
         return self.spec.decode(self._buffers[word & SLOT_INDEX], word)
 
     def dead(self, member: Member) -> bool:
-        """Whether the member's process is proven to be gone, for other hosts by a member there."""
+        """Return whether the member's process has ended. For another host, a member there must have reported it."""
         remote = self._remote(member)
         return super().dead(member) if remote is None else remote.ended
 
     def reachable(self, member: Member) -> bool:
-        """Whether the member has sent messages lately, or has ended and its final state is known."""
+        """Return whether the member has sent messages lately, or has ended and its final state is known."""
         remote = self._remote(member)
         if remote is None:
             return super().reachable(member)
-        gone = remote.acknowledgements_known and remote.words[control_words.STATE] == State.GONE
+        gone = remote.acknowledgements_known and remote.status.gone
         return remote.reachable or remote.ended or gone
 
     def long_unreachable(self, member: Member) -> bool:
-        """Whether a member has been out of reach for so long that leaving members no longer wait for it."""
+        """Return whether a member has been out of reach for so long that leaving members no longer wait for it."""
         remote = self._remote(member)
         return remote is not None and not self.reachable(member) and time.monotonic() - remote.heard_at > ABSENCE_S
 
     def acknowledgements_known(self, member: Member) -> bool:
-        """Whether all acknowledgements of an ended member are known here."""
+        """Return whether all acknowledgements of an ended member are known here."""
         remote = self._remote(member)
         return self._is_local(member) if remote is None else remote.acknowledgements_known
 
     def same_host(self, one: Member, other: Member) -> bool:
-        """Whether both members are on this host."""
+        """Return whether both members are on this host."""
         return self._remote(one) is None and self._remote(other) is None
 
     def auditable(self) -> bool:
-        """Whether all control words of all members are known here: those of other hosts send them when they end."""
+        """Return whether all control words are known here. Members of other hosts send all of them when they end."""
         assert self._network is not None
         return all(one.complete for one in [*self._network.members.values()] if one.serial or one.ended)
 
@@ -274,7 +281,7 @@ class MultiHost(SharedMemory):
             remote.discarded = True
 
     def publication(self, member: Member, create: bool = False) -> Tensor:
-        """Memory for the blocks that a member has published last; for another host, their local copies.
+        """Return the memory for the blocks that a member has published last. For another host it is a local copy.
 
         Raises:
             FileNotFoundError: no snapshot has arrived yet.
@@ -292,7 +299,8 @@ class MultiHost(SharedMemory):
 
     def offer_initial(self, weights: Tensor) -> None:
         """Let other hosts read the initial weights of the founders."""
-        self._initial, self._fetcher.wanted = weights, None
+        self._initial = weights
+        self._fetcher.wanted = None
 
     def fetch_initial(self, place: Callable[[], Tensor], arrived: Callable[[], None]) -> None:
         """Read the initial weights of the founders from another host, if this is the lowest member here.

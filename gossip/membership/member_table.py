@@ -1,0 +1,80 @@
+"""Interface for reading the members of a job, on this host or on all hosts."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+
+from gosgd.gossip.membership.control_words import Words
+from gosgd.gossip.membership.member import Member
+from gosgd.gossip.membership.status import MemberStatus
+
+
+class MemberTable(ABC):
+    """Read access to all members that a job has had.
+
+    Attributes:
+        capacity: number of members that can be alive at once.
+    """
+
+    capacity: int
+
+    @property
+    def blocks(self) -> int:
+        """Number of blocks that the weights are split into."""
+        return 1
+
+    @abstractmethod
+    def generations(self) -> Sequence[int]:
+        """Return the number of members that each rank has had. This is cheap enough for every step."""
+
+    @abstractmethod
+    def open(self, member: Member) -> Words:
+        """Return the control words of a member. Those of an ended member remain, because the audit needs them."""
+
+    @abstractmethod
+    def dead(self, member: Member) -> bool:
+        """Return whether the member's process is proven to have ended. This is never true of a stopped process."""
+
+    def reachable(self, member: Member) -> bool:
+        """Return whether the member's words and slots can be read now. If not, it is unknown whether it is alive."""
+        return True
+
+    def same_host(self, one: Member, other: Member) -> bool:
+        """Return whether two members share a host, so that each can read the other's messages after its end."""
+        return True
+
+    def status_of(self, member: Member) -> MemberStatus:
+        """Return the status of a member."""
+        return MemberStatus(self.open(member))
+
+    def members(self) -> list[Member]:
+        """Return the newest member of every rank."""
+        return [Member(rank, count - 1) for rank, count in enumerate(self.generations()) if count]
+
+    def all_members(self) -> list[Member]:
+        """Return all members so far, including those that have ended."""
+        return [Member(rank, number) for rank, count in enumerate(self.generations()) for number in range(count)]
+
+    def all_words(self) -> list[Words]:
+        """Return the control words of all members so far."""
+        return [self.open(member) for member in self.all_members()]
+
+    def all_statuses(self) -> list[MemberStatus]:
+        """Return the status of all members so far."""
+        return [MemberStatus(words) for words in self.all_words()]
+
+    def total_steps(self, earlier: bool = False) -> int:
+        """Return the local steps of all members so far, including those that have ended.
+
+        Args:
+            earlier: whether to count the steps that the weights contain. These include the steps of an earlier job
+                that this one resumes, and exclude those that were lost because all workers died.
+        """
+        statuses = self.all_statuses()
+        made = sum(status.steps_made for status in statuses)
+        if not earlier:
+            return made
+        before = max((status.earlier_steps for status in statuses), default=0)
+        lost = max((status.lost_steps for status in statuses), default=0)
+        return made + before - lost
