@@ -13,7 +13,8 @@ import torch
 from torch import Tensor
 
 from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.control_words import Member, Words
+from gosgd.gossip.membership.control_words import Words
+from gosgd.gossip.membership.member import Member
 from gosgd.gossip.membership.memory_fence import load as load_fence
 
 
@@ -47,7 +48,7 @@ class SnapshotStorage(Protocol):
 
 
 def newest(published: int, block: int, blocks: int) -> int:
-    """Number, from 1, of the newest version of a block among `published` blocks; not positive if there is none."""
+    """Return the number, from 1, of a block's newest version among `published` blocks. It is below 1 without one."""
     return published - (published - 1 - block) % blocks
 
 
@@ -62,7 +63,8 @@ class Publisher:
         self._transport = transport
         self._fence = load_fence()
         self._ring = transport.publication(transport.me, create=True)
-        self.blocks, self._size = len(self._ring) - 1, self._ring.shape[1]
+        self.blocks = len(self._ring) - 1
+        self._size = self._ring.shape[1]
 
     def publish(self, vector: Tensor, step: int, masses: Sequence[int] = ()) -> None:
         """Publish a copy of `vector` [D], the weights after `step`, with the mass of every block."""
@@ -72,15 +74,17 @@ class Publisher:
             number = words[control_words.PUBLISHED] + 1
             words[control_words.PUBLISHING] = number
             self._fence()
-            place, part = number % len(self._ring), vector[start : start + self._size]
+            place = number % len(self._ring)
+            part = vector[start : start + self._size]
             self._ring[place, : len(part)].copy_(part)
             about = control_words.PUBLICATION + 2 * place
-            words[about], words[about + 1] = step, mass
+            words[about] = step
+            words[about + 1] = mass
             self._fence()
             words[control_words.PUBLISHED] = number
 
     def newest(self, member: Member, block: int = 0) -> Published | None:
-        """The newest version of a block of a member's weights in shared memory, not copied; None without one."""
+        """Return the newest version of a block of a member's weights without copying it, or None without one."""
         words = self._transport.open(member)
         try:
             ring = self._transport.publication(member)  # of a member on another host: requests it
@@ -101,7 +105,7 @@ class Publisher:
         return Published(member, ring[place, :length], words[about], words[about + 1], intact)
 
     def read(self, member: Member, attempts: int = 3) -> Published | None:
-        """A copy of all weights of a member, or None if it has none or publishes faster than they can be copied."""
+        """Return a copy of a member's weights, or None if it has none or publishes faster than they are copied."""
         found = None
         weights = torch.empty(self._transport.words[control_words.DIMENSION], dtype=self._ring.dtype)
         for block, part in enumerate(torch.split(weights, self._size)):
@@ -114,7 +118,9 @@ class Publisher:
                     break
             else:
                 return None
-        return found and found._replace(vector=weights, intact=lambda: True)
+        if found is None:
+            return None
+        return found._replace(vector=weights, intact=lambda: True)
 
 
 def consensus_of(published: Sequence[Published]) -> Tensor:

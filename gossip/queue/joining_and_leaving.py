@@ -7,12 +7,17 @@ from __future__ import annotations
 
 import time
 
-from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.control_words import State
+from gosgd.gossip.membership.member import Member, State
+from gosgd.gossip.membership.status import MemberStatus
 from gosgd.gossip.queue.mass import split
+from gosgd.gossip.queue.message import Peer
 from gosgd.gossip.queue.protocol import MessageQueue
 
 _CHECK_S = 0.1
+"""Time between two searches for dead peers, which need a system call for each peer."""
+# These are compared after every step, and a look-up in an Enum takes longer than reading the state.
+_JOINING = State.JOINING
+_ACTIVE = State.ACTIVE
 
 
 class JobOverError(RuntimeError):
@@ -20,10 +25,10 @@ class JobOverError(RuntimeError):
 
 
 def maintain(queue: MessageQueue, step: int) -> None:
-    """Discover new workers, merge messages, bootstrap joining workers and remove dead ones; called after every step."""
+    """Discover new workers, merge messages, bootstrap joining workers and remove dead ones, after every step."""
     queue.discover()
     queue.poll()
-    if queue.transport.words[control_words.STATE] == State.ACTIVE:
+    if queue.status.state == _ACTIVE:
         queue.mint()
         bootstrap(queue, step)
     now = time.monotonic()
@@ -33,42 +38,44 @@ def maintain(queue: MessageQueue, step: int) -> None:
 
 
 def bootstrap(queue: MessageQueue, step: int) -> None:
-    """Send weights to joining workers that have no message yet: they do nothing until all blocks have arrived."""
-    joining = State.JOINING  # once: the look-up in an Enum takes longer than reading the word
+    """Send weights to joining workers that have no message yet. They do nothing until all blocks have arrived."""
     for peer in queue.peers:
-        if peer.words[control_words.STATE] == joining and peer in queue.reachable():
+        if peer.status.state == _JOINING and peer in queue.reachable():
             for block, mass in enumerate(queue.masses):
                 if not queue.has_unread(peer, block):
-                    queue.push(peer, split(mass)[1], step, block)
+                    _, shares = split(mass)
+                    queue.push(peer, shares, step, block)
 
 
 def weights_are_lost(queue: MessageQueue) -> bool:
-    """Whether all other workers are reachable and joining, too. Then none has weights, and one of them must begin."""
+    """Return whether all other workers are reachable and joining, too. Then none has weights, and one must begin."""
     return all(queue.transport.reachable(peer.member) and peer.state() == State.JOINING for peer in queue.peers)
 
 
 def must_begin(queue: MessageQueue) -> bool:
-    """Whether this joining worker must begin: it is the lowest with initial mass, or the lowest of all if none has any.
+    """Return whether this joining worker must begin: it is the lowest with initial mass, or the lowest of all.
 
     Two may begin if one has just appeared. This is harmless, because both continue from the same published weights.
     """
-    me = queue.transport.words[control_words.INITIAL] == 0, queue.transport.me
-    return all(me < (peer.words[control_words.INITIAL] == 0, peer.member) for peer in queue.peers)
+    own = _order_of_beginning(queue.transport.me, queue.status)
+    return all(own < _order_of_beginning(peer.member, peer.status) for peer in queue.peers)
+
+
+def _order_of_beginning(member: Member, status: MemberStatus) -> tuple[bool, Member]:
+    without_mass = status.initial_mass == 0
+    return without_mass, member
 
 
 def leave(queue: MessageQueue, step: int) -> bool | None:
-    """One attempt to leave the job: read all messages, then send the whole mass to the lowest worker that stays.
+    """Make one attempt to leave the job: read all messages, then send the whole mass to another worker.
 
-    One on the same host is preferred: otherwise all workers would send their weights through the link of the lowest.
-    If none stays, the lowest leaving worker waits for the mass of the others, so exactly one ends with the whole mass.
-    Workers that have been out of reach for long are ignored: their mass and messages to them are lost.
+    Workers that have been out of reach for long are ignored. Their mass and the messages to them are lost.
 
     Returns:
-        None: call again. True: this worker is the last one and its model is the consensus. False: its mass is handed
-        over and it may end.
+        None if the caller has to try again. True if this worker is the last one, so that its model is the consensus.
+        False if its mass has been handed over and it may end.
     """
-    words, me, same_host = queue.transport.words, queue.transport.me, queue.transport.same_host
-    words[control_words.STATE] = State.LEAVING
+    queue.status.become_leaving()
     queue.discover()
     queue.poll()
     queue.remove_dead()
@@ -76,15 +83,35 @@ def leave(queue: MessageQueue, step: int) -> bool | None:
     if not expected:
         return True
     if queue.mass == 0 and not any(peer.pending for peer in expected):
-        words[control_words.STATE] = State.GONE
+        queue.status.become_gone()
         return False
-    reachable = queue.reachable()
-    staying = [peer for peer in reachable if peer.state() in (State.JOINING, State.ACTIVE)]
-    heir = min(staying or expected, key=lambda peer: peer.member)
-    if not same_host(me, heir.member):
-        near = [peer for peer in staying or reachable if same_host(me, peer.member) and (staying or peer.member < me)]
-        heir = min(near, key=lambda peer: peer.member, default=heir)
-    if staying or (heir in reachable and heir.member < me):
+    heir = _choose_heir(queue, expected)
+    if heir is not None:
         for block, mass in enumerate(queue.masses):
             queue.push(heir, mass, step, block)
     return None
+
+
+def _choose_heir(queue: MessageQueue, expected: list[Peer]) -> Peer | None:
+    """Return the peer that gets the mass of a leaving worker, or None if the worker has to wait.
+
+    The heir is the lowest worker that stays. If none stays, mass flows to lower ranks only and the lowest worker
+    waits, so that exactly one worker ends with the whole mass.
+    """
+    me = queue.transport.me
+    reachable = queue.reachable()
+    staying = [peer for peer in reachable if peer.state() in (State.JOINING, State.ACTIVE)]
+    heir = _lowest(staying or expected)
+    if not queue.transport.same_host(me, heir.member):
+        # Otherwise all workers would send their weights through the link of the lowest one.
+        candidates = staying or [peer for peer in reachable if peer.member < me]
+        near = [peer for peer in candidates if queue.transport.same_host(me, peer.member)]
+        if near:
+            heir = _lowest(near)
+    if staying or (heir in reachable and heir.member < me):
+        return heir
+    return None
+
+
+def _lowest(peers: list[Peer]) -> Peer:
+    return min(peers, key=lambda peer: peer.member)

@@ -8,8 +8,10 @@ from typing import NamedTuple
 
 from torch import Event
 
-from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.control_words import Member, Words
+from gosgd.gossip.membership.control_words import Words
+from gosgd.gossip.membership.lanes import LaneReader
+from gosgd.gossip.membership.member import Member
+from gosgd.gossip.membership.status import MemberStatus
 from gosgd.gossip.transports.base import Slot
 
 
@@ -61,6 +63,8 @@ class Peer:
 
     Attributes:
         words: its control words.
+        status: its state, steps and mass.
+        lanes: its announcements and acknowledgements.
         seen: the last announcement of every block that was handled.
         pending: the messages to it that it has not acknowledged, by block.
         valid: False after an invalid announcement; then it is neither read nor chosen.
@@ -69,14 +73,16 @@ class Peer:
 
     member: Member
     words: Words
+    status: MemberStatus
+    lanes: LaneReader
     seen: list[int]
     pending: dict[int, PendingSend] = field(default_factory=dict)
     valid: bool = True
     slot_lost: bool = False
 
     def state(self) -> int:
-        """Its life cycle state."""
-        return self.words[control_words.STATE]
+        """Return the peer's `State`."""
+        return self.status.state
 
 
 @dataclass(slots=True)

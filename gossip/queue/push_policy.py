@@ -8,8 +8,8 @@ import time
 from abc import ABC, abstractmethod
 from operator import itemgetter
 
-from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.control_words import Member, Words
+from gosgd.gossip.membership.member import Member
+from gosgd.gossip.membership.status import MemberStatus
 from gosgd.gossip.queue.adaptive_peers import AdaptiveRule, PeerState
 from gosgd.gossip.queue.mass import split
 from gosgd.gossip.queue.message import Copies, Peer
@@ -18,12 +18,12 @@ from gosgd.gossip.queue.protocol import MessageQueue
 
 
 def most_pushes(rho: float, choose: Chooser, others: int) -> int:
-    """Most pushes of a worker after one step; with the second one, `ring` and own choosers would leave their graph."""
+    """Return the most pushes after one step. With a second push, `ring` and own choosers would leave their graph."""
     return others if rho > 1 or choose is exponential else 1
 
 
 class ByteBudget:
-    """Limits the bytes sent per second; saves up at most one second's bytes, or one message.
+    """Limits the bytes sent per second. It saves up at most one second's bytes, or one message.
 
     Args:
         rate: bytes per second; None for no limit.
@@ -31,16 +31,19 @@ class ByteBudget:
     """
 
     def __init__(self, rate: float | None, message: int) -> None:
-        self._rate, self._message = rate, message
-        self._left = self._most = max(rate or 0.0, float(message))
+        self._rate = rate
+        self._message = message
+        self._most = max(rate or 0.0, float(message))
+        self._left = self._most
         self._at = time.monotonic()
 
     def messages(self) -> float:
-        """Number of messages that may be sent now."""
+        """Return the number of messages that may be sent now."""
         if self._rate is None:
             return math.inf
         now = time.monotonic()
-        self._left, self._at = min(self._most, self._left + (now - self._at) * self._rate), now
+        self._left = min(self._most, self._left + (now - self._at) * self._rate)
+        self._at = now
         return self._left // self._message
 
     def spend(self) -> None:
@@ -60,19 +63,21 @@ class PushPolicy(ABC):
 
     def __init__(self, queue: MessageQueue, rho: float, generator: random.Random, budget: ByteBudget) -> None:
         self.rho = rho
-        self._queue, self._generator, self._budget = queue, generator, budget
+        self._queue = queue
+        self._generator = generator
+        self._budget = budget
         self._unsent: list[tuple[Peer, int, int]] = []
 
     @abstractmethod
     def after_step(self, step: int) -> None:
-        """Push or not."""
+        """Decide whether to push after this step, and push."""
 
     def merge_before_update(self) -> None:
         """Merge the messages that have arrived since the last step."""
         self._queue.poll()
 
     def merged(self, weight: float, sender: Member) -> None:  # noqa: B027 (most policies do not depend on it)
-        """Called when a message was merged with `weight`."""
+        """Take note that a message was merged with `weight`."""
 
     def push(self, peer: Peer, step: int, parts: int = 2, copies: Copies | None = None) -> bool:
         """Send a copy of the weights with one of `parts` equal parts of the mass, unless the budget is used up.
@@ -121,18 +126,23 @@ class RandomPushes(PushPolicy):
         self, queue: MessageQueue, rho: float, generator: random.Random, budget: ByteBudget, choose: Chooser
     ) -> None:
         super().__init__(queue, rho, generator, budget)
-        self._choose, self._choices = choose, 0
+        self._choose = choose
+        self._choices = 0
 
     def after_step(self, step: int) -> None:
-        """Push or not."""
-        if count := int(self.rho) + (self._generator.random() < self.rho % 1):
+        """Decide whether to push after this step, and push."""
+        count = int(self.rho)
+        if self._generator.random() < self.rho % 1:
+            count += 1
+        if count:
             self._push_to_chosen(step, count)
 
     def _push_to_chosen(self, step: int, count: int) -> int:
         """Push to `count` peers, each with a part of the mass equal to what is kept; returns the number of messages."""
         peers = {peer.member.rank: peer for peer in self._queue.available(step)}
         if count > 1:  # all parts are sent: with a skipped one the sender would keep more than the others get
-            counters, wanted = self._queue.counters, min(count, len(peers))
+            counters = self._queue.counters
+            wanted = min(count, len(peers))
             peers = {rank: peer for rank, peer in peers.items() if self._queue.has_read(peer)}
             possible = min(wanted, len(peers))
             count = int(min(possible, max(1, self._budget.messages())))
@@ -160,7 +170,8 @@ class ProportionalPushes(RandomPushes):
         self, queue: MessageQueue, rho: float, generator: random.Random, budget: ByteBudget, choose: Chooser
     ) -> None:
         super().__init__(queue, rho, generator, budget, choose)
-        self._credit, self._counted = generator.random(), 0
+        self._credit = generator.random()
+        self._counted = 0
 
     def merge_before_update(self) -> None:
         """Merge the messages that have arrived since the last step."""
@@ -168,7 +179,7 @@ class ProportionalPushes(RandomPushes):
         super().merge_before_update()
 
     def after_step(self, step: int) -> None:
-        """Push or not."""
+        """Decide whether to push after this step, and push."""
         self._earn()
         if self._credit >= 1:
             most = most_pushes(self.rho, self._choose, len(self._queue.peers))
@@ -183,14 +194,16 @@ class ProportionalPushes(RandomPushes):
         workers would send more than rho messages per step.
         """
         peers = self._queue.reachable()
-        steps, own = self._queue.transport.words[control_words.DONE] + coming, self._queue.masses[0]
+        steps = self._queue.status.steps_made + coming
+        own = self._queue.masses[0]
         mass = own
         for peer in peers:
-            steps += peer.words[control_words.DONE]
-            mass += peer.words[control_words.HELD]
+            steps += peer.status.steps_made
+            mass += peer.status.held_mass
         # The sum of steps falls when a peer is removed or out of reach, and jumps when one with steps is added.
         made = max(0, steps - self._counted) if self._counted else len(peers) + 1
-        self._credit, self._counted = self._credit + self.rho * made * own / max(1, mass), steps
+        self._credit += self.rho * made * own / max(1, mass)
+        self._counted = steps
 
 
 class AdaptivePushes(PushPolicy):
@@ -201,15 +214,16 @@ class AdaptivePushes(PushPolicy):
         self._rule = AdaptiveRule(rho, generator)
 
     def after_step(self, step: int) -> None:
-        """Push or not."""
+        """Decide whether to push after this step, and push."""
         queue, rule = self._queue, self._rule
         rule.rho = self.rho
-        affordable, shares = rule.step(), split(queue.masses[0])[1]
+        affordable = rule.step()
+        _, shares = split(queue.masses[0])
         self._publish()
         if not affordable or not shares:
             return
         peers = queue.available(step)
-        gains = rule.gains(shares, [_state_of(peer.words) for peer in peers])
+        gains = rule.gains(shares, [_state_of(peer.status) for peer in peers])
         for gain, peer in sorted(zip(gains, peers, strict=True), key=itemgetter(0), reverse=True):
             if not rule.worth(gain):
                 return
@@ -220,13 +234,12 @@ class AdaptivePushes(PushPolicy):
 
     def merged(self, weight: float, sender: Member) -> None:
         """Update this worker's distance from the mean."""
-        self._rule.merged(weight, _state_of(self._queue.transport.open(sender)).drift)
+        self._rule.merged(weight, self._queue.transport.status_of(sender).drift)
         self._publish()
 
     def _publish(self) -> None:
-        words = self._queue.transport.words
-        words[control_words.DRIFT] = int(self._rule.drift * control_words.DRIFT_SCALE)
+        self._queue.status.set_drift(self._rule.drift)
 
 
-def _state_of(words: Words) -> PeerState:
-    return PeerState(words[control_words.HELD], words[control_words.DRIFT] / control_words.DRIFT_SCALE)
+def _state_of(status: MemberStatus) -> PeerState:
+    return PeerState(status.held_mass, status.drift)
