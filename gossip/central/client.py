@@ -17,9 +17,8 @@ from gosgd.configs.errors import UserError
 from gosgd.gossip.central import protocol
 from gosgd.gossip.central.central_variable import CentralVariable, map_vector
 from gosgd.gossip.central.protocol import Channel, ServerLostError
-from gosgd.gossip.membership import control_words
+from gosgd.gossip.transports.base import Transport
 from gosgd.gossip.transports.rendezvous import PATIENCE_S, Hosts
-from gosgd.gossip.transports.shared_memory import SharedMemory
 
 _log = logging.getLogger("gosgd")
 _POLL_S = 0.1
@@ -44,7 +43,7 @@ class LocalAddress:
 
     grace_s = 0.5
 
-    def __init__(self, transport: SharedMemory, alive: Callable[[], bool] = lambda: True) -> None:
+    def __init__(self, transport: Transport, alive: Callable[[], bool] = lambda: True) -> None:
         self._job, self._alive = transport.directory.path, alive
 
     def connect(self) -> tuple[socket.socket, bytes]:
@@ -177,23 +176,30 @@ class CentralClient:
 
     def __init__(
         self,
-        transport: SharedMemory,
+        transport: Transport,
         parameters: int,
         address: LocalAddress | RemoteAddress,
         patient: bool = False,
         snapshot_s: float = 0.0,
     ) -> None:
-        self._transport, self._parameters, self._address = transport, parameters, address
-        self._patient, self._snapshot_s = patient, snapshot_s
+        self._transport = transport
+        self._parameters = parameters
+        self._address = address
+        self._patient = patient
+        self._snapshot_s = snapshot_s
         self._rank = transport.me.rank
         self._channel: Channel | None = None
         self._interrupted: Callable[[], bool] = lambda: False
-        self._gave_up = self._leaving = False
+        self._gave_up = False
+        self._leaving = False
         self._request = transport.me.generation << _PROCESS
-        self._others = self.before = (0, 0, 0)
+        self._others = (0, 0, 0)
+        self.before = (0, 0, 0)
         path = transport.directory.path / protocol.buffer(self._rank)
         self.buffer = map_vector(path, transport.spec.dimension, transport.spec.dtype)
-        self.version = self.requests = self.job_step = 0
+        self.version = 0
+        self.requests = 0
+        self.job_step = 0
         self.waited_s = 0.0
 
     def join(self, vector: Tensor, version: int, interrupted: Callable[[], bool] = lambda: False) -> bool:
@@ -276,13 +282,15 @@ class CentralClient:
         Args:
             earlier: whether to include those of the earlier job that this one continues.
         """
-        (_, own, before), (_, others, known) = self._steps(), self._others
+        _, own, before = self._steps()
+        _, others, known = self._others
         return own + others + (max(before, known) if earlier else 0)
 
     def _steps(self) -> tuple[int, int, int]:
-        """Step count of this worker, local steps made by all its processes, and steps of the earlier job."""
-        words, (_, done, earlier) = self._transport.words, self.before
-        return words[control_words.STEP], words[control_words.DONE] + done, max(words[control_words.EARLIER], earlier)
+        """Return the step count of this worker, the local steps of all its processes, and those of the earlier job."""
+        status = self._transport.status
+        _, done, earlier = self.before
+        return status.step, status.steps_made + done, max(status.earlier_steps, earlier)
 
     # ---- requests
 
@@ -294,7 +302,8 @@ class CentralClient:
         """The answer to a request; None if the worker is interrupted while it waits, now or earlier."""
         if self._gave_up:
             return None
-        began, self._request = time.monotonic(), self._request + 1
+        began = time.monotonic()
+        self._request += 1
         try:
             answer = self._answer({"do": do, "request": self._request, **fields}, vector)
         except BaseException as error:
@@ -369,7 +378,7 @@ class CentralClient:
 
     def _send(self, message: dict[str, Any], vector: Tensor | None = None) -> None:
         assert self._channel is not None
-        finished = self._transport.words[control_words.FINISHED]
+        finished = self._transport.status.finish
         self._channel.send(message | {"steps": self._steps(), "finished": finished}, vector)
 
     def _receive(self, wait: _Wait) -> dict[str, Any]:

@@ -6,8 +6,6 @@ from collections.abc import Sequence
 
 from torch import Tensor
 
-from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.control_words import Member, State
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.membership.published_weights import Publisher
 from gosgd.gossip.transports.shared_memory import SharedMemory
@@ -39,21 +37,28 @@ class RemoteWorker:
         self.me = self._member.me
 
     def update(self, steps: Sequence[int], finished: int) -> None:
-        """Update the step count of the worker, its local steps, the steps of the earlier job, and FINISHED."""
-        words, (step, done, earlier) = self._member.words, steps
-        before = [self._member.open(Member(self.me.rank, age)) for age in range(self.me.generation)]
-        words[control_words.STEP], words[control_words.FINISHED] = step, finished
-        words[control_words.DONE] = done - sum(one[control_words.DONE] for one in before)
-        words[control_words.EARLIER] = earlier - sum(one[control_words.EARLIER] for one in before)
+        """Take over what the worker reports.
+
+        Args:
+            steps: its step count, its local steps, and the steps of the earlier job.
+            finished: a value of `Finish`.
+        """
+        step, made, earlier = steps
+        # Earlier representatives of the worker have counted a part of these steps.
+        before = [self._member.status_of(member) for member in self.me.predecessors()]
+        status = self._member.status
+        status.set_finish(finished)
+        status.set_steps(step, made - sum(one.steps_made for one in before))
+        status.set_earlier_steps(earlier - sum(one.earlier_steps for one in before))
 
     def publish(self, vector: Tensor, step: int, job_step: int) -> None:
         """Publish the worker's weights [D] for evaluation."""
         self._publisher = self._publisher or Publisher(self._member)
         self._publisher.publish(vector, step)
-        self._member.words[control_words.PUBLISHED_AT] = job_step
+        self._member.status.set_published_at(job_step)
 
     def leave(self, finished: bool) -> None:
         """Mark the worker as gone if it has `finished`, otherwise as dead."""
         if finished:
-            self._member.words[control_words.STATE] = State.GONE
+            self._member.status.become_gone()
         self._member.close()
