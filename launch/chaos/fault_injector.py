@@ -14,10 +14,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.control_words import Member
 from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.membership.members import JobMembers, make_partition
+from gosgd.gossip.membership.job_view import JobView
+from gosgd.gossip.membership.members import make_partition
 from gosgd.launch.chaos.fault_schedule import Fault
 from gosgd.launch.job.supervised_process import WorkerProcess
 from gosgd.launch.job.supervisor import SupervisorCallback
@@ -81,7 +80,8 @@ class FaultInjector(SupervisorCallback):
 
     def __init__(self, schedule: Sequence[Fault], prompt: bool = False, last: bool = False, seed: int = 0) -> None:
         self._schedule = list(schedule)
-        self._prompt, self._last = prompt, last
+        self._prompt = prompt
+        self._last = last
         self._generator = random.Random(seed)
         self.began: float | None = None
         self.events: list[dict[str, Any]] = []
@@ -93,22 +93,23 @@ class FaultInjector(SupervisorCallback):
         self._again: dict[int, float] = {}
         self._sides: memoryview | None = None
         self._partition_ends: float | None = None
-        self._view: JobMembers | None = None
+        self._view: JobView | None = None
 
     def prepare(self, job: JobDirectory) -> None:
         """Observe a job; called before its workers start, and before all of them restart."""
         self._sides = make_partition(job)
-        self._view = JobMembers(job)
+        self._view = JobView.open(job)
         for one in self.recoveries:
             one.generation = 0
 
     def poll(self, workers: Sequence[WorkerProcess]) -> None:
         """Record the state of the job and inject the faults that are due."""
         assert self._view is not None
-        view, now = self._view, time.time()
+        view = self._view
+        now = time.time()
         self._record(view, workers, now)
         if self.began is None:
-            steps = [view.open(member)[control_words.DONE] for member in view.members()]
+            steps = [view.status(member).steps_made for member in view.members()]
             ready = bool(steps) if self._prompt else len(steps) == len(workers) and all(steps)
             if not ready:
                 return
@@ -132,7 +133,7 @@ class FaultInjector(SupervisorCallback):
         for rank in [*self._down_since]:
             self._end_downtime(rank, now)
 
-    def _inject(self, fault: Fault, workers: Sequence[WorkerProcess], view: JobMembers, now: float) -> None:
+    def _inject(self, fault: Fault, workers: Sequence[WorkerProcess], view: JobView, now: float) -> None:
         victims: list[int] = []
         if fault.kind == "partition":
             assert self._sides is not None
@@ -154,7 +155,8 @@ class FaultInjector(SupervisorCallback):
                 self._signal(pid, signal.SIGKILL)
                 for one in self.recoveries:
                     one.killed_again = one.killed_again or (one.rank == rank and one.first_step is None)
-                self.recoveries.append(Recovery(rank, now, view.generations()[rank]))
+                killed = view.newest(rank)
+                self.recoveries.append(Recovery(rank, now, 0 if killed is None else killed.generation + 1))
             if fault.kind == "kill_again":
                 self._again[rank] = fault.for_s
         if victims:
@@ -190,7 +192,7 @@ class FaultInjector(SupervisorCallback):
         if rank in self._down_since:
             self.down.append((rank, self._down_since.pop(rank), now))
 
-    def _record(self, view: JobMembers, workers: Sequence[WorkerProcess], now: float) -> None:
+    def _record(self, view: JobView, workers: Sequence[WorkerProcess], now: float) -> None:
         for one in self.recoveries:
             if one.first_step is None:
                 self._follow(one, view, workers[one.rank], now)
@@ -198,16 +200,15 @@ class FaultInjector(SupervisorCallback):
             steps = view.total_steps(earlier=True)
             if self.snapshots and len(view.members()) < len(workers):  # all restart, and some have not joined yet
                 steps = self.snapshots[-1].steps
-            finished = sum(bool(view.open(member)[control_words.FINISHED]) for member in view.members())
+            finished = sum(view.status(member).finished for member in view.members())
             self.snapshots.append(Snapshot(now, steps, len(workers) - len(self._down_since), finished))
 
-    def _follow(self, one: Recovery, view: JobMembers, worker: WorkerProcess, now: float) -> None:
-        count = view.generations()[one.rank]
-        if worker.began <= one.killed or count <= one.generation:
+    def _follow(self, one: Recovery, view: JobView, worker: WorkerProcess, now: float) -> None:
+        member = view.newest(one.rank)
+        if worker.began <= one.killed or member is None or member.generation < one.generation:
             return
-        words = view.open(Member(one.rank, count - 1))
         one.joined = one.joined or now
-        if words[control_words.DONE]:
+        if view.status(member).steps_made:
             one.first_step = now
             if one.killed == self._killed(one.rank):
                 self._end_downtime(one.rank, now)

@@ -19,10 +19,8 @@ from typing import Any
 from tqdm import tqdm
 from typing_extensions import Self
 
-from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.control_words import State
 from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.membership.members import JobMembers
+from gosgd.gossip.membership.job_view import JobView
 from gosgd.launch.job.plan import Plan
 from gosgd.launch.output import figure_format, number, table
 from gosgd.trainers.run_directory import task_figures
@@ -45,7 +43,7 @@ class Progress:
         self._plan, self._workers = plan, workers or plan.workers
         self._where = "" if self._workers == plan.workers else " on this host"
         self._total = self._workers * plan.steps
-        self._view = JobMembers(job)
+        self._view = JobView.open(job)
         self._bar: tqdm[Any] | None = None
         if sys.stderr.isatty():
             wide = os.get_terminal_size(sys.stderr.fileno()).columns  # 0 in terminals of unknown size
@@ -68,7 +66,7 @@ class Progress:
 
     def follow(self, job: JobDirectory) -> None:
         """Show another job directory, after a restart of all workers."""
-        self._view = JobMembers(job)
+        self._view = JobView.open(job)
         self._history.clear()
 
     def step(self) -> int:
@@ -77,19 +75,15 @@ class Progress:
 
     def is_ending(self) -> bool:
         """Whether a worker has finished its training, so that restarted workers may find no peer."""
-        return any(words[control_words.FINISHED] == control_words.ALL_STEPS_DONE for words in self._view.all_words())
+        return self._view.is_ending()
 
     def has_joined(self, rank: int) -> bool:
         """Whether a worker has joined the job."""
-        return any(member.rank == rank for member in self._view.members())
+        return self._view.has_joined(rank)
 
     def left_early(self, rank: int) -> bool:
         """Whether a worker left on a signal while others still train."""
-        members = [(member.rank, self._view.open(member)) for member in self._view.members()]
-        finished = [words[control_words.FINISHED] for one, words in members if one == rank]
-        return control_words.WITHDRAWN in finished and any(
-            words[control_words.STATE] != State.GONE for _, words in members
-        )
+        return self._view.left_early(rank)
 
     def update(self) -> None:
         """Redraw if the display is older than its period."""
@@ -110,8 +104,8 @@ class Progress:
 
     def _position(self) -> int:
         if not self._plan.method.rejoins:  # a restarted worker repeats the steps since its checkpoint
-            newest = [self._view.open(member) for member in self._view.members()]
-            return min(sum(words[control_words.STEP] for words in newest), self._total)
+            newest = [self._view.status(member) for member in self._view.members()]
+            return min(sum(status.step for status in newest), self._total)
         made = self._view.total_steps()
         earlier = self._view.total_steps(earlier=True) - made  # of all workers of the job
         return min(made + earlier * self._workers // self._plan.workers, self._total)
