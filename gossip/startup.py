@@ -13,16 +13,16 @@ from collections.abc import Callable
 from torch import Tensor
 
 from gosgd.configs.atomic_files import publish_once
-from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.control_words import Member, State
-from gosgd.gossip.transports.shared_memory import SharedMemory
+from gosgd.gossip.membership.job_view import JobView
+from gosgd.gossip.membership.member import Member, State
+from gosgd.gossip.transports.base import Transport
 from gosgd.gossip.transports.slot_storage import map_tensor
 
 _log = logging.getLogger("gosgd")
 
 
 def agree_on_weights(
-    transport: SharedMemory, vector: Tensor, keep: bool, deadline: float, interrupted: Callable[[], bool]
+    transport: Transport, vector: Tensor, keep: bool, deadline: float, interrupted: Callable[[], bool]
 ) -> None:
     """Give all founders the initial weights of the lowest one.
 
@@ -35,15 +35,17 @@ def agree_on_weights(
     Raises:
         UserError: another worker runs another model.
     """
-    spec, initial = transport.spec, transport.directory.path / "initial"
-    draft, copy = (transport.file(transport.me, kind) for kind in ("initial", "fetched"))
+    spec = transport.spec
+    initial = transport.directory.path / "initial"
+    draft = transport.directory.file(transport.me, "initial")
+    copy = transport.directory.file(transport.me, "fetched")
 
     def arrived() -> None:
         with contextlib.suppress(FileNotFoundError):  # this worker has published its own weights meanwhile
             publish_once(copy, initial)
 
     while not initial.exists() and not interrupted():
-        lowest = _lowest_founder(transport, wait=time.monotonic() < deadline)
+        lowest = _is_lowest_founder(transport, wait=time.monotonic() < deadline)
         if keep and not lowest:
             return
         if lowest:
@@ -61,17 +63,19 @@ def agree_on_weights(
             vector.copy_(agreed)
 
 
-def _lowest_founder(transport: SharedMemory, wait: bool) -> bool:
-    """Whether this worker is the lowest founder that is alive or, with `wait`, expected."""
-    counts = transport.generations()
-    return not any(
-        (wait and _expected(transport, rank)) or (counts[rank] == 1 and not transport.dead(Member(rank, 0)))
-        for rank in range(transport.me.rank)
-    )
+def _is_lowest_founder(transport: Transport, wait: bool) -> bool:
+    """Return whether no lower founder is alive. With `wait`, founders that have not appeared yet count as alive."""
+    view = JobView(transport, transport.directory)
+    awaited = view.awaited_founders() if wait else []
+    for rank in range(transport.me.rank):
+        founder = Member(rank, 0)
+        if rank in awaited or (view.newest(rank) == founder and not view.dead(founder)):
+            return False
+    return True
 
 
 def wait_for_founders(
-    transport: SharedMemory, deadline: float, interrupted: Callable[[], bool], ready: bool = True
+    transport: Transport, deadline: float, interrupted: Callable[[], bool], ready: bool = True
 ) -> None:
     """Wait until every founder has appeared or is given up. When all are ready, the initial weights are removed.
 
@@ -83,18 +87,16 @@ def wait_for_founders(
     Raises:
         UserError: another worker runs another model.
     """
+    view = JobView(transport, transport.directory)
     while not interrupted():
         check_models(transport)
-        counts = transport.generations()
-        late = [
-            rank
-            for rank in range(transport.directory.founders)
-            if _expected(transport, rank)
-            or (ready and counts[rank] and _starting(transport, Member(rank, counts[rank] - 1)))
-        ]
+        late = view.awaited_founders()
+        if ready:
+            starting = [rank for rank in range(transport.directory.founders) if _is_starting(view, rank)]
+            late = sorted({*late, *starting})
         if ready and not late:
             (transport.directory.path / "initial").unlink(missing_ok=True)
-        if not late or job_progress(transport):
+        if not late or view.has_begun():
             return
         if time.monotonic() > deadline:
             _log.warning("worker %d: starts without workers %s, which have not started", transport.me.rank, late)
@@ -102,12 +104,7 @@ def wait_for_founders(
         time.sleep(0.001)
 
 
-def job_progress(transport: SharedMemory) -> int:
-    """BEGUN once a worker has begun to train, OVER once the last one has left; 0 before."""
-    return max((transport.open(member)[control_words.JOB] for member in transport.all_members()), default=0)
-
-
-def check_models(transport: SharedMemory) -> None:
+def check_models(transport: Transport) -> None:
     """Check that all living workers run the same model.
 
     Raises:
@@ -118,10 +115,7 @@ def check_models(transport: SharedMemory) -> None:
             transport.check(member)
 
 
-def _expected(transport: SharedMemory, rank: int) -> bool:
-    """Whether a founder has not appeared yet and has not been given up."""
-    return transport.generations()[rank] == 0 and not transport.directory.given_up(rank)
-
-
-def _starting(transport: SharedMemory, member: Member) -> bool:
-    return transport.open(member)[control_words.STATE] == State.STARTING and not transport.dead(member)
+def _is_starting(view: JobView, rank: int) -> bool:
+    """Return whether the worker with a rank has appeared, is alive, and is not ready to train yet."""
+    member = view.newest(rank)
+    return member is not None and view.status(member).state == State.STARTING and not view.dead(member)

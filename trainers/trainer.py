@@ -14,13 +14,11 @@ from gosgd import gossip
 from gosgd.configs.errors import UserError
 from gosgd.configs.stop_signals import handle_stop_signals
 from gosgd.gossip.job import Job
-from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.control_words import Member
+from gosgd.gossip.membership.member import Member
 from gosgd.gossip.methods import METHODS
 from gosgd.gossip.methods.collective import Collective
 from gosgd.gossip.methods.server_based import ServerBased
 from gosgd.gossip.sharded_replicas import Shard
-from gosgd.gossip.startup import job_progress
 from gosgd.trainers import data as datasets
 from gosgd.trainers import loggers, regularizer_setup, tasks
 from gosgd.trainers.checkpoints.save_restore import WorkerCheckpoints
@@ -112,7 +110,7 @@ class Worker:
         if generation and self.exchange.gossips:
             # A restarted worker receives weights from its peers, and its optimizer state starts empty. If no worker has
             # begun to train, it resumes like the first one.
-            (begun,) = shard.agree(job_progress(self.exchange.transport))
+            (begun,) = shard.agree(self.exchange.view.has_begun())
             self._resume = resume and not begun
         self._first_step = self._job_step = self._position = 0
         self._start_time = self._last_log_time = self._longest_exchange_s = 0.0
@@ -139,7 +137,7 @@ class Worker:
         handle_stop_signals(self.interrupt)
         exchange = self.exchange
         exchange.start(self._checkpoints.restore(self._resume), lambda: self._interrupted)
-        (exchange.steps,) = self._shard.agree(exchange.steps)
+        exchange.continue_at(*self._shard.agree(exchange.steps))
         if self._resume and exchange.steps:
             self._publish_for_restart()
         elif exchange.gossips and exchange.me.generation == 0:
@@ -235,8 +233,7 @@ class Worker:
 
     def _publish_for_restart(self) -> None:
         """Publish the weights with which a gossip job continues if all its workers die at once."""
-        published_at = self.exchange.transport.words[control_words.PUBLISHED_AT]
-        if self.exchange.gossips and not 0 < published_at == self._job_step:  # otherwise published for an evaluation
+        if self.exchange.gossips and not self.exchange.status.has_published(self._job_step):
             try:
                 self.exchange.publish()
             except (UserError, OSError) as error:  # a precaution must not end the training

@@ -12,6 +12,8 @@ rank and block (see `Lanes`).
 The two sets of details, like the two totals, are used in turn. Each is complete before the announcement or the
 acknowledgement that selects it is stored. So a reader sees the state before or after a change, never a part of it, even
 if the member dies in between.
+
+This module is only the layout. Other code reads and writes the words through status.py and lanes.py.
 """
 
 from __future__ import annotations
@@ -47,18 +49,16 @@ FINGERPRINT = 7  # of its model
 PUBLISHING = 8  # number of blocks of weights whose publication has begun
 PUBLISHED = 9  # number of those that are complete
 KNOWN = 10  # steps of all workers that this member knows of, including lost ones; only in jobs on several hosts
-FINISHED = 14  # ALL_STEPS_DONE or WITHDRAWN once it makes no more local steps
+FINISHED = 14  # a value of member.Finish
 HELD = 15  # shares of the first block that it holds, as a hint for peers
 DRIFT = 16  # e of gosgd.gossip.queue.adaptive_peers, in units of 1 / DRIFT_SCALE
 EARLIER = 17  # steps of all workers in the earlier job that this one resumes, as far as this member knows
-JOB = 18  # BEGUN once training has begun, OVER once this member has left as the last worker
+JOB = 18  # a value of member.JobPhase
 READS_GPU = 19  # 1 if it reads messages in the GPU memory of others; final when it appears
 LOST = 20  # steps that no weights contain because all workers died; known to the member that began again
 PUBLISHED_AT = 21  # step of the job at the newest publication
 PUBLICATION = HEADER - 2 * (MAX_BLOCKS + 1)  # (step, mass) of every published block
 
-ALL_STEPS_DONE, WITHDRAWN = 1, 2
-BEGUN, OVER = 1, 2
 DRIFT_SCALE = 1 << 20
 
 ANNOUNCEMENT_SIZE = 16
@@ -96,61 +96,46 @@ class Lanes(NamedTuple):
         return self.capacity * self.blocks
 
     def of(self, rank: int, block: int) -> int:
-        """Number of a lane."""
+        """Return the number of a lane."""
         return rank * self.blocks + block
 
 
 def size(lanes: int) -> int:
-    """Control words of a member."""
+    """Return the number of control words of a member."""
     return HEADER + lanes * (ANNOUNCEMENT_SIZE + ACKNOWLEDGEMENT_SIZE)
 
 
 def blocks(words: int, capacity: int) -> int:
-    """Blocks that the weights are exchanged in, from the number of control words; 0 if there are too few."""
+    """Return the number of blocks that fits a number of control words. It is 0 if there are too few words."""
     return max(0, words - HEADER) // (capacity * (ANNOUNCEMENT_SIZE + ACKNOWLEDGEMENT_SIZE))
 
 
 def announcement(lane: int) -> int:
-    """Index of the announcement to the receiver of a lane, followed by its details."""
+    """Return the index of the announcement to the receiver of a lane. Its details follow it."""
     return HEADER + lane * ANNOUNCEMENT_SIZE
 
 
 def details(lane: int, sequence: int) -> int:
-    """Index of the details that announcement `sequence` of a lane uses."""
+    """Return the index of the details that announcement `sequence` of a lane uses."""
     return announcement(lane) + DETAILS + DETAILS_SIZE * (sequence & 1)
 
 
 def acknowledgement(lanes: int, lane: int) -> int:
-    """Index of the acknowledgement to the sender of a lane, followed by its totals."""
+    """Return the index of the acknowledgement to the sender of a lane. Its totals follow it."""
     return HEADER + lanes * ANNOUNCEMENT_SIZE + lane * ACKNOWLEDGEMENT_SIZE
 
 
 def pack(sequence: int, generation: int) -> int:
-    """One word from a sequence number and the generation of the member on the other side."""
+    """Combine a sequence number and the generation of the member on the other side into one word."""
     assert 0 <= sequence <= _SEQUENCE and 0 <= generation <= _GENERATION
     return generation << _SEQUENCE_BITS | sequence
 
 
 def sequence_of(word: int) -> int:
-    """The sequence number in an announcement or an acknowledgement."""
+    """Return the sequence number in an announcement or an acknowledgement."""
     return word & _SEQUENCE
 
 
 def generation_of(word: int) -> int:
-    """The generation of the member on the other side in an announcement or an acknowledgement."""
+    """Return the generation of the member on the other side in an announcement or an acknowledgement."""
     return word >> _SEQUENCE_BITS & _GENERATION
-
-
-def outstanding(word: int) -> bool:
-    """Whether an announcement is valid: its sender has neither taken the message back nor given it up."""
-    return sequence_of(word) > 0 and not word & (FLAG | GIVEN_UP)
-
-
-def acknowledged(words: Words, lanes: int, lane: int, generation: int, sequence: int) -> bool:
-    """Whether the receiver with these words has acknowledged a message, or a later one of the same lane.
-
-    Args:
-        lane: of the sender.
-        generation: of the sender.
-    """
-    return words[acknowledgement(lanes, lane)] & ~FLAG >= pack(sequence, generation)

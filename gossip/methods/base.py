@@ -1,4 +1,4 @@
-"""Base class of the exchange methods: start, step and end.
+"""Base class of the exchange methods: the life cycle of one worker in a job.
 
 Each method is one file with its options and its `Exchange`, registered under its name in YAML (`exchange.method`).
 """
@@ -13,26 +13,30 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from gosgd.configs.component_registry import Registry
 from gosgd.configs.errors import UserError
+from gosgd.gossip.consensus import Consensus
 from gosgd.gossip.flat_parameters import FlatParameters
 from gosgd.gossip.job import Job
-from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.control_words import State
+from gosgd.gossip.membership.job_view import JobView
+from gosgd.gossip.membership.member import Finish, JobPhase, Member
+from gosgd.gossip.membership.published_weights import Published, Publisher
 from gosgd.gossip.methods.method_config import MethodConfig
-from gosgd.gossip.methods.monitoring import Monitoring
+from gosgd.gossip.publishing import Publishing
 from gosgd.gossip.queue.mass import share_out
 from gosgd.gossip.sharded_replicas import Shard, find_shard
 from gosgd.gossip.startup import check_models
-from gosgd.gossip.trace import Recorder
+from gosgd.gossip.tracer import Tracer
+from gosgd.gossip.transports.base import Transport
 from gosgd.gossip.transports.shared_memory import SharedMemory
 from gosgd.gossip.transports.vector_layout import VectorSpec
+from gosgd.gossip.weight_checks import CHECKED_EVERY, WeightChecks
 
-_CHECKED_EVERY = 100  # steps; the search for weights that are not finite reads all of them
 log = logging.getLogger("gosgd")
 
 
@@ -40,7 +44,7 @@ class Methods(Registry[type["Exchange"]]):
     """Exchange methods by name."""
 
     def get(self, name: str) -> type[Exchange]:
-        """The registered method `name`, or the user-defined class `package.module:Class`.
+        """Return the registered method `name`, or the user-defined class `package.module:Class`.
 
         Raises:
             UserError: the name is unknown, or the class is not an `Exchange`.
@@ -54,15 +58,28 @@ class Methods(Registry[type["Exchange"]]):
 METHODS = Methods("exchange method", key="method")
 
 
-class Exchange(Monitoring, contextlib.AbstractContextManager["Exchange"], ABC):
-    """Exchange of one worker with the others; base class of all methods.
+class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
+    """Exchange of one worker with the others. This is the base class of all methods.
+
+    A worker calls `start` once, `step` after every local step, and `close` at the end. After an error it calls
+    `abandon` instead of `close`. A `with` statement chooses between the two.
 
     Args:
-        model: on its device; its tensors become views of one vector. In a sequence of modules, which are exchanged
+        model: on its device. Its tensors become views of one vector. In a sequence of modules, which are exchanged
             together, the first is the model.
-        job: the job and this worker's rank; by default from the environment of torchrun or `gosgd train`.
+        job: the job and this worker's rank. By default they come from the environment of torchrun or `gosgd train`.
         seed: of the method's random choices.
-        options: options of the method, see its Config.
+        options: options of the method; see its `Options`.
+
+    Attributes:
+        flat: the weights of this worker.
+        steps: local steps that this worker's weights contain. A late worker takes over the count of a peer.
+        initial: shares of the mass with which this worker begins.
+        transport: memory that this worker shares with the others.
+        status: state and counters of this worker, which the others read.
+        view: progress and members of the job.
+        publishing: published weights and their consensus.
+        tracer: records the changes of the weights for `gosgd replay`.
     """
 
     Options: ClassVar[type[MethodConfig]]
@@ -77,7 +94,11 @@ class Exchange(Monitoring, contextlib.AbstractContextManager["Exchange"], ABC):
     shards: ClassVar[bool] = False
     """Whether the method exchanges models that FSDP2 shards over the ranks of a worker."""
     holds_consensus = False
-    """After `close`: whether this worker's model is the consensus model; True on exactly one worker."""
+    """Whether this worker's model is the consensus model. After `close` this is true on exactly one worker."""
+    _masses: Sequence[int] = ()
+    """Mass of every block of the weights. It is empty for methods without mass."""
+
+    # ---- construction
 
     def __init__(
         self, model: nn.Module | Sequence[nn.Module], *, job: Job | None = None, seed: int = 0, **options: Any
@@ -85,18 +106,7 @@ class Exchange(Monitoring, contextlib.AbstractContextManager["Exchange"], ABC):
         self.options = self.Options.of(**options)
         self.seed = seed
         models = [model] if isinstance(model, nn.Module) else list(model)
-        shard = find_shard(models)
-        if shard is not None and not self.shards:
-            raise UserError(
-                f"got a model that fully_shard distributes for {self.Options.model_fields['method'].default}, expected"
-                " the method gosgd, fully_sync, persyn or easgd"
-            )
-        self.job = Job.from_environment(shard) if job is None else job
-        if shard is not None and shard.count > 1 and self.job.shard is None:
-            self.job.abort()
-            raise UserError(
-                "got job= with a model that fully_shard distributes, expected none: its ranks form one worker"
-            )
+        self.job = self._find_job(job, find_shard(models))
         try:
             self.options.check(self.job.workers)
             self.flat = FlatParameters(model)
@@ -110,55 +120,90 @@ class Exchange(Monitoring, contextlib.AbstractContextManager["Exchange"], ABC):
             if not self.job.supervised:
                 self.job.directory.release()
             raise
-        self.steps = self._done = self._loaded_job_step = 0
-        self._words = self.transport.words
-        self._recorder: Recorder | None = None
-        self._closed = self._diverged = False
-        restarted = (self.job.shard or Shard()).any(self.me.generation > 0)  # not all processes may have joined before
-        founder = not restarted and self.me.rank < self.job.directory.founders
-        self.initial = share_out(self.job.directory.founders)[self.me.rank] if founder else 0
-        self._words[control_words.INITIAL] = self.initial
 
-        def start_before_training(module: nn.Module, inputs: Any) -> None:
-            """Start before the first local step if the training loop does not; a compiled model starts after it."""
-            training = not torch.compiler.is_compiling() and module.training and torch.is_grad_enabled()
-            if training and self._words[control_words.STATE] == State.STARTING:
-                self.start()
+        self.status = self.transport.status
+        self.view = JobView(self.transport, self.job.directory)
+        self.publishing = Publishing(self.transport, self.view, self.flat)
+        self.tracer = Tracer(self.me, self.flat, self.job.workers)
+        self._checks = WeightChecks(self.flat, self.me.rank)
 
-        # A function, not a method: a copy of the model must not contain a copy of the exchange.
-        # In front, because FSDP2 gathers the weights before the forward pass.
-        self._start_hook = self._model.register_forward_pre_hook(start_before_training, prepend=True)
-        self._hooks: list[RemovableHandle] = [self._start_hook]
+        self.initial = self._initial_mass()
+        self.status.set_initial_mass(self.initial)
+        self.steps = 0
+        self._done = 0  # local steps of this process
+        self._loaded_job_step = 0
+        self._left = False
+        self._closed = False
         self._interrupted: Callable[[], bool] = lambda: False
+        self._start_hook = self._start_at_first_forward_pass()
+        self._hooks: list[RemovableHandle] = [self._start_hook]
 
-    def _open_transport(self) -> SharedMemory:
+    @classmethod
+    def variant(cls, options: MethodConfig) -> type[Exchange]:
+        """Return the class for these options. A method may have several."""
+        return cls
+
+    def _find_job(self, given: Job | None, shard: Shard | None) -> Job:
+        """Return the job of this worker, after checking that it suits a sharded model."""
+        if shard is not None and not self.shards:
+            raise UserError(
+                f"got a model that fully_shard distributes for {self.Options.model_fields['method'].default}, expected"
+                " the method gosgd, fully_sync, persyn or easgd"
+            )
+        job = Job.from_environment(shard) if given is None else given
+        if shard is not None and shard.count > 1 and job.shard is None:
+            job.abort()
+            raise UserError(
+                "got job= with a model that fully_shard distributes, expected none: its ranks form one worker"
+            )
+        return job
+
+    def _open_transport(self) -> Transport:
         """Open this worker's shared memory and thereby occupy its rank."""
         return SharedMemory(self.job.directory, self.job.rank, self._vector_spec())
 
     def _vector_spec(self, slots: int = 0, wire_dtype: torch.dtype | None = None) -> VectorSpec:
         blocks = self.options.blocks_of(self.flat.dimension)
         # Workers with different options cannot read each other's blocks.
-        fingerprint = self.flat.fingerprint ^ getattr(self.options, "blocks", 0)
+        fingerprint = self.flat.fingerprint ^ self.options.chosen_blocks()
         return VectorSpec(self.flat.dimension, self.flat.vector.dtype, slots, fingerprint, wire_dtype, blocks)
 
-    @classmethod
-    def variant(cls, options: MethodConfig) -> type[Exchange]:
-        """The class for these options; a method may have several."""
-        return cls
+    def _initial_mass(self) -> int:
+        """Return a founder's part of the mass. Workers that join later begin without any."""
+        # The processes of a sharded worker decide together, because not all of them may have joined before.
+        restarted = (self.job.shard or Shard()).any(self.me.generation > 0)
+        founders = self.job.directory.founders
+        if restarted or self.me.rank >= founders:
+            return 0
+        return share_out(founders)[self.me.rank]
+
+    def _start_at_first_forward_pass(self) -> RemovableHandle:
+        """Call `start` before the first local step if the training loop does not. A compiled model starts after it."""
+
+        # This is a function and not a method, because a copy of the model must not contain a copy of the exchange.
+        def start_before_training(module: nn.Module, inputs: Any) -> None:
+            training = not torch.compiler.is_compiling() and module.training and torch.is_grad_enabled()
+            if training and not self.status.started:
+                self.start()
+
+        # The hook comes first, because FSDP2 gathers the weights in a hook of its own.
+        return self._model.register_forward_pre_hook(start_before_training, prepend=True)
+
+    # ---- before the start
 
     def wrap(self, model: nn.Module) -> nn.Module:
-        """The module that the training loop calls: DDP for `fully_sync`, else the model itself."""
+        """Return the module that the training loop calls: DDP for `fully_sync`, otherwise the model itself."""
         return model
 
     def overlap(self, optimizer: Optimizer) -> None:
-        """Copy messages during the next gradient computation; then only `optimizer` may change the weights."""
+        """Copy messages during the next gradient computation. Then only `optimizer` may change the weights."""
 
     def step_after(self, optimizer: Optimizer) -> None:
         """Call `step()` after every step of `optimizer`, until this worker leaves the job."""
         self._hooks.append(optimizer.register_step_post_hook(lambda *_: self.step()))
 
     def record(self, folder: Path, updates: bool, job_step: Callable[[], int] | None = None) -> None:
-        """Record this worker's moves for `gosgd replay`; call it before `start`.
+        """Record this worker's moves for `gosgd replay`. Call it before `start`.
 
         Args:
             folder: of the traces of all workers.
@@ -168,110 +213,16 @@ class Exchange(Monitoring, contextlib.AbstractContextManager["Exchange"], ABC):
         Raises:
             UserError: the worker has started, or NumPy does not support the dtype of the weights.
         """
-        if self._words[control_words.STATE] != State.STARTING:
+        if self.status.started:
             raise UserError(f"got a trace to write from step {self.steps} on, expected `record` before the first step")
-        if self.flat.vector.dtype == torch.bfloat16:
-            raise UserError("got a model of bfloat16 to trace, expected float16, float32 or float64: NumPy replays it")
-        dtype = str(self.flat.vector.dtype).removeprefix("torch.")
-        about = {"dimension": self.flat.dimension, "dtype": dtype, "workers": self.job.workers}
-        self._recorder = Recorder(folder, self.me, updates, about, job_step)
+        self.tracer.begin(folder, updates, job_step)
 
-    def start(self, steps: int = 0, interrupted: Callable[[], bool] = lambda: False) -> bool:
-        """Join the job. The first forward pass in training mode calls this if the training loop does not.
-
-        Args:
-            steps: local steps that the weights already contain, after a resume.
-            interrupted: ends the wait for other workers when it returns True.
-
-        Returns:
-            Whether the weights and the step count were received from another worker.
-
-        Raises:
-            UserError: another worker has a different model.
-        """
-        self._resume(steps)
-        self._words[control_words.STATE] = State.ACTIVE
-        self.transport.appear()
-        check_models(self.transport)
-        self._weights_ready()
-        self.flat.forget_gathered()
+    def store_center_in(self, folder: Path) -> bool:
+        """Name the folder for snapshots of a server's central variable, and return whether the method writes any."""
         return False
 
-    def _resume(self, steps: int) -> None:
-        self.steps = steps
-        self._words[control_words.STEP] = steps
-        if self.me.generation == 0:
-            self._words[control_words.EARLIER] = (self._loaded_job_step or steps) * self.job.workers
-
-    def _weights_ready(self) -> None:
-        """Called when the initial weights are in place."""
-        self._start_hook.remove()
-        if self._recorder is not None:
-            self._recorder.place(self.flat.vector, self.steps)
-
-    def _record_center(self, center: Tensor) -> None:
-        """Record the initial central variable of a resumed job on worker 0; in a new job it equals the weights."""
-        if self._recorder is not None and self.me == (0, 0) and self.steps:
-            self._recorder.center(center)
-
-    def _record_move(self, do: str, **fields: Any) -> None:
-        """Record a move of the stacked state that changed this worker's weights."""
-        if self._recorder is not None:
-            self._recorder.move(do, self.flat.vector, **fields)
-
-    @abstractmethod
-    def step(self) -> None:
-        """Call `count_step`, then exchange with other workers; called after each optimizer step."""
-
-    def answer(self) -> None:
-        """Answer messages without a local step, in a long pause such as an evaluation; this changes the weights."""
-
-    def count_step(self) -> None:
-        """Count a local step in the control words, which other workers read.
-
-        Raises:
-            UserError: the exchange is closed, or the weights are no longer those in its vector.
-        """
-        if self._closed:
-            raise UserError("got a step after close(), expected none: this worker has left; build another exchange")
-        if self.steps == 0 and self._words[control_words.STATE] == State.STARTING:
-            self.start()
-        self.flat.check()
-        self.steps += 1
-        self._done += 1
-        self._words[control_words.STEP] = self.steps
-        self._words[control_words.DONE] = self._done
-        if self._done % _CHECKED_EVERY == 0:
-            self._warn_if_not_finite()
-            self.flat.check_complete()
-        if self._recorder is not None:
-            self._recorder.update(self.flat.vector, self.steps)
-
-    def _warn_if_not_finite(self) -> None:
-        """Warn once if a weight is not finite: merges spread it to all workers."""
-        if not self._diverged and (name := self.flat.nonfinite()) is not None:
-            self._diverged = True
-            log.warning("worker %d: parameter %r is not finite at step %d", self.me.rank, name, self.steps)
-
-    def _warn_if_not_exchanged(self) -> None:
-        """Warn at the end if the weights of this worker, or some of them, were not exchanged."""
-        if not (self._done or self.steps) and self.job.workers > 1:  # after a resume there may be nothing left to do
-            log.warning(
-                "worker %d: has made no step, so it has exchanged nothing. `attach` follows optimizer.step(): pass the"
-                " optimizer whose `step` is called, or call exchange.step() after each update",
-                self.me.rank,
-            )
-        try:
-            self.flat.check_complete()
-        except UserError as error:
-            log.warning("worker %d: %s", self.me.rank, error)
-
-    def stats(self) -> dict[str, float | None]:
-        """Values for the metrics; counts begin at the start."""
-        return {}
-
     def state_dict(self) -> dict[str, Any]:
-        """State for a checkpoint, without the weights, messages and mass."""
+        """Return the state for a checkpoint. It contains no weights, no messages and no mass."""
         return {"job_step": self.job_step} if self.rejoins else {}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -294,6 +245,89 @@ class Exchange(Monitoring, contextlib.AbstractContextManager["Exchange"], ABC):
                 " method's?"
             )
 
+    # ---- start
+
+    def start(self, steps: int = 0, interrupted: Callable[[], bool] = lambda: False) -> bool:
+        """Join the job. The first forward pass in training mode calls this if the training loop does not.
+
+        Args:
+            steps: local steps that the weights already contain, after a resume.
+            interrupted: ends the wait for other workers when it returns True.
+
+        Returns:
+            Whether the weights and the step count were received from another worker.
+
+        Raises:
+            UserError: another worker has a different model.
+        """
+        self._resume(steps)
+        self.status.become_active()
+        self.transport.appear()
+        check_models(self.transport)
+        self._weights_ready()
+        self.flat.forget_gathered()
+        return False
+
+    def continue_at(self, steps: int) -> None:
+        """Set the number of local steps that the weights contain."""
+        self.steps = steps
+        self.status.set_steps(steps, self._done)
+
+    def _resume(self, steps: int) -> None:
+        self.continue_at(steps)
+        if self.me.generation == 0:
+            self.status.set_earlier_steps(self._steps_in_checkpoint())
+
+    def _steps_in_checkpoint(self) -> int:
+        """Return the steps of all workers that the weights contained when this process loaded them."""
+        return (self._loaded_job_step or self.steps) * self.job.workers
+
+    def _weights_ready(self) -> None:
+        """Take note that the initial weights are in place. Methods that keep a copy of them extend this."""
+        self._start_hook.remove()
+        self.tracer.place(self.steps)
+
+    # ---- steps
+
+    @abstractmethod
+    def step(self) -> None:
+        """Call `count_step`, then exchange with other workers. The training loop calls this after each update."""
+
+    def count_step(self) -> None:
+        """Count a local step, so that the other workers see it.
+
+        Raises:
+            UserError: the exchange is closed, or the weights are no longer those in its vector.
+        """
+        if self._closed:
+            raise UserError("got a step after close(), expected none: this worker has left; build another exchange")
+        if self.steps == 0 and not self.status.started:
+            self.start()
+        self.flat.check()
+        self.steps += 1
+        self._done += 1
+        self.status.set_steps(self.steps, self._done)
+        if self._done % CHECKED_EVERY == 0:
+            self._checks.during_training(self.steps)
+        self.tracer.update(self.steps)
+
+    def answer(self) -> None:
+        """Answer messages without a local step, in a long pause such as an evaluation. This changes the weights."""
+
+    def stats(self) -> dict[str, float | None]:
+        """Return values for the metrics. Counts begin at the start."""
+        return {}
+
+    def _record_move(self, do: str, **fields: Any) -> None:
+        """Record a move of the stacked state that has changed this worker's weights."""
+        self.tracer.move(do, **fields)
+
+    def _record_center(self, center: Tensor) -> None:
+        """Record the central variable with which a resumed job begins."""
+        self.tracer.center(center, self.steps)
+
+    # ---- end
+
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         try:
             if kind is None:
@@ -302,7 +336,7 @@ class Exchange(Monitoring, contextlib.AbstractContextManager["Exchange"], ABC):
             self.abandon()  # does nothing after a successful `close`
 
     def close(self, timeout_s: float = 60.0, stay: bool = True) -> bool:
-        """Leave the job; a second call does nothing.
+        """Leave the job. A second call does nothing.
 
         Args:
             timeout_s: longest wait until another worker has taken over this worker's mass.
@@ -319,18 +353,49 @@ class Exchange(Monitoring, contextlib.AbstractContextManager["Exchange"], ABC):
         return last
 
     def leave(self, timeout_s: float = 60.0, stay: bool = True) -> bool:
-        """First half of `close`; after it, the last worker can still read the published weights of the others."""
-        if self._words[control_words.STATE] == State.STARTING:
+        """Do the first half of `close`. After it, the last worker can still read what the others have published."""
+        if self._left or self._closed:
+            return self.holds_consensus
+        if not self.status.started:
             self.start()
-        self._warn_if_not_finite()
+        self._checks.warn_if_not_finite(self.steps)
         if stay:
-            self._warn_if_not_exchanged()
-        self._words[control_words.FINISHED] = control_words.ALL_STEPS_DONE if stay else control_words.WITHDRAWN
-        if stay:
+            if self.steps == 0 and self.job.workers > 1:  # after a resume there may have been nothing left to do
+                self._checks.warn_about_no_steps()
+            self._checks.warn_if_incomplete()
+            self.status.set_finish(Finish.ALL_STEPS_DONE)
             self._stay(timeout_s)
+        else:
+            self.status.set_finish(Finish.WITHDRAWN)
         self.holds_consensus = self._leave(timeout_s)
+        self._left = True
         self.flat.forget_gathered()
         return self.holds_consensus
+
+    def _stay(self, timeout_s: float) -> None:
+        """Keep exchanging while others train."""
+
+    @abstractmethod
+    def _leave(self, timeout_s: float) -> bool:
+        """End the exchange in the way of the method, and return whether this worker's model is now w~."""
+
+    def release(self, last: bool) -> None:
+        """Do the second half of `close`: release the shared memory. Without a launcher, the last worker removes it."""
+        if self._closed:
+            return
+        self._closed = True
+        for hook in self._hooks:
+            hook.remove()
+        self.tracer.end()
+        if last:
+            self.status.set_job_phase(JobPhase.OVER)
+        self.status.become_gone()
+        all_joined = all(self.view.has_joined(rank) for rank in self.job.local_ranks)
+        self.transport.close()
+        if last and not self.job.supervised:
+            self.job.directory.remove()
+        elif self.job.hosts is not None or (all_joined and not self.job.supervised):
+            self.job.directory.release()  # the last worker may be on another host, or dead
 
     def abandon(self) -> None:
         """Leave immediately after an error, like a killed process: transfer no mass and wait for no worker."""
@@ -340,35 +405,99 @@ class Exchange(Monitoring, contextlib.AbstractContextManager["Exchange"], ABC):
         if self.flat.vector.device.type != "cpu":
             with contextlib.suppress(RuntimeError):  # the device itself may have failed
                 torch.accelerator.synchronize(self.flat.vector.device)
-        self._words[control_words.FINISHED] = control_words.WITHDRAWN
-        self._words[control_words.STATE] = State.GONE
+        self.status.set_finish(Finish.WITHDRAWN)
+        self.status.become_gone()
         try:
             self.transport.appear()  # the others may still wait for this worker to start
         finally:
             self.release(last=self.job.workers == 1)
 
-    def _stay(self, timeout_s: float) -> None:
-        """Keep exchanging while others train."""
+    # ---- Access to the transport, the view and the published weights. Methods override the answers that differ.
 
-    def release(self, last: bool) -> None:
-        """Second half of `close`: release shared memory; the last worker of an unsupervised job removes it."""
-        if self._closed:
-            return
-        self._closed = True
-        for hook in self._hooks:
-            hook.remove()
-        if self._recorder is not None:
-            self._recorder.end(self.flat.vector)
-        if last:
-            self._words[control_words.JOB] = control_words.OVER
-        self._words[control_words.STATE] = State.GONE
-        all_joined = all(self.transport.generations()[rank] for rank in self.job.local_ranks)
-        self.transport.close()
-        if last and not self.job.supervised:
-            self.job.directory.remove()
-        elif self.job.hosts is not None or (all_joined and not self.job.supervised):
-            self.job.directory.release()  # the last worker may be on another host, or dead
+    @property
+    def me(self) -> Member:
+        """This worker's rank and generation, which is the number of earlier processes with this rank."""
+        return self.transport.me
 
-    @abstractmethod
-    def _leave(self, timeout_s: float) -> bool:
-        """Method-specific end of the job; returns whether this worker's model is now w~."""
+    @property
+    def mass(self) -> int:
+        """Mass of this worker in shares. It is 0 for methods without mass."""
+        return 0
+
+    @property
+    def memory_in_use(self) -> str:
+        """Description of the memory that stores messages, final after `start`. It is empty without messages."""
+        return self.transport.describe_slots(self.flat.vector.device)
+
+    def total_steps(self, earlier: bool = False) -> int:
+        """Return the local steps of all workers together, including dead ones.
+
+        Steps on other hosts count as of their last message.
+
+        Args:
+            earlier: whether to count the steps that the weights contain. These include the steps of an earlier job
+                that this one resumes, and exclude those that were lost because all workers died.
+        """
+        return self.view.total_steps(earlier)
+
+    @property
+    def job_step(self) -> int:
+        """Position of the job: the steps of all workers together, divided by their number.
+
+        It equals `steps` if workers step together or train independent models.
+        """
+        if self.rejoins:
+            return self.total_steps(earlier=True) // self.job.workers
+        return self.steps
+
+    def progress(self, total_steps: int) -> float:
+        """Return the fraction of a job that the workers have completed together, from 0 to 1.
+
+        Args:
+            total_steps: length of the job, as the number of steps of all workers together.
+        """
+        if total_steps < 1:
+            raise UserError(f"got total_steps={total_steps}, expected at least 1: the steps of all workers together")
+        done = min(1.0, self.total_steps(earlier=True) / total_steps)
+        shard = self.job.shard
+        if shard is None or shard.count == 1:
+            return done
+        # Each rank of a sharded worker reads other counters, and all of them must end together.
+        agreed = torch.tensor(done, device=self.flat.vector.device)
+        dist.broadcast(agreed, group=shard.group, group_src=0)
+        return float(agreed)
+
+    @property
+    def publisher(self) -> Publisher:
+        """Access to the published weights of single workers. The first use allocates shared memory."""
+        return self.publishing.allocate()
+
+    def allocate_publication(self) -> None:
+        """Allocate the shared memory for published weights now, instead of at the first publication."""
+        self.publishing.allocate()
+
+    def publish(self) -> None:
+        """Publish a copy of the weights for the worker that evaluates."""
+        self.publishing.publish(self.steps, self.job_step, self._masses)
+
+    def published(self, block: int = 0) -> list[Published]:
+        """Return the newest published version of a block, from each worker that is alive or has finished."""
+        return self.publishing.published(block)
+
+    def all_published(self, job_step: int) -> bool:
+        """Return whether all workers that train and are reachable have published since this step of the job."""
+        if not self.rejoins and self.view.awaited_founders():
+            return False  # workers without exchange do not wait for each other at the start
+        return self.view.all_published(job_step)
+
+    def consensus(self) -> Consensus | None:
+        """Return w~ and the consensus error, or None if there are no published weights that can be read."""
+        return self.publishing.consensus(self.published, self.central())
+
+    def central(self) -> Tensor | None:
+        """Return the current central variable w~ [D], or None if the method has none."""
+        return None
+
+    def evaluates(self) -> bool:
+        """Return whether this worker evaluates the consensus model, because it is the first one that still trains."""
+        return self.view.evaluates(self.me)

@@ -69,7 +69,8 @@ class Collective(Exchange):
         if self.job.hosts is None:
             super().publish()
             return
-        mean, weights = self.flat.vector.clone(), self.flat.parameter_size
+        mean = self.flat.vector.clone()
+        weights = self.flat.parameter_size
         dist.all_reduce(mean, group=self.group)
         mean.div_(self.job.workers)
         # The error of two vectors is half of their squared distance.
@@ -79,31 +80,32 @@ class Collective(Exchange):
             self._mean = Consensus(mean, float(error), [self.steps] * self.job.workers)
 
     def consensus(self) -> Consensus | None:
-        """w~ and the consensus error; in a job on several hosts those of the last `publish`."""
+        """Return w~ and the consensus error. In a job on several hosts they are those of the last `publish`."""
         if self.job.hosts is None:
             return super().consensus()
-        consensus, self._mean = self._mean, None
+        consensus = self._mean
+        self._mean = None
         central = self.central()
         return consensus if consensus is None or central is None else consensus._replace(vector=central)
 
     def published(self, block: int = 0) -> list[Published]:
-        """A block of the weights that all workers have published at this step."""
+        """Return a block of the weights that all workers have published at this step."""
         return [one for one in super().published(block) if one.step == self.steps]
 
     def evaluates(self) -> bool:
-        """Whether this worker evaluates the consensus model."""
+        """Return whether this worker evaluates the consensus model."""
         return super().evaluates() if self.job.hosts is None else self.job.rank == 0
 
     def total_steps(self, earlier: bool = False) -> int:
-        """Local steps of all workers, which make equally many."""
+        """Return the local steps of all workers, which make equally many."""
         return (self.steps if earlier else self._done) * self.job.workers
 
     def broadcast(self, numbers: Sequence[int]) -> list[int]:
-        """The integers that rank 0 passes; returns when all workers have called this with equally many."""
+        """Return the integers that rank 0 passes, once all workers have called this with equally many."""
         return self.sum(numbers if self.job.rank == 0 else [0] * len(numbers))  # a broadcast would not make rank 0 wait
 
     def sum(self, numbers: Sequence[int]) -> list[int]:
-        """The sum of each integer over all workers."""
+        """Return the sum of each integer over all workers."""
         self.join_group()
         values = torch.tensor(numbers, dtype=torch.int64, device=self.flat.vector.device)
         if self.job.workers > 1:
@@ -111,7 +113,7 @@ class Collective(Exchange):
         return [int(value) for value in values]
 
     def average(self) -> None:
-        """W <- (1/M) 1 1^T W in one operation on the flat vector."""
+        """Compute W <- (1/M) 1 1^T W in one operation on the flat vector."""
         if self.job.workers > 1:
             dist.all_reduce(self.flat.vector, group=self.group)
             self.flat.vector.div_(self.job.workers)
@@ -127,7 +129,7 @@ class Collective(Exchange):
         return self._leave_group()
 
     def _leave_group(self) -> bool:
-        """Leave the process group together with the other workers; True on rank 0, whose model is w~."""
+        """Leave the process group together with the other workers. Return True on rank 0, whose model is w~."""
         if self.job.workers > 1:
             dist.barrier(self.group)
         # gloo's threads could otherwise release tensors after the interpreter has ended, which aborts the process.

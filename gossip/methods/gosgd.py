@@ -16,8 +16,7 @@ from weakref import WeakSet
 from torch import Event, Tensor
 from torch.optim import Optimizer
 
-from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.control_words import Member, State
+from gosgd.gossip.membership.member import JobPhase, Member, State
 from gosgd.gossip.methods.base import METHODS, Exchange, log
 from gosgd.gossip.methods.gosgd_options import WIRES, GoSGDConfig
 from gosgd.gossip.queue import joining_and_leaving
@@ -27,8 +26,9 @@ from gosgd.gossip.queue.message import Copies, MessageId
 from gosgd.gossip.queue.peer_selection import ADAPTIVE, UNIFORM, chooser
 from gosgd.gossip.queue.protocol import MessageQueue
 from gosgd.gossip.queue.push_policy import AdaptivePushes, ByteBudget, ProportionalPushes, PushPolicy, RandomPushes
-from gosgd.gossip.startup import agree_on_weights, job_progress, wait_for_founders
+from gosgd.gossip.startup import agree_on_weights, wait_for_founders
 from gosgd.gossip.trace import message
+from gosgd.gossip.transports.base import Transport
 from gosgd.gossip.transports.cuda_ipc import ipc_of
 from gosgd.gossip.transports.remote.multi_host import MultiHost
 from gosgd.gossip.transports.shared_memory import SharedMemory
@@ -44,13 +44,16 @@ class GoSGD(Exchange):
 
     Options = GoSGDConfig
     options: GoSGDConfig
-    rejoins = shards = gossips = True
+    rejoins = True
+    shards = True
+    gossips = True
 
-    def _open_transport(self) -> SharedMemory:
-        job, memory = self.job, self.options.memory
+    def _open_transport(self) -> Transport:
+        job = self.job
+        memory = self.options.memory
         slots = self.options.message_slots(self.flat.dimension)
         spec = self._vector_spec(slots, WIRES[self.options.wire_dtype])
-        gpu_memory = memory != "host" if job.hosts is None else memory == "device"
+        gpu_memory = memory == "device" or (memory == "auto" and job.hosts is None)
         ipc = ipc_of(self.flat.vector) if gpu_memory else None
         if job.hosts is None:
             return SharedMemory(job.directory, job.rank, spec, ipc=ipc)
@@ -77,7 +80,7 @@ class GoSGD(Exchange):
         return policy(self.queue, options.rho, self._generator, budget, choose)
 
     def _on_this_host(self, rank: int) -> bool:
-        """Whether the worker with this rank runs on this host."""
+        """Return whether the worker with this rank runs on this host."""
         return self.transport.same_host(self.me, Member(rank, self.transport.generations()[rank] - 1))
 
     @property
@@ -113,8 +116,10 @@ class GoSGD(Exchange):
         """
         self._resume(steps)
         self._interrupted = interrupted
+        if self.status.state == State.ACTIVE:  # the first forward pass has started it
+            return False
         deadline = time.monotonic() + self.options.start_timeout_s
-        founder = self.initial > 0 and not job_progress(self.transport)
+        founder = self.initial > 0 and not self.view.has_begun()
         if founder:
             self.transport.appear()
             agree_on_weights(self.transport, self.flat.vector, steps > 0, deadline, interrupted)
@@ -122,33 +127,35 @@ class GoSGD(Exchange):
                 wait_for_founders(self.transport, deadline, interrupted, ready=False)
         self.transport.reserve()
         self._weights_ready()
-        self._words[control_words.STATE] = State.ACTIVE if founder else State.JOINING
-        if not founder:
+        if founder:
+            self.status.become_active()
+        else:
+            self.status.become_joining()
             self.transport.appear()
         wait_for_founders(self.transport, deadline, interrupted)
         received = not founder and self._join(interrupted)
-        self._words[control_words.STATE] = State.ACTIVE
-        self._words[control_words.JOB] = control_words.BEGUN
+        if self.status.state == State.JOINING:
+            self.status.begin_again()
+        self.status.set_job_phase(JobPhase.BEGUN)
         joining_and_leaving.maintain(self.queue, self.steps)
         self.flat.forget_gathered()
         return received
 
     def _join(self, interrupted: Callable[[], bool]) -> bool:
-        """Wait for the first message, or begin if no worker has weights; returns whether a message arrived."""
-        began = warned = others_had_weights = time.monotonic()
+        """Wait for the first message, or begin if no worker has weights. Return whether a message arrived."""
+        began = time.monotonic()
+        warned = began
+        others_had_weights = began
         while not interrupted():
             joining_and_leaving.maintain(self.queue, self.steps)
-            if self._words[control_words.STATE] == State.ACTIVE:
+            if self.status.state == State.ACTIVE:
                 return True
             now = time.monotonic()
             if not joining_and_leaving.weights_are_lost(self.queue):
                 others_had_weights = now
-            elif job_progress(self.transport) == control_words.OVER:
+            elif self.view.phase() == JobPhase.OVER:
                 raise joining_and_leaving.JobOverError(f"worker {self.me.rank} started after all others had left")
-            elif now - others_had_weights > _WAIT_TO_BEGIN_S or (
-                all(self.transport.generations()[: self.job.directory.founders])  # other hosts answer after a while
-                and joining_and_leaving.must_begin(self.queue)
-            ):
+            elif now - others_had_weights > _WAIT_TO_BEGIN_S or self._is_first_to_begin():
                 self._continue_from_published()
                 break
             if now - warned > 10:
@@ -157,22 +164,26 @@ class GoSGD(Exchange):
             time.sleep(0.001)
         return False
 
+    def _is_first_to_begin(self) -> bool:
+        """Return whether this worker is the one that begins if no worker has weights."""
+        # Founders on other hosts appear only after a while, and one of them may come first.
+        all_known = all(self.view.has_joined(rank) for rank in range(self.job.directory.founders))
+        return all_known and joining_and_leaving.must_begin(self.queue)
+
     def _continue_from_published(self) -> None:
-        """Take the newest weights that any worker of the job has published."""
-        known = [self.publisher.newest(member) for member in self.transport.all_members()]
-        # Steps in the weights of a checkpoint, which a restarted worker reads if it knows of no worker that has begun.
-        contained = self._words[control_words.EARLIER] = (self._loaded_job_step or self.steps) * self.job.workers
-        shown = [one for one in known if one is not None]
-        # By the step of the job: a fast worker has made more steps of its own.
-        for one in sorted(shown, key=lambda one: (self._published_at(one.member), one.step), reverse=True):
-            if (newest := self.publisher.read(one.member)) is not None:
-                self.flat.vector.copy_(newest.vector)
-                self.steps = newest.step
-                contained = self.transport.open(one.member)[control_words.PUBLISHED_AT] * self.job.workers
-                self._weights_ready()
-                break
+        """Begin with the newest weights that any worker has published, or with this worker's own if there are none."""
+        # A restarted worker has read a checkpoint if it knew of no worker that had begun.
+        contained = self._steps_in_checkpoint()
+        self.status.set_earlier_steps(contained)
+        newest = self.publishing.newest_weights()
+        if newest is not None:
+            self.flat.vector.copy_(newest.vector)
+            self.steps = newest.step
+            contained = self.view.status(newest.member).published_at * self.job.workers
+            self._weights_ready()
         lost = max(0, self.total_steps(earlier=True) - contained)  # steps of other hosts may be unknown here
-        self._words[control_words.LOST] = lost + max(own[control_words.LOST] for own in self.transport.all_words())
+        self.status.set_lost_steps(lost + self.view.lost_steps())
+        self.status.begin_again()
 
     def overlap(self, optimizer: Optimizer) -> None:
         """Copy messages during the next gradient computation; then only `optimizer` may change the weights.
@@ -189,8 +200,8 @@ class GoSGD(Exchange):
     def _merge_before_update(self, *_: Any) -> None:
         # The step of one of several optimizers may lie between a forward and a backward pass through others' weights.
         # A replay computes gradients at the weights after the recorded merges.
-        alone = len(self._optimizers) == 1 and self._recorder is None
-        if alone and self._words[control_words.STATE] == State.ACTIVE:
+        alone = len(self._optimizers) == 1 and not self.tracer.on
+        if alone and self.status.state == State.ACTIVE:
             self.flat.check()
             self._pushes.merge_before_update()
 
@@ -208,18 +219,18 @@ class GoSGD(Exchange):
         joining_and_leaving.maintain(self.queue, self.steps)
         # After deaths the living hold less than `TOTAL`. A third is added for what is in messages, which nobody holds:
         # otherwise each message between others would make this worker send one, too.
-        held = [self.queue.masses[0], *(peer.words[control_words.HELD] for peer in self.queue.reachable())]
+        held = [self.queue.masses[0], *(peer.status.held_mass for peer in self.queue.reachable())]
         whole = min(TOTAL // self.transport.blocks, 4 * sum(held) // 3)
         average = whole // len(held) + 1  # initial masses are rounded
-        peers = [peer for peer in self.queue.available(self.steps) if not peer.words[control_words.FINISHED]]
+        peers = [peer for peer in self.queue.available(self.steps) if not peer.status.finished]
         copies: Copies = {}
         for peer in self._generator.sample(peers, len(peers)):
             if self.queue.masses[0] > average:  # the other blocks follow a push by some steps
                 self._pushes.push(peer, self.steps, copies=copies)
 
     def _record_message(self, do: str, message_id: MessageId, **fields: float) -> None:
-        """Record a push or a merge; without a trace the fields are not computed."""
-        if self._recorder is not None:
+        """Record a push or a merge. Without a trace, its name is not computed."""
+        if self.tracer.on:
             part = self.transport.spec.part(message_id.block)
             self._record_move(do, message=message(message_id), part=[part.start, part.stop], **fields)
 
@@ -233,13 +244,13 @@ class GoSGD(Exchange):
         if message_id.block == 0:
             self._pushes.merged(weight, message_id.sender)
         self._record_message("merge", message_id, weight=weight)
-        if self._words[control_words.STATE] == State.JOINING:
+        if self.status.state == State.JOINING:
             self.steps = step
-        self._copier.record_staleness(self.transport.open(message_id.sender)[control_words.STEP] - step)
+        self._copier.record_staleness(self.view.status(message_id.sender).step - step)
         return event
 
     def stats(self) -> dict[str, float | None]:
-        """Counts since the start; staleness (steps between a message and its merge) since the last call."""
+        """Return counts since the start, and the steps between messages and their merges since the last call."""
         counters = self.queue.counters
         mean, most = self._copier.staleness()
         return {
@@ -254,15 +265,15 @@ class GoSGD(Exchange):
             "staleness_mean": mean,
             "staleness_max": most,
             "consensus_estimate": self._copier.consensus_error(len(self.queue.peers) + 1),
-            "mass_reissued": self._words[control_words.MINTED] / TOTAL,
+            "mass_reissued": self.status.minted_mass / TOTAL,
         }
 
     def state_dict(self) -> dict[str, Any]:
-        """Progress of the job, and state of the random generator that chooses times and receivers."""
+        """Return the progress of the job, and the state of the random generator that chooses times and receivers."""
         return {"generator": self._generator.getstate(), **super().state_dict()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the result of `state_dict`; call it before `start`."""
+        """Restore the result of `state_dict`. Call it before `start`."""
         self._check_state(state, "generator")
         self._loaded_job_step = state.get("job_step", 0)
         version, internal, gauss = state["generator"]
@@ -270,7 +281,7 @@ class GoSGD(Exchange):
 
     def leave(self, timeout_s: float = 60.0, stay: bool = True) -> bool:
         """Leave the job; a worker that has not started and must not stay leaves without waiting."""
-        if stay or self.transport.capacity == 1 or self._words[control_words.STATE] != State.STARTING:
+        if stay or self.transport.capacity == 1 or self.status.started:
             return super().leave(timeout_s, stay)
         self._weights_ready()
         self.abandon()
@@ -281,24 +292,24 @@ class GoSGD(Exchange):
 
         If finished workers left immediately, the slowest one would train alone, and w~ would not be an average.
         """
-        progress, deadline = -1, 0.0
+        progress = -1
+        deadline = 0.0
         while not self._interrupted():
             self.answer()
             training = [
-                peer
-                for peer in self.queue.expected()
-                if not peer.words[control_words.FINISHED] and peer.state() < State.LEAVING
+                peer for peer in self.queue.expected() if not peer.status.finished and peer.state() < State.LEAVING
             ]
             if not training:
                 break
-            done = sum(peer.words[control_words.DONE] for peer in training)
+            done = sum(peer.status.steps_made for peer in training)
             if done != progress:
-                progress, deadline = done, time.monotonic() + timeout_s
+                progress = done
+                deadline = time.monotonic() + timeout_s
             elif time.monotonic() > deadline:
                 log.warning("worker %d: leaves; %d workers have stopped making steps", self.me.rank, len(training))
                 break
             time.sleep(_STAY_PERIOD_S)
-        if self._publisher is not None:
+        if self.publishing.allocated:
             self.publish()
 
     def _leave(self, timeout_s: float) -> bool:

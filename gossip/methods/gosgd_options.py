@@ -11,7 +11,7 @@ from pydantic import AfterValidator, Field
 from gosgd.configs.errors import UserError
 from gosgd.gossip.analysis.simulator import Settings, Simulation
 from gosgd.gossip.communication_matrices import Merge, Schedule, WithPeer
-from gosgd.gossip.membership import control_words
+from gosgd.gossip.membership.member import MAX_BLOCKS
 from gosgd.gossip.methods.gosgd_simulation import AdaptiveGossipSimulation, GossipSimulation
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.queue.peer_selection import ADAPTIVE, UNIFORM, Chooser, check_peers, chooser
@@ -53,7 +53,7 @@ class GoSGDConfig(MethodConfig):
     rho: float = Field(default=0.1, ge=0, le=_MOST_RHO)
     peers: Annotated[str | Chooser, AfterValidator(check_peers)] = "exponential"
     slots: int = Field(default=4, ge=1, le=64)
-    blocks: int = Field(default=0, ge=0, le=control_words.MAX_BLOCKS)
+    blocks: int = Field(default=0, ge=0, le=MAX_BLOCKS)
     patience: int = Field(default=50, ge=1)
     start_timeout_s: float = Field(default=120.0, gt=0)
     wire_dtype: Literal["float32", "float16", "bfloat16"] = "float32"
@@ -74,11 +74,19 @@ class GoSGDConfig(MethodConfig):
             raise UserError(f"got rho={self.rho:g} with peers=adaptive, expected at most 1")
 
     def blocks_of(self, dimension: int) -> int:
-        """Number of blocks that weights of D elements are exchanged in."""
+        """Return the number of blocks that weights of D elements are exchanged in."""
         return self.blocks or super().blocks_of(dimension)
 
+    def chosen_blocks(self) -> int:
+        """Return the option `blocks`."""
+        return self.blocks
+
+    def message_memory(self) -> str:
+        """Return the option `memory`."""
+        return self.memory
+
     def message_slots(self, dimension: int) -> int:
-        """`slots`, or more if a worker copies more blocks than that after each step.
+        """Return `slots`, or more if a worker copies more blocks than that after each step.
 
         From rho = 1 on it copies all blocks after each step, while some receivers have not read the last copies yet.
         """
@@ -86,23 +94,23 @@ class GoSGDConfig(MethodConfig):
         return max(self.slots, 2 * blocks if self.rho >= 1 else math.ceil(self.rho * blocks))
 
     def receive_buffers(self, dimension: int, workers: int) -> int:
-        """Messages from other hosts that a worker has memory for: those of one step, and at least `slots`."""
+        """Return the number of messages that other hosts send in one step, and at least `slots`."""
         return max(self.slots, min(math.ceil(self.rho), workers - 1) * self.blocks_of(dimension))
 
     def copies(self, dimension: int) -> float:
-        """Copies of the weights in the slots of a worker."""
+        """Return the number of copies of the weights in the slots of a worker."""
         return self.message_slots(dimension) / self.blocks_of(dimension)
 
     def highest_rate(self, workers: int) -> float:
-        """Most exchanges of a worker per step: one with every other worker."""
+        """Return the most exchanges of a worker per step, which is one with every other worker."""
         return 1.0 if self.peers == ADAPTIVE else min(float(workers - 1), _MOST_RHO)
 
     def message_bytes(self, dimension: int, dtype: torch.dtype) -> int:
-        """Bytes of a message with weights of D elements."""
+        """Return the bytes of a message with weights of D elements."""
         return super().message_bytes(dimension, WIRES[self.wire_dtype] or dtype)
 
     def exchanges(self, workers: int) -> Schedule:
-        """A push and its merge with the weight for equal masses: a = 1/3, or less if several messages are sent."""
+        """Return a push and its merge at equal masses. The weight is a = 1/3, or less with several messages."""
         rate = min(self.rho, workers - 1)
         parts = max(1, math.ceil(rate)) + 2
         event = f"a message from worker 1 to worker 2 at equal masses, a = 1/{parts}"
@@ -110,7 +118,7 @@ class GoSGDConfig(MethodConfig):
         return [rule] if workers > 1 else []
 
     def simulation(self, settings: Settings) -> Simulation:
-        """A simulation that includes the masses of workers and messages."""
+        """Return a simulation that includes the masses of workers and messages."""
         if self.peers == ADAPTIVE:
             return AdaptiveGossipSimulation(self.rho, settings)
         return GossipSimulation(self.rho, settings, chooser(self.peers), proportional=self.peers != UNIFORM)

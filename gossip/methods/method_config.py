@@ -27,7 +27,7 @@ class MethodConfig(Config):
     """Options of the variants that `gosgd consensus` and `gosgd explain` compare, by the suffix of their names."""
 
     def exchanges(self, workers: int) -> Schedule:
-        """The schedule of moves for M workers. Matrices, costs and simulations are derived from it.
+        """Return the schedule of moves for M workers. Matrices, costs and simulations are derived from it.
 
         Raises:
             UserError: the method does not define a schedule.
@@ -35,40 +35,48 @@ class MethodConfig(Config):
         raise UserError(f"got {type(self).__name__} without a schedule, expected `exchanges`: docs/contributing.md")
 
     def simulation(self, settings: Settings) -> Simulation:
-        """The simulation of the method. Methods whose moves depend on a state, such as masses, override this."""
+        """Return the simulation of the method. Methods whose moves depend on a state, such as masses, override this."""
         return Simulation(self.exchanges(settings.workers), settings)
 
     @classmethod
     def at_rate(cls, rate: float) -> dict[str, Any]:
-        """Options for `rate` exchanges of a worker per step; empty if the method has no adjustable rate."""
+        """Return the options for `rate` exchanges of a worker per step, or none if the rate cannot be chosen."""
         return {}
 
     def highest_rate(self, workers: int) -> float:
-        """Most exchanges of a worker per step."""
+        """Return the most exchanges of a worker per step."""
         return 1.0
 
     def blocks_of(self, dimension: int) -> int:
-        """Number of blocks that weights of D elements are exchanged in."""
+        """Return the number of blocks that weights of D elements are exchanged in."""
         return default_blocks(dimension)
 
+    def chosen_blocks(self) -> int:
+        """Return the number of blocks that the user has asked for, or 0 if it follows from the size of the model."""
+        return 0
+
+    def message_memory(self) -> str:
+        """Return where workers on GPUs store their messages: `auto`, `device` or `host`."""
+        return "host"
+
     def message_slots(self, dimension: int) -> int:
-        """Unread messages of a worker that there is memory for from the start."""
+        """Return the number of unread messages for which a worker has memory from the start."""
         return 0
 
     def receive_buffers(self, dimension: int, workers: int) -> int:
-        """Messages from other hosts that a worker has memory for."""
+        """Return the number of messages from other hosts for which a worker has memory."""
         return 0
 
     def copies(self, dimension: int) -> float:
-        """Copies of the weights, D elements each, that a worker keeps for the exchange."""
+        """Return the number of copies of the weights, D elements each, that a worker keeps for the exchange."""
         return 0.0
 
     def message_bytes(self, dimension: int, dtype: torch.dtype) -> int:
-        """Bytes of a message with weights of D elements."""
+        """Return the bytes of a message with weights of D elements."""
         return dimension * dtype.itemsize
 
     def check(self, workers: int) -> None:
-        """Check the options for a number of workers; called before a job starts.
+        """Check the options for a number of workers before a job starts.
 
         Raises:
             UserError: the options are invalid for this number of workers.

@@ -6,13 +6,11 @@ from typing import Literal
 
 from gosgd.configs.errors import UserError
 from gosgd.gossip.communication_matrices import Schedule
-from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.control_words import State
 from gosgd.gossip.membership.published_weights import consensus_of
 from gosgd.gossip.methods.base import METHODS, Exchange
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.trace import row
-from gosgd.gossip.transports.shared_memory import SharedMemory
+from gosgd.gossip.transports.base import Transport
 
 
 class NoneConfig(MethodConfig):
@@ -30,7 +28,7 @@ class NoExchange(Exchange):
 
     Options = NoneConfig
 
-    def _open_transport(self) -> SharedMemory:
+    def _open_transport(self) -> Transport:
         if self.job.hosts is not None:
             raise UserError(
                 "got exchange method none on several hosts, expected one host: no worker could compute the consensus"
@@ -43,11 +41,11 @@ class NoExchange(Exchange):
 
     def _leave(self, timeout_s: float) -> bool:
         self.publish()
-        self._words[control_words.STATE] = State.GONE
-        if not self._all_started():
+        self.status.become_gone()
+        if self.view.awaited_founders():
             return False  # a worker that is still starting will be the last
-        others = [member for member in self.transport.members() if member != self.me]
-        if any(self._state(member) != State.GONE and not self.transport.dead(member) for member in others):
+        others = [member for member in self.view.members() if member != self.me]
+        if not all(self.view.status(member).gone or self.view.dead(member) for member in others):
             return False
         if not self.job.directory.claim("last"):  # two workers may each see that the other has finished
             return False

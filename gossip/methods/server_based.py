@@ -18,10 +18,9 @@ from gosgd.gossip.central.client import CentralClient, LocalAddress, RemoteAddre
 from gosgd.gossip.central.protocol import check_socket_path
 from gosgd.gossip.central.server import Server
 from gosgd.gossip.central.server_process import RESTARTS, ServerProcess
-from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.control_words import Member
 from gosgd.gossip.methods.base import Exchange
 from gosgd.gossip.methods.method_config import MethodConfig
+from gosgd.gossip.transports.base import Transport
 from gosgd.gossip.transports.shared_memory import SharedMemory
 
 _POLL_S = 0.1
@@ -60,7 +59,7 @@ class ServerBased(Exchange):
 
     Attributes:
         client: access to w~, from `start` on.
-        folder: of the snapshots of w~; set before `start`.
+        folder: of the snapshots of w~; see `store_center_in`.
     """
 
     rejoins = True
@@ -77,12 +76,18 @@ class ServerBased(Exchange):
         hosts = self.job.hosts
         self._remote = hosts if hosts is not None and 0 not in hosts.local_ranks else None
 
-    def _open_transport(self) -> SharedMemory:
+    def _open_transport(self) -> Transport:
         """Open this worker's shared memory; in a job on several hosts, its generation comes from the common store."""
-        hosts, rank = self.job.hosts, self.job.rank
+        hosts = self.job.hosts
+        rank = self.job.rank
         if hosts is None:
             return super()._open_transport()
         return SharedMemory(self.job.directory, rank, self._vector_spec(), hosts.next_generation(rank))
+
+    def store_center_in(self, folder: Path) -> bool:
+        """Name the folder for the server's snapshots of w~. Call it before `start`."""
+        self.folder = folder
+        return True
 
     def start(self, steps: int = 0, interrupted: Callable[[], bool] = lambda: False) -> bool:
         """Start the server if this worker is responsible for it, wait for the other workers, and copy w~.
@@ -92,15 +97,16 @@ class ServerBased(Exchange):
         """
         check_socket_path(self.job.directory.path.parent)
         address = RemoteAddress(self._remote) if self._remote else LocalAddress(self.transport, self._start_server())
-        patient, snapshot_s = self.options.server_loss == "restart", self.options.snapshot_s
+        patient = self.options.server_loss == "restart"
+        snapshot_s = self.options.snapshot_s
         self._interrupted = interrupted
         self.client = CentralClient(self.transport, self.flat.parameter_size, address, patient, snapshot_s)
         offered = self._loaded.get("center", self.flat.vector)
         self._joined = self.client.join(offered, self._loaded.get("version", 0), lambda: self._interrupted())
         restarted = self.me.generation > 0
         if restarted:
-            before = [self.transport.open(Member(self.me.rank, age)) for age in range(self.me.generation)]
-            steps = max(self.client.before[0], *(words[control_words.STEP] for words in before))
+            before = [self.view.status(member).step for member in self.me.predecessors()]
+            steps = max(self.client.before[0], *before)
         if self._joined:
             self._loaded_job_step = self._loaded_job_step or self.client.job_step
             self._enter(steps, steps == 0 or restarted)
@@ -116,9 +122,10 @@ class ServerBased(Exchange):
             self.flat.vector.copy_(self.client.buffer)
 
     def _start_server(self) -> Callable[[], bool]:
-        """Start the server if this worker is responsible for it; returns a function that tells if it may still run."""
-        job, parent = self.job, os.getppid()
+        """Start the server if this worker is responsible for it. The result tells whether it may still run."""
+        job = self.job
         if job.supervised:
+            parent = os.getppid()
             return lambda: os.getppid() == parent
         if job.workers == 1:
             server = Server(job.directory, folder=self.folder)
@@ -134,15 +141,15 @@ class ServerBased(Exchange):
         if job.rank == 0:
             restarts = RESTARTS if self.options.server_loss == "restart" else 0
             return ServerProcess(job.directory, job.server, self.folder, restarts, job.hosts).alive
-        return lambda: not any(member.rank == 0 and self.transport.dead(member) for member in self.transport.members())
+        return lambda: not any(member.rank == 0 and self.view.dead(member) for member in self.view.members())
 
     def central(self) -> Tensor | None:
-        """The current w~ [D]; None if it is unknown."""
+        """Return the current w~ [D], or None if it is unknown."""
         found = self.client.peek() if self._joined else None
         return None if found is None else found.clone()
 
     def stats(self) -> dict[str, float | None]:
-        """Requests since the start, their mean duration, and the number of moves of w~."""
+        """Return the requests since the start, their mean duration, and the number of moves of w~."""
         if not self._joined:
             return {}
         count = self.client.requests
@@ -153,17 +160,19 @@ class ServerBased(Exchange):
         }
 
     def state_dict(self) -> dict[str, Any]:
-        """The progress of the job, and w~ with its version, unless an interrupted worker cannot reach it."""
+        """Return the progress of the job, and w~ with its version, unless an interrupted worker cannot reach it."""
         if not self._joined:
             return self._loaded
-        center, state = self.central(), super().state_dict()
+        center = self.central()
+        state = super().state_dict()
         return state if center is None else {"center": center, "version": self.client.version, **state}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the result of `state_dict`; call it before `start`."""
         if state.keys() - {"job_step"}:
             self._check_state(state, "center")
-        self._loaded, self._loaded_job_step = state, state.get("job_step", 0)
+        self._loaded = state
+        self._loaded_job_step = state.get("job_step", 0)
 
     def publish(self) -> None:
         """Publish the weights for evaluation, also on the server's host, without waiting for an answer."""
@@ -172,14 +181,13 @@ class ServerBased(Exchange):
             self.client.publish(self.flat.vector, self.steps, self.job_step)
 
     def evaluates(self) -> bool:
-        """Whether this worker evaluates; in a job on several hosts, only workers on the server's host can."""
+        """Return whether this worker evaluates. In a job on several hosts, only workers on the server's host can."""
         if self.job.hosts is None:
             return super().evaluates()
-        here = [member for member in self.transport.members() if member.rank in self.job.local_ranks]
-        return not self._remote and not any(member < self.me and self._trains(member) for member in here)
+        return not self._remote and self.view.evaluates(self.me, among=self.job.local_ranks)
 
     def total_steps(self, earlier: bool = False) -> int:
-        """Local steps of all workers together."""
+        """Return the local steps of all workers together."""
         return self.client.total_steps(earlier) if self._remote and self._joined else super().total_steps(earlier)
 
     def _finish(self) -> None:

@@ -22,8 +22,7 @@ from gosgd.configs.atomic_files import write_atomically
 from gosgd.configs.errors import UserError
 from gosgd.configs.user_code_location import is_mistake, message
 from gosgd.gossip.job import Job
-from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.members import JobMembers
+from gosgd.gossip.membership.job_view import JobView
 from gosgd.gossip.queue.joining_and_leaving import JobOverError
 from gosgd.launch.argument_parser import NOT_RESUMED
 from gosgd.launch.errors import DONE, FAILED, INVALID_INPUT, UNSAVED, convert_path_errors, say
@@ -78,7 +77,7 @@ def _train(
     except JobOverError as error:
         logging.getLogger("gosgd").info("%s", error)
     except Exception as error:
-        trained = worker is not None and worker.exchange.transport.words[control_words.DONE]
+        trained = worker is not None and worker.exchange.status.steps_made > 0
         if trained or not is_mistake(error):
             raise
         if job.supervised:
@@ -134,7 +133,7 @@ def _train_as_rank_0(job: Job, config: str, overrides: Sequence[str], resume: st
         raise
     if refused:
         refused.unlink(missing_ok=True)  # later starts continue this run
-    view = JobMembers(job.directory)
+    view = JobView.open(job.directory)
     _write_verdict(job, {"directory": str(plan.directory.path.absolute()), "resume": plan.resume})
     job = dataclasses.replace(job, server=("-m", "gosgd.launch.job.server_main", str(plan.directory.path.absolute())))
     here = None if plan.method.has_server else len(job.local_ranks)  # the server's host knows the steps of all
@@ -173,7 +172,7 @@ def _write_verdict(job: Job, verdict: dict[str, Any]) -> None:
     write_atomically(job.directory.path / _VERDICT, lambda draft: draft.write_text(json.dumps(verdict)))
 
 
-def _wait_for_summary(plan: Plan, job: Job, view: JobMembers) -> dict[str, Any] | None:
+def _wait_for_summary(plan: Plan, job: Job, view: JobView) -> dict[str, Any] | None:
     """Wait until all other workers have ended; returns the results, which the last one has written."""
     exit_on_signals()
     while not all(view.dead(member) for member in view.members() if member.rank != job.rank):

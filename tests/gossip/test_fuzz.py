@@ -18,13 +18,13 @@ from gosgd.gossip.central.protocol import Channel
 from gosgd.gossip.membership import control_words
 from gosgd.gossip.membership.control_words import FLAG, MASK, Member, State
 from gosgd.gossip.membership.job_directory import JobDirectory, remove_stale, root
+from gosgd.gossip.membership.job_view import JobView
 from gosgd.gossip.membership.members import JobMembers
 from gosgd.gossip.membership.published_weights import Publisher
 from gosgd.gossip.queue import joining_and_leaving
 from gosgd.gossip.queue.mass import LIMIT, TOTAL, share_out
 from gosgd.gossip.queue.mass_audit import audit
 from gosgd.gossip.queue.protocol import MessageQueue
-from gosgd.gossip.startup import job_progress
 from gosgd.gossip.transports.shared_memory import SharedMemory
 from gosgd.gossip.transports.vector_layout import VectorSpec
 
@@ -162,7 +162,7 @@ def test_files_of_any_bytes_and_any_length_are_read_without_harm(content, count)
         (job.path / "1-0.words").write_bytes(content)
         mine.board[1], mine.board[2] = 1, count
         live_on(queue)
-        job_progress(mine)
+        JobView(mine, job).phase()
         for view in (mine, JobMembers(job)):
             audit(view, 2)
             view.members()

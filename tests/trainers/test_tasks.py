@@ -17,7 +17,7 @@ from torch.utils.data import Dataset, TensorDataset
 from gosgd.configs import load
 from gosgd.gossip import device_assignment
 from gosgd.gossip.job import Job
-from gosgd.gossip.membership import control_words
+from gosgd.gossip.membership.member import JobPhase
 from gosgd.launch.cli import main
 from gosgd.trainers import data, tasks
 from gosgd.trainers.config import Run
@@ -282,7 +282,7 @@ def test_a_gossip_job_is_over_although_its_consensus_model_cannot_be_evaluated(t
         worker.work()
     directory.release()
     assert (directory.final / "model.safetensors").is_file()
-    assert (worker.exchange.transport.words[control_words.JOB] == control_words.OVER) == over
+    assert (worker.exchange.status.job_phase == JobPhase.OVER) == over
     worker.exchange.abandon()
 
 

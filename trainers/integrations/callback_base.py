@@ -15,7 +15,6 @@ from torch.optim import Optimizer
 
 from gosgd.configs.errors import UserError
 from gosgd.configs.installed_packages import installed_version
-from gosgd.gossip.membership import control_words
 from gosgd.gossip.methods.gosgd import GoSGD
 from gosgd.gossip.methods.gosgd_options import GoSGDConfig
 from gosgd.trainers.rng_state import seed_all
@@ -108,8 +107,7 @@ class IndependentTraining:
         kept = exchange.flat.vector.clone() if own else None
         holds_consensus = exchange.leave(math.inf)  # a worker that left earlier would be missing in the process group
         # `leave` has waited until every worker had made its steps or died, so all survivors agree.
-        finished = [words[control_words.FINISHED] for words in exchange.transport.all_words()]
-        complete = finished == [control_words.ALL_STEPS_DONE] * exchange.job.workers
+        complete = exchange.view.all_founders_completed()
         exchange.release(holds_consensus)
         atexit.unregister(exchange.abandon)
         if exchange.job.rank:

@@ -1,0 +1,60 @@
+"""Warnings about weights that have diverged or are not exchanged."""
+
+from __future__ import annotations
+
+import logging
+
+from gosgd.configs.errors import UserError
+from gosgd.gossip.flat_parameters import FlatParameters
+
+_log = logging.getLogger("gosgd")
+
+CHECKED_EVERY = 100
+"""Steps between two checks. The search for weights that are not finite reads all of them."""
+
+
+class WeightChecks:
+    """Checks the weights of one worker.
+
+    Args:
+        flat: the weights.
+        rank: of the worker, for messages.
+    """
+
+    def __init__(self, flat: FlatParameters, rank: int) -> None:
+        self._flat = flat
+        self._rank = rank
+        self._diverged = False
+
+    def during_training(self, step: int) -> None:
+        """Warn about weights that are not finite, and check that all trained parameters are exchanged.
+
+        Raises:
+            UserError: a parameter is trained that was frozen or did not exist at the start.
+        """
+        self.warn_if_not_finite(step)
+        self._flat.check_complete()
+
+    def warn_if_not_finite(self, step: int) -> None:
+        """Warn once if a weight is not finite, because merges spread it to all workers."""
+        if self._diverged:
+            return
+        name = self._flat.nonfinite()
+        if name is not None:
+            self._diverged = True
+            _log.warning("worker %d: parameter %r is not finite at step %d", self._rank, name, step)
+
+    def warn_about_no_steps(self) -> None:
+        """Warn that a worker leaves a job of several workers without a step."""
+        _log.warning(
+            "worker %d: has made no step, so it has exchanged nothing. `attach` follows optimizer.step(): pass the"
+            " optimizer whose `step` is called, or call exchange.step() after each update",
+            self._rank,
+        )
+
+    def warn_if_incomplete(self) -> None:
+        """Warn at the end if a trained parameter was not exchanged. An error would lose the trained model."""
+        try:
+            self._flat.check_complete()
+        except UserError as error:
+            _log.warning("worker %d: %s", self._rank, error)
