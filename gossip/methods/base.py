@@ -410,7 +410,8 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         try:
             self.transport.appear()  # the others may still wait for this worker to start
         finally:
-            self.release(last=self.job.workers == 1)
+            alone = self.job.workers == 1 and all(member == self.me for member in self.view.members())
+            self.release(last=alone)
 
     # ---- Access to the transport, the view and the published weights. Methods override the answers that differ.
 

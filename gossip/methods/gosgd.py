@@ -112,7 +112,8 @@ class GoSGD(Exchange):
 
         Args:
             steps: local steps that the weights already contain, after a resume.
-            interrupted: ends the wait when it returns True.
+            interrupted: ends the wait when it returns True. A later worker has no weights then: it publishes nothing,
+                and `close` lets it leave at once.
         """
         self._resume(steps)
         self._interrupted = interrupted
@@ -135,7 +136,7 @@ class GoSGD(Exchange):
         wait_for_founders(self.transport, deadline, interrupted)
         received = not founder and self._join(interrupted)
         if self.status.state == State.JOINING:
-            self.status.begin_again()
+            return False  # it was interrupted, and has no weights
         self.status.set_job_phase(JobPhase.BEGUN)
         joining_and_leaving.maintain(self.queue, self.steps)
         self.flat.forget_gathered()
@@ -279,11 +280,17 @@ class GoSGD(Exchange):
         version, internal, gauss = state["generator"]
         self._generator.setstate((version, tuple(internal), gauss))
 
+    def publish(self) -> None:
+        """Publish a copy of the weights, unless this worker still waits for those of a peer."""
+        if self.status.state != State.JOINING:
+            super().publish()
+
     def leave(self, timeout_s: float = 60.0, stay: bool = True) -> bool:
-        """Leave the job; a worker that has not started and must not stay leaves without waiting."""
-        if stay or self.transport.capacity == 1 or self.status.started:
+        """Leave the job. A worker that has no weights, or has not started and must not stay, leaves at once."""
+        if not self.status.started and not stay and self.transport.capacity > 1:
+            self._weights_ready()
+        elif self.status.state != State.JOINING:
             return super().leave(timeout_s, stay)
-        self._weights_ready()
         self.abandon()
         return False
 

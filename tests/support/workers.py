@@ -215,15 +215,22 @@ class Team:
         workers: M.
         options: options of the method.
         absent: ranks that are not started yet.
+        capacity: number of ranks, if more workers can join.
         arguments: further arguments of each `Worker`.
     """
 
     def __init__(
-        self, method: str, workers: int, options: dict[str, Any], absent: Sequence[int] = (), **arguments: Any
+        self,
+        method: str,
+        workers: int,
+        options: dict[str, Any],
+        absent: Sequence[int] = (),
+        capacity: int = 0,
+        **arguments: Any,
     ) -> None:
         self.make = partial(make_worker, method, options, arguments)
         self.size = workers
-        self.directory = JobDirectory.create(workers, workers)
+        self.directory = JobDirectory.create(capacity or workers, workers)
         self.handles: list[Handle] = []
         self.server: Handle | None = None
         exchange = gosgd.METHODS.get(method)

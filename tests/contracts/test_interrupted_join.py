@@ -1,0 +1,64 @@
+"""A joining worker that is interrupted before its first message has no weights, and must not act as if it had."""
+
+import numpy as np
+import pytest
+from support.workers import Worker
+
+from gosgd.gossip.membership.job_view import JobView
+from gosgd.gossip.membership.member import JobPhase, State
+
+
+class Interruptible(Worker):
+    def start_interrupted(self) -> bool:
+        return self.exchange.start(interrupted=lambda: True)
+
+    def state(self) -> int:
+        return self.exchange.status.state
+
+
+@pytest.fixture
+def job(team):
+    """Worker 0 has trained and makes no steps now. Worker 1 was restarted, and interrupted while it waited."""
+    job = team("gosgd", 2, {}, worker=Interruptible)
+    job.ask("start")
+    job.workers[0].ask("steps", 5, 0.1)
+    job.workers[1].kill()
+    job.workers[1] = job.run(1)
+    job.workers[1].answer()
+    assert job.workers[1].ask("start_interrupted") is False
+    return job
+
+
+def test_it_does_not_become_active_and_mints_no_mass(job):
+    assert job.workers[1].ask("state") == State.JOINING
+    assert job.workers[1].ask("mass") == 0
+    assert job.audit().minted == 0
+
+
+def test_it_publishes_nothing(job):
+    job.ask("publish")
+    assert [rank for rank, _, _ in job.workers[0].ask("published")] == [0]
+
+
+@pytest.mark.parametrize("stay", [False, True])
+def test_it_leaves_without_changing_the_consensus(job, stay):
+    trained = job.workers[0].ask("vector")
+    assert job.workers[1].ask("close", 1.0, stay) is False
+    assert job.workers[0].ask("close") is True
+    assert np.array_equal(job.workers[0].ask("vector"), trained)
+    assert job.audit().balanced
+
+
+def test_its_untrained_model_is_not_the_consensus_if_the_others_have_died(job):
+    job.workers[0].kill()
+    assert job.workers[1].ask("close", 1.0, False) is False
+
+
+def test_it_does_not_end_a_job_that_began_with_one_worker(team):
+    job = team("gosgd", 1, {}, capacity=2, worker=Interruptible)
+    job.ask("start")
+    joiner = job.run(1)
+    joiner.answer()
+    joiner.ask("start_interrupted")
+    joiner.ask("close")
+    assert JobView.open(job.directory).phase() == JobPhase.BEGUN
