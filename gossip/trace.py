@@ -21,7 +21,7 @@ from torch import Tensor
 
 from gosgd.configs import format_versions
 from gosgd.configs.format_versions import TRACE
-from gosgd.gossip.membership.control_words import Member
+from gosgd.gossip.membership.member import Member
 from gosgd.gossip.queue.message import MessageId
 
 _log = logging.getLogger("gosgd")

@@ -13,7 +13,7 @@ import torch
 from gosgd.configs.errors import UserError
 from gosgd.gossip.analysis.replay import Array, Replay, State, Trace, read
 from gosgd.gossip.flat_parameters import FlatParameters
-from gosgd.gossip.membership.control_words import Member
+from gosgd.gossip.membership.member import Member
 from gosgd.gossip.methods import METHODS
 from gosgd.gossip.methods.fully_sync import FullySync
 from gosgd.trainers import data as datasets

@@ -8,12 +8,12 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from gosgd.gossip.membership.control_words import WORD
 from gosgd.gossip.membership.job_directory import map_file
 from gosgd.gossip.transports.slot_storage import map_tensor
 
 _CURRENT, _DIMENSION, _PARAMETERS, _EARLIER, _FINGERPRINT, _DTYPE, _HEADER = range(7)
 _DTYPES = (torch.float32, torch.float64, torch.bfloat16, torch.float16)
+_WORD = 8
 _ALIGNED = 64
 
 
@@ -58,7 +58,7 @@ class CentralVariable:
     """
 
     def __init__(self, mapped: Any, ranks: int) -> None:
-        words = memoryview(mapped)[: WORD * _words(ranks)].cast("Q")
+        words = memoryview(mapped)[: _WORD * _words(ranks)].cast("Q")
         self._header, self.left = words[:_HEADER], words[_HEADER : _HEADER + ranks]
         first, second = _HEADER + ranks, _HEADER + 3 * ranks
         self._records, self._ranks = (words[first:second], words[second:]), ranks
@@ -79,7 +79,7 @@ class CentralVariable:
         vector, draft = start.vector, path.with_suffix(".draft")
         draft.unlink(missing_ok=True)
         mapped = map_file(draft, size(vector.nbytes, ranks), create=True)
-        header = memoryview(mapped)[: WORD * _HEADER].cast("Q")
+        header = memoryview(mapped)[: _WORD * _HEADER].cast("Q")
         header[_DIMENSION], header[_PARAMETERS], header[_EARLIER] = len(vector), start.parameters, start.version
         header[_FINGERPRINT], header[_DTYPE] = start.fingerprint, _DTYPES.index(vector.dtype)
         variable = cls(mapped, ranks)
@@ -168,7 +168,7 @@ def _words(ranks: int) -> int:
 
 
 def _offset(vector: int, ranks: int, index: int) -> int:
-    return _aligned(WORD * _words(ranks)) + index * _aligned(vector)
+    return _aligned(_WORD * _words(ranks)) + index * _aligned(vector)
 
 
 def _aligned(count: int) -> int:

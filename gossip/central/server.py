@@ -26,9 +26,8 @@ from gosgd.gossip.central import protocol, snapshots
 from gosgd.gossip.central.central_variable import CentralVariable, Snapshot, map_vector
 from gosgd.gossip.central.protocol import Channel
 from gosgd.gossip.central.remote_workers import RemoteWorker
-from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.control_words import Member, State
 from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.membership.member import Member
 from gosgd.gossip.membership.members import JobMembers
 
 _log = logging.getLogger("gosgd")
@@ -221,10 +220,8 @@ class Server:
         if self._variable is not None and self._variable.left[rank] == 1:
             return True
         count = self._members.generations()[rank]
-        if rank not in self._clients and count:
-            state = self._members.open(Member(rank, count - 1))[control_words.STATE]
-            if state == State.GONE:
-                return True
+        if rank not in self._clients and count and self._members.status_of(Member(rank, count - 1)).gone:
+            return True
         return rank in self._lost and (self._ending or not self._restarts)
 
     # ---- connections, each served by a thread of its own
@@ -358,12 +355,12 @@ class Server:
         return answer | {"number": number, "version": variable.version}
 
     def _steps(self, members: Iterable[Member]) -> list[int]:
-        """The largest step count, the local steps made in this job, and those of the job that it continues."""
-        words = [self._members.open(member) for member in members]
-        step, earlier = (
-            max((one[index] for one in words), default=0) for index in (control_words.STEP, control_words.EARLIER)
-        )
-        return [step, sum(one[control_words.DONE] for one in words), earlier]
+        """Return the largest step count, the local steps made in this job, and those of the job that it continues."""
+        statuses = [self._members.status_of(member) for member in members]
+        step = max((status.step for status in statuses), default=0)
+        made = sum(status.steps_made for status in statuses)
+        earlier = max((status.earlier_steps for status in statuses), default=0)
+        return [step, made, earlier]
 
     def _wait_for_others(self, client: _Client, message: dict[str, Any]) -> None:
         """Wait for all founders, or until the time limit; then w~ starts with the newest vector."""
