@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 from torch import Tensor
@@ -13,9 +13,9 @@ from gosgd.configs.atomic_files import to_json, write_atomically
 from gosgd.configs.format_versions import SUMMARY
 from gosgd.gossip.consensus import Consensus
 from gosgd.gossip.methods import Exchange
-from gosgd.gossip.methods.collective import Collective
 from gosgd.gossip.queue.mass import TOTAL
 from gosgd.gossip.queue.mass_audit import audit
+from gosgd.gossip.stopping import Stopping
 from gosgd.trainers import loggers
 from gosgd.trainers.checkpoints.tensor_file import Writers
 from gosgd.trainers.config import Run
@@ -27,8 +27,6 @@ from gosgd.trainers.precision import Precision
 from gosgd.trainers.run_directory import RunDirectory, RunSummary
 from gosgd.trainers.train_step import LocalTrainer
 
-_PAUSE = 10
-"""Time between two answers to messages in an evaluation, relative to the duration of an answer."""
 _LEDGER_S = 0.1
 """Time in which the mass must stand still for a moment. With hundreds of workers it never does."""
 
@@ -42,7 +40,7 @@ class ConsensusEvaluation:
         exchange: of this worker.
         local: of this worker.
         data: of the run.
-        stopping: called before every batch; True stops the evaluation.
+        stopping: is asked before every batch whether the worker has to stop.
         writers: processes of this worker, which evaluate together.
     """
 
@@ -53,13 +51,18 @@ class ConsensusEvaluation:
         exchange: Exchange,
         local: LocalTrainer,
         data: Data,
-        stopping: Callable[[], bool],
+        stopping: Stopping,
         writers: Writers,
     ) -> None:
-        self._run, self._directory, self._exchange, self._local = run, directory, exchange, local
-        self._data, self._stopping = data, stopping
+        self._run = run
+        self._directory = directory
+        self._exchange = exchange
+        self._local = local
+        self._data = data
+        self._stopping = stopping
         self._precision = Precision(run.train.precision, exchange.flat.vector.device)
-        self._writers, self._shard = writers, writers.shard
+        self._writers = writers
+        self._shard = writers.shard
         written = self._shard.index == 0
         self._metrics = loggers.open_metrics(directory.metrics, run, directory, "consensus", written)
         self._due: int | None = None
@@ -67,34 +70,29 @@ class ConsensusEvaluation:
     def begin(self, step: int) -> None:
         """Publish the weights of this worker for an evaluation at a step of the job.
 
-        The worker of lowest rank evaluates the consensus. The other workers of a collective method wait for it. It
-        sends them a message after every batch, so that the process group does not time out.
+        The worker of lowest rank evaluates the consensus. The exchange method decides whether the others wait for it.
         """
         exchange = self._exchange
-        self._evaluate_pending()  # a worker has published nothing since then
+        self._evaluate_pending()  # a worker has published nothing since the last evaluation was due
         exchange.publish()
-        self._due = step if self._shard.agree(exchange.evaluates())[0] else None
-        if isinstance(exchange, Collective):
-            self._evaluate_pending()
-            while exchange.broadcast([0])[0]:
-                self._stopping()
-        elif self._due is not None:
-            exchange.published()  # requests the weights of other hosts
+        (evaluates,) = self._shard.agree(exchange.evaluates())
+        self._due = step if evaluates else None
+        exchange.coordination.evaluation_is_due(bool(evaluates), self._evaluate_pending, self._stopping)
 
     def poll(self) -> None:
-        """Evaluate if an evaluation is due and all workers have published their weights for it; called every step."""
+        """Evaluate if an evaluation is due and all workers have published for it. Call this after every step."""
         if self._due is None:
             return
         if not self._shard.any(not self._exchange.all_published(self._due)):
             self._evaluate_pending()
 
     def _evaluate_pending(self) -> None:
-        step, self._due = self._due, None
+        step = self._due
+        self._due = None
         if step is None:
             return
         exchange = self._exchange
-        if isinstance(exchange, Collective):
-            exchange.broadcast([1])  # all workers have published their weights when this returns
+        exchange.coordination.evaluation_begins()
         consensus = self._consensus()
         if consensus is None:
             return
@@ -104,7 +102,7 @@ class ConsensusEvaluation:
             self._write(step, score, consensus, self._ledger())
 
     def _consensus(self) -> Consensus | None:
-        """The consensus of the workers, with the error of the whole model; the same in all processes of this worker."""
+        """Return the consensus with the error of the whole model, which all processes of this worker agree on."""
         consensus = self._exchange.consensus()
         missing, error = self._shard.sum(consensus is None, 0.0 if consensus is None else consensus.error)
         return None if consensus is None or missing else consensus._replace(error=error)
@@ -122,7 +120,7 @@ class ConsensusEvaluation:
         self._metrics.write(step, figures)
 
     def _score(self, own: Tensor | None = None) -> dict[str, float] | None:
-        """Figures of the model on the test data; None if the worker has to stop before the last batch.
+        """Return the figures of the model on the test data, or None if the worker has to stop before the last batch.
 
         Args:
             own: weights of this worker, while the model has other ones during training.
@@ -135,7 +133,7 @@ class ConsensusEvaluation:
 
     def _until_stopped(self, batches: Iterator[Batch]) -> Iterator[Batch]:
         for batch in batches:
-            if self._stopping():
+            if self._stopping.requested():
                 raise InterruptedError
             # Each process of a sharded worker has memory for its part of a batch: all compute the parts in turn.
             parts = min(self._shard.count, len(targets_of(batch)))
@@ -143,19 +141,12 @@ class ConsensusEvaluation:
                 yield part_of(batch, part, parts) if parts > 1 else batch
 
     def _batches_during_training(self, own: Tensor) -> Iterator[Batch]:
-        exchange, answer_at = self._exchange, 0.0
         for batch in self._data.test_batches(self._run.run.eval_samples):
             yield batch
-            if isinstance(exchange, Collective):
-                exchange.broadcast([1])
-            elif self._shard.any(exchange.mass > 0 and time.monotonic() >= answer_at):
-                began = time.monotonic()
-                with exchange.flat.replaced(own):
-                    exchange.answer()
-                answer_at = time.monotonic() + _PAUSE * (time.monotonic() - began)
+            self._exchange.coordination.between_test_batches(own)
 
     def _ledger(self) -> dict[str, Any]:
-        """Fractions of the mass; empty for methods without mass."""
+        """Return where the mass is, as fractions. The result is empty for methods without mass."""
         if not self._exchange.mass:
             return {}
         if not self._exchange.transport.auditable():  # workers of other hosts report their mass when they leave
@@ -173,7 +164,7 @@ class ConsensusEvaluation:
         }
 
     def finish(self, began: float, interrupted: bool) -> None:
-        """Write the final model, then its summary; called by the last worker, which holds the consensus.
+        """Write the final model, then its summary. The last worker calls this, because it holds the consensus.
 
         Args:
             began: start time of the job, in seconds since 1970.
@@ -182,7 +173,8 @@ class ConsensusEvaluation:
         Raises:
             OSError: the files cannot be written, for example on a full disk.
         """
-        exchange, seconds = self._exchange, time.time() - began
+        exchange = self._exchange
+        seconds = time.time() - began
         failure = None
         try:
             save_model(self._local.bare, self._directory.final, self._writers)

@@ -14,6 +14,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 
 from gosgd.gossip.job import Job
 from gosgd.gossip.sharded_replicas import Shard, own_subgroup
+from gosgd.gossip.supervision import Supervision
 from gosgd.trainers import tasks
 from gosgd.trainers.config import Run
 from gosgd.trainers.data.base import Data
@@ -22,19 +23,20 @@ from gosgd.trainers.tasks.base import check_model
 from gosgd.trainers.train_step import initial_model, needs_check
 
 
-def sharded_model(run: Run, data: Data, job: Job, device: torch.device, collective: bool) -> tuple[nn.Module, Job]:
+def sharded_model(
+    run: Run, data: Data, job: Job, device: torch.device, supervision: Supervision
+) -> tuple[nn.Module, Job]:
     """Build this process's part of the initial model.
 
     Args:
         job: with the shard of this process.
-        collective: whether the exchange method uses collective operations.
+        supervision: of the exchange method.
 
     Returns:
         The model, and the job with the process group of this worker.
     """
     shard = job.shard or Shard()
-    # The processes of a gossip worker are restarted alone, so they need a group without those of other workers.
-    job.process_group(device, own_replica=not collective)
+    supervision.join_group_of_shards(job, device)
     mesh = _mesh_of_worker(device, shard.count)
     shard = dataclasses.replace(shard, group=mesh.get_group())
     model = nn.Module()

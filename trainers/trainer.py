@@ -7,17 +7,18 @@ import logging
 import math
 import os
 import time
+from collections.abc import Sequence
 from types import FrameType
 from typing import Any
 
+import torch
+from torch import nn
+
 from gosgd import gossip
-from gosgd.configs.errors import UserError
 from gosgd.configs.stop_signals import handle_stop_signals
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.member import Member
 from gosgd.gossip.methods import METHODS
-from gosgd.gossip.methods.collective import Collective
-from gosgd.gossip.methods.server_based import ServerBased
 from gosgd.gossip.sharded_replicas import Shard
 from gosgd.trainers import data as datasets
 from gosgd.trainers import loggers, regularizer_setup, tasks
@@ -25,16 +26,35 @@ from gosgd.trainers.checkpoints.save_restore import WorkerCheckpoints
 from gosgd.trainers.checkpoints.tensor_file import Writers
 from gosgd.trainers.config import Run, options
 from gosgd.trainers.consensus_evaluation import ConsensusEvaluation
+from gosgd.trainers.data.base import Data
 from gosgd.trainers.device_and_threads import choose_device, describe_devices
 from gosgd.trainers.profiling import Profile
 from gosgd.trainers.run_directory import RunDirectory
-from gosgd.trainers.stop_barrier import StopBarrier
 from gosgd.trainers.train_step import LocalTrainer, initial_model, worker_batches
 
 _log = logging.getLogger("gosgd")
 _PATIENCE_S = 1.0
 _PATIENCE_STEPS = 4
 """Time that an interrupted worker waits for others to receive its mass; the longer of the two applies."""
+
+
+def _build_model(run: Run, data: Data, job: Job, device: torch.device) -> tuple[nn.Module, Job]:
+    """Build the initial model. For a sharded worker, also return the job with its process group."""
+    if job.shard is None:
+        return initial_model(run, data, device), job
+    from gosgd.trainers.model_sharding import sharded_model  # the import of FSDP2 takes a second
+
+    method = METHODS.get(run.exchange.method)
+    method_options = method.Options.of(**options(run.exchange, "method"))
+    supervision = method.variant(method_options).supervision(run.exchange.method, method_options)
+    return sharded_model(run, data, job, device, supervision)
+
+
+def _incarnation(job_number: int, generation: int) -> int:
+    """Return a number that gives every restarted process of a rank other samples, in all jobs of a run."""
+    if generation == 0:
+        return 0
+    return generation + (max(0, job_number) << 16)
 
 
 class Worker:
@@ -54,38 +74,30 @@ class Worker:
     """
 
     def __init__(self, run: Run, directory: RunDirectory, job: Job, resume: bool) -> None:
+        self.run = run
+        self.directory = directory
+        self.unsaved = False
+        self._interrupted = False
+        self._diverged = False
+        self._first_step = 0
+        self._job_step = 0
+        self._position = 0
+        self._start_time = 0.0
+        self._last_log_time = 0.0
+        self._longest_exchange_s = 0.0
+
         device = choose_device(run, job)
         self.data = datasets.build(run.data, device=device)
-        if job.shard is None:
-            model = initial_model(run, self.data, device)
-        else:
-            from gosgd.trainers.model_sharding import sharded_model  # the import of FSDP2 takes a second
-
-            method = METHODS.get(run.exchange.method)
-            collective = method.variant(method.Options.of(**options(run.exchange, "method"))).collective
-            model, job = sharded_model(run, self.data, job, device, collective)
-        self.run, self.directory, self.job = run, directory, job
+        model, job = _build_model(run, self.data, job, device)
+        self.job = job
         self._shard = shard = job.shard or Shard()
         regularizers = regularizer_setup.build(run, model, self.data)
-        exchanged = regularizer_setup.exchanged_modules(run, model, regularizers)
-        self.exchange = gossip.build(
-            run.exchange.method, exchanged, job=job, seed=run.seed, **options(run.exchange, "method")
-        )
-        if isinstance(self.exchange, ServerBased):
-            self.exchange.folder = directory.snapshots
-        elif job.rank == 0:
-            kept = directory.checkpoints / f"server-before-job-{directory.job_number()}"
-            with contextlib.suppress(OSError):  # otherwise a later job would continue from them
-                directory.snapshots.rename(kept)
-                _log.warning("w~ of the earlier method is kept in %s; to continue from it, rename it to server", kept)
-        if (trace := getattr(run.exchange, "trace", "off")) != "off":
-            self.exchange.record(directory.traces, trace == "updates", lambda: self._position)
+        self.exchange = self._build_exchange(regularizer_setup.exchanged_modules(run, model, regularizers))
         rank = self.exchange.me.rank
         # If a replica was killed while it started, not all of its processes have joined the job equally often.
         (generation,) = shard.agree(self.exchange.me.generation)
-        # Restarts in different jobs of a run read other samples, too.
-        incarnation = generation and generation + (max(0, directory.job_number()) << 16)
-        batches = worker_batches(run, self.data, Member(rank, incarnation), job.workers, shard.index)
+        reader = Member(rank, _incarnation(directory.job_number(), generation))
+        batches = worker_batches(run, self.data, reader, job.workers, shard.index)
         profile = Profile(
             None if shard.index else run.train.profile, directory.path / "profile" / f"worker-{rank}.pt.trace.json"
         )
@@ -94,10 +106,9 @@ class Worker:
             run, self.exchange.wrap(model), model, batches, device, regularizers, profile, task, shard
         )
         self.exchange.overlap(self.local.optimizer)
-        self._barrier: StopBarrier | None = None
-        if self.exchange.collective and job.workers > 1:
-            process, processes = rank * shard.count + shard.index, job.workers * shard.count
-            self._barrier = StopBarrier(job.store("stop"), process, processes, run.run.grace_s / 2)
+
+        self._coordination = self.exchange.coordination
+        self._stopping = self._coordination.stopping(lambda: self._interrupted, run.run.grace_s)
         writers = Writers(shard, job.store(f"files-{shard.start}", own_replica=True) if shard.count > 1 else None)
         self._checkpoints = WorkerCheckpoints(run, directory, self.exchange, self.local, writers)
         self._evaluation = ConsensusEvaluation(
@@ -105,18 +116,25 @@ class Worker:
         )
         path = directory.worker_folder(rank) / "metrics.jsonl"
         self._metrics = loggers.open_metrics(path, run, directory, f"worker-{rank}", shard.index == 0)
-        self._interrupted = self._diverged = self.unsaved = False
-        self._resume = resume if generation == 0 else not self.exchange.rejoins
-        if generation and self.exchange.gossips:
-            # A restarted worker receives weights from its peers, and its optimizer state starts empty. If no worker has
-            # begun to train, it resumes like the first one.
-            (begun,) = shard.agree(self.exchange.view.has_begun())
-            self._resume = resume and not begun
-        self._first_step = self._job_step = self._position = 0
-        self._start_time = self._last_log_time = self._longest_exchange_s = 0.0
+        self._resume = self._coordination.reads_checkpoint(resume, restarted=generation > 0)
+
+    def _build_exchange(self, modules: Sequence[nn.Module]) -> gossip.Exchange:
+        run = self.run
+        directory = self.directory
+        exchange = gossip.build(
+            run.exchange.method, modules, job=self.job, seed=run.seed, **options(run.exchange, "method")
+        )
+        if not exchange.store_center_in(directory.snapshots) and self.job.rank == 0:
+            kept = directory.checkpoints / f"server-before-job-{directory.job_number()}"
+            with contextlib.suppress(OSError):  # otherwise a later job would continue from these snapshots
+                directory.snapshots.rename(kept)
+                _log.warning("w~ of the earlier method is kept in %s; to continue from it, rename it to server", kept)
+        if exchange.options.trace != "off":
+            exchange.record(directory.traces, exchange.options.trace == "updates", lambda: self._position)
+        return exchange
 
     def interrupt(self, number: int, frame: FrameType | None) -> None:
-        """Signal handler: the worker finishes its current step, saves a checkpoint and leaves the job."""
+        """Handle a stop signal: the worker finishes its current step, saves a checkpoint and leaves the job."""
         self._interrupted = True
         for process in self._shard.others:
             with contextlib.suppress(ProcessLookupError):
@@ -135,50 +153,65 @@ class Worker:
 
     def _work(self) -> bool:
         handle_stop_signals(self.interrupt)
-        exchange = self.exchange
-        exchange.start(self._checkpoints.restore(self._resume), lambda: self._interrupted)
-        exchange.continue_at(*self._shard.agree(exchange.steps))
-        if self._resume and exchange.steps:
-            self._publish_for_restart()
-        elif exchange.gossips and exchange.me.generation == 0:
-            exchange.allocate_publication()  # before further message slots can take its shared memory
-        if self.job.rank == 0 and self._shard.index == 0:
-            devices = describe_devices(self.run, self.job, getattr(exchange, "memory_in_use", ""))
-            samples = self.local.batches.batch_size * self.run.train.grad_accum_steps
-            self.directory.add_to_environment(**devices, samples_per_step=samples)
-        self._first_step, self._job_step = exchange.steps, self._read_job_step()
-        self.local.batches.join(self._job_step * self.run.train.grad_accum_steps)
-        self._last_log_time = self._start_time = time.monotonic()
+        self._start()
         job_start_time = self.job.started_at()  # earlier than this worker's if it was restarted
+        complete = False
         failed = False
         try:
-            while not (complete := self._position >= self.local.steps) and not self._stop():
-                self._step()
+            complete = self._train()
         except RuntimeError as error:
-            # When one worker stops, a running collective operation fails in the others.
-            if not (self._barrier and self._barrier.requested):
+            if not self._stopping.explains_failed_step():
                 raise
-            complete, failed = False, True
-            _log.warning("step %d was interrupted because another worker has stopped: %s", exchange.steps, error)
-        self.local.profile.end()
-        if not (failed and self._shard.count > 1):  # its processes may be at different operations
-            self._write_metrics(exchange.steps)
-        self._checkpoints.files.finish()
-        (unsaved,) = self._shard.agree(exchange.steps not in (self._first_step, self._checkpoints.files.saved))
-        if unsaved and not failed:
-            self._checkpoints.save(wait=True)
-            self.unsaved = self._checkpoints.files.saved != exchange.steps
-        if complete or not isinstance(exchange, Collective):
+            failed = True
+            _log.warning("step %d was interrupted because another worker has stopped: %s", self.exchange.steps, error)
+        self._save_last_steps(failed)
+        if self._coordination.can_leave(complete):
             self._leave(job_start_time)
         else:
-            exchange.abandon()  # the workers may be at different steps, so no average is possible
-        if self._barrier is not None:
-            self._barrier.close()
+            self.exchange.abandon()
+        self._stopping.close()
         self.local.batches.close()
         timeout_s = 60.0 if complete and not self._interrupted else self.run.run.grace_s / 4
         self._metrics.close(timeout_s)
         self._evaluation.close(timeout_s)
         return complete
+
+    def _start(self) -> None:
+        """Restore a checkpoint, join the job, and find this worker's place in the data."""
+        exchange = self.exchange
+        exchange.start(self._checkpoints.restore(self._resume), lambda: self._interrupted)
+        (self._first_step,) = self._shard.agree(exchange.steps)
+        exchange.continue_at(self._first_step)
+        self._coordination.started(resumed=self._resume and self._first_step > 0)
+        if self.job.rank == 0 and self._shard.index == 0:
+            devices = describe_devices(self.run, self.job, exchange.memory_in_use)
+            samples = self.local.batches.batch_size * self.run.train.grad_accum_steps
+            self.directory.add_to_environment(**devices, samples_per_step=samples)
+        self._job_step = self._read_job_step()
+        self.local.batches.join(self._job_step * self.run.train.grad_accum_steps)
+        self._start_time = time.monotonic()
+        self._last_log_time = self._start_time
+
+    def _train(self) -> bool:
+        """Make steps until the last one or a stop signal. Return whether the training is complete."""
+        while self._position < self.local.steps:
+            if self._stopping.stops_before(self.exchange.steps + 1):
+                return False
+            self._step()
+        return True
+
+    def _save_last_steps(self, failed: bool) -> None:
+        """Write the metrics and the checkpoint of the last step. The weights after a failed step are not saved."""
+        steps = self.exchange.steps
+        files = self._checkpoints.files
+        self.local.profile.end()
+        if not (failed and self._shard.count > 1):  # its processes may be at different operations
+            self._write_metrics(steps)
+        files.finish()
+        (unsaved,) = self._shard.agree(steps not in (self._first_step, files.saved))
+        if unsaved and not failed:
+            self._checkpoints.save(wait=True)
+            self.unsaved = files.saved != steps
 
     def _read_job_step(self) -> int:
         """Read the position of the job, which determines evaluations and checkpoints.
@@ -189,35 +222,17 @@ class Worker:
         self._position = self.exchange.steps if self.run.train.stop == "each" else job_step
         return job_step
 
-    def _stopping(self) -> bool:
-        """Whether this worker, or any worker of a collective method, has received a stop signal."""
-        stopping = self._interrupted
-        if self._barrier is not None:
-            if self._interrupted:
-                self._barrier.request()
-            stopping = self._barrier.requested
-        return bool(self._shard.agree(stopping)[0])
-
-    def _stop(self) -> bool:
-        """Whether to stop before the next step, which is the same for all workers of a collective method."""
-        stopping = self._stopping()
-        if self._barrier is None:
-            return stopping
-        try:
-            return not self._barrier.begin(self.exchange.steps + 1)
-        except TimeoutError as error:
-            _log.warning("%s", error)
-            return True
-
     def _step(self) -> None:
-        """Local step, exchange, and the metrics, evaluation and checkpoint that are due after this step."""
-        exchange, run = self.exchange, self.run.run
+        """Make a local step and exchange. Then write the metrics, evaluate and save if these are due."""
+        exchange = self.exchange
+        run = self.run.run
         self.local.step(self._position)
         before = time.perf_counter()
         with self.local.profile.range("exchange"):
             exchange.step()
         self._longest_exchange_s = max(self._longest_exchange_s, time.perf_counter() - before)
-        last_job_step, self._job_step = self._job_step, self._read_job_step()
+        last_job_step = self._job_step
+        self._job_step = self._read_job_step()
 
         def due(every: int) -> bool:
             return every > 0 and self._job_step // every > last_job_step // every
@@ -228,16 +243,8 @@ class Worker:
             self._evaluation.begin(self._job_step - self._job_step % run.eval_every)
         self._evaluation.poll()
         if due(run.checkpoint_every):
-            self._publish_for_restart()
+            self._coordination.checkpoint_is_due(self._job_step)
             self._checkpoints.save()
-
-    def _publish_for_restart(self) -> None:
-        """Publish the weights with which a gossip job continues if all its workers die at once."""
-        if self.exchange.gossips and not self.exchange.status.has_published(self._job_step):
-            try:
-                self.exchange.publish()
-            except (UserError, OSError) as error:  # a precaution must not end the training
-                _log.warning("the weights for a restart of all workers were not published: %s", error)
 
     def _write_metrics(self, step: int) -> None:
         now = time.monotonic()
@@ -268,7 +275,8 @@ class Worker:
 
     def _leave(self, job_start_time: float) -> None:
         """Leave the job; the last worker writes the consensus model."""
-        exchange, patience = self.exchange, 60.0
+        exchange = self.exchange
+        patience = 60.0
         (interrupted,) = self._shard.agree(self._interrupted)
         if interrupted:
             step_s = (time.monotonic() - self._start_time) / max(1, exchange.steps - self._first_step)
@@ -283,8 +291,7 @@ class Worker:
                     "the folder final/ is incomplete; step %d is saved: %s", self._checkpoints.files.saved, error
                 )
             except Exception:  # in the user's task or test data, or a lack of memory
-                if exchange.gossips and self._shard.count == 1:
-                    exchange.release(last)  # otherwise a restarted worker replaces the model by its own weights
+                self._coordination.final_model_failed()
                 raise
         self._shard.agree(0)  # the job is over for all shards, or for none
         exchange.release(last)

@@ -27,6 +27,11 @@ def map_words(path: Path, count: int, create: bool = False) -> memoryview:
     return memoryview(map_file(path, control_words.WORD * count, create)).cast("Q")
 
 
+def words_bytes(capacity: int, blocks: int) -> int:
+    """Return the size of one member's control words in bytes."""
+    return control_words.size(capacity * blocks) * control_words.WORD
+
+
 def make_partition(directory: JobDirectory) -> memoryview:
     """Prepare a job for simulated network partitions, before its members start.
 

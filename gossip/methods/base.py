@@ -21,6 +21,7 @@ from torch.utils.hooks import RemovableHandle
 from gosgd.configs.component_registry import Registry
 from gosgd.configs.errors import UserError
 from gosgd.gossip.consensus import Consensus
+from gosgd.gossip.coordination import Coordination, GossipCoordination, RejoiningCoordination
 from gosgd.gossip.flat_parameters import FlatParameters
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_view import JobView
@@ -31,6 +32,13 @@ from gosgd.gossip.publishing import Publishing
 from gosgd.gossip.queue.mass import share_out
 from gosgd.gossip.sharded_replicas import Shard, find_shard
 from gosgd.gossip.startup import check_models
+from gosgd.gossip.supervision import (
+    CollectiveSupervision,
+    GossipSupervision,
+    RejoiningSupervision,
+    ServerSupervision,
+    Supervision,
+)
 from gosgd.gossip.tracer import Tracer
 from gosgd.gossip.transports.base import Transport
 from gosgd.gossip.transports.shared_memory import SharedMemory
@@ -80,6 +88,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         view: progress and members of the job.
         publishing: published weights and their consensus.
         tracer: records the changes of the weights for `gosgd replay`.
+        coordination: how a trainer resumes, evaluates and stops with this method.
     """
 
     Options: ClassVar[type[MethodConfig]]
@@ -125,6 +134,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         self.view = JobView(self.transport, self.job.directory)
         self.publishing = Publishing(self.transport, self.view, self.flat)
         self.tracer = Tracer(self.me, self.flat, self.job.workers)
+        self.coordination = self._coordination()
         self._checks = WeightChecks(self.flat, self.me.rank)
 
         self.initial = self._initial_mass()
@@ -142,6 +152,27 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
     def variant(cls, options: MethodConfig) -> type[Exchange]:
         """Return the class for these options. A method may have several."""
         return cls
+
+    @classmethod
+    def supervision(cls, name: str, options: MethodConfig) -> Supervision:
+        """Return how a launcher starts and restarts the processes of this method, which the user calls `name`."""
+        if cls.collective:
+            return CollectiveSupervision(name)
+        if cls.has_server:
+            return ServerSupervision(name)
+        if cls.gossips:
+            return GossipSupervision(name)
+        if cls.rejoins:
+            return RejoiningSupervision(name)
+        return Supervision(name)
+
+    def _coordination(self) -> Coordination:
+        """Return how a trainer resumes, evaluates and stops with this method."""
+        if self.gossips:
+            return GossipCoordination(self)
+        if self.rejoins:
+            return RejoiningCoordination(self)
+        return Coordination(self)
 
     def _find_job(self, given: Job | None, shard: Shard | None) -> Job:
         """Return the job of this worker, after checking that it suits a sharded model."""

@@ -8,7 +8,7 @@ worker, w~ moves M times as far.
 from __future__ import annotations
 
 from fractions import Fraction
-from typing import Any, Literal
+from typing import Any, ClassVar, Literal
 
 from pydantic import Field
 
@@ -28,6 +28,10 @@ class DownpourConfig(ServerBasedConfig):
     method: Literal["downpour"] = "downpour"
     n_fetch: int = Field(default=10, ge=1)
     n_push: int = Field(default=10, ge=1)
+    live_difference: ClassVar[str] = (
+        "a live worker fetches at the end of a step, after its own push; a simulated one at the start of the next step,"
+        " after all pushes"
+    )
 
     def exchanges(self, workers: int) -> Schedule:
         """Each worker fetches w~ before its first step and pushes the sum of its updates."""

@@ -15,6 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from gosgd.configs.errors import UserError
 from gosgd.gossip.communication_matrices import CENTER, Average, Schedule, Together, all_workers
+from gosgd.gossip.coordination import CollectiveCoordination, Coordination
 from gosgd.gossip.methods.base import METHODS
 from gosgd.gossip.methods.collective import Collective
 from gosgd.gossip.methods.method_config import MethodConfig
@@ -63,8 +64,12 @@ class FullySync(Collective):
     options: FullySyncConfig
     _wrapped = False
 
+    def _coordination(self) -> Coordination:
+        # Equal gradients keep the models equal only if they start equal.
+        return CollectiveCoordination(self, equal_weights=True)
+
     def wrap(self, model: nn.Module) -> nn.Module:
-        """The model and the modules exchanged with it, in DDP; for one worker or a sharded model the model itself."""
+        """Return the exchanged modules in DDP. For one worker or a sharded model, return the model itself."""
         self._wrapped = True
         self.join_group()
         if self.job.workers == 1 or self.job.shard is not None:

@@ -25,6 +25,8 @@ class MethodConfig(Config):
     trace: Literal["off", "events", "updates"] = "off"
     variants: ClassVar[Mapping[str, Mapping[str, Any]]] = {"": {}}
     """Options of the variants that `gosgd consensus` and `gosgd explain` compare, by the suffix of their names."""
+    live_difference: ClassVar[str] = ""
+    """How live workers differ from simulated ones, for the output of `gosgd consensus --real`."""
 
     def exchanges(self, workers: int) -> Schedule:
         """Return the schedule of moves for M workers. Matrices, costs and simulations are derived from it.

@@ -20,6 +20,7 @@ from gosgd.gossip.central.server import Server
 from gosgd.gossip.central.server_process import RESTARTS, ServerProcess
 from gosgd.gossip.methods.base import Exchange
 from gosgd.gossip.methods.method_config import MethodConfig
+from gosgd.gossip.supervision import ServerSupervision, Supervision
 from gosgd.gossip.transports.base import Transport
 from gosgd.gossip.transports.shared_memory import SharedMemory
 
@@ -75,6 +76,11 @@ class ServerBased(Exchange):
         self._stop_server: Callable[[], None] = lambda: None
         hosts = self.job.hosts
         self._remote = hosts if hosts is not None and 0 not in hosts.local_ranks else None
+
+    @classmethod
+    def supervision(cls, name: str, options: Any) -> Supervision:
+        """Return how a launcher starts and restarts the workers and the server."""
+        return ServerSupervision(name, restarts_server=options.server_loss == "restart")
 
     def _open_transport(self) -> Transport:
         """Open this worker's shared memory; in a job on several hosts, its generation comes from the common store."""

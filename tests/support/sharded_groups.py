@@ -9,6 +9,7 @@ import torch.distributed as dist
 from gosgd.configs import load
 from gosgd.gossip.job import Job
 from gosgd.gossip.sharded_replicas import Shard
+from gosgd.gossip.supervision import CollectiveSupervision, Supervision
 from gosgd.trainers import data as datasets
 from gosgd.trainers.config import Run
 from gosgd.trainers.model_sharding import sharded_model
@@ -26,7 +27,9 @@ class Process:
         job = Job.from_environment(Shard(int(os.environ["RANK"]) % SHARDS, SHARDS, start="first"))
         data = datasets.build(run.data)
         with mock.patch.object(torch.cuda, "is_available", lambda: with_cuda):
-            _, self.job = sharded_model(run, data, job, CPU, collective)
+            _, self.job = sharded_model(
+                run, data, job, CPU, (CollectiveSupervision if collective else Supervision)("any")
+            )
 
     def ranks_and_time_limits(self):
         """Ranks and time limit in seconds of the group of this worker, and of the group of this shard."""

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 from torch import Tensor
 
 from gosgd.configs.errors import UserError
-from gosgd.gossip.methods import Exchange, FullySync
-from gosgd.gossip.methods.collective import Collective
+from gosgd.gossip.methods import Exchange
 from gosgd.trainers.checkpoints.file_format import About
 from gosgd.trainers.checkpoints.model_state import load_local_state, local_state
 from gosgd.trainers.checkpoints.selection import Checkpoints, find_common_step, job_step_of
@@ -20,6 +19,8 @@ from gosgd.trainers.run_directory import RunDirectory, packages
 from gosgd.trainers.train_step import LocalTrainer
 
 _log = logging.getLogger("gosgd")
+
+Checkpoint = tuple[About, dict[str, Any]]
 
 
 class WorkerCheckpoints:
@@ -39,17 +40,24 @@ class WorkerCheckpoints:
     def __init__(
         self, run: Run, directory: RunDirectory, exchange: Exchange, local: LocalTrainer, writers: Writers
     ) -> None:
-        self._run, self._directory, self._exchange, self._local = run, directory, exchange, local
-        together = exchange.job.workers if exchange.collective else 0
-        self._shard = writers.shard
-        rank, interval = exchange.me.rank, run.run.checkpoint_every
-        self._independent = not (exchange.rejoins or exchange.collective)
-        self.files = Checkpoints(directory.checkpoints, rank, together, writers, interval, self._independent)
+        self._run = run
+        self._directory = directory
+        self._exchange = exchange
+        self._local = local
+        self.files = Checkpoints(
+            directory.checkpoints,
+            exchange.me.rank,
+            together=exchange.coordination.resume_together,
+            writers=writers,
+            interval=run.run.checkpoint_every,
+            independent=exchange.coordination.own_checkpoints_only,
+        )
         self._number = max(0, directory.job_number())
 
     def save(self, wait: bool = False) -> None:
         """Copy the state and write it in the background; with `wait`, return when it is written."""
-        exchange, local = self._exchange, self._local
+        exchange = self._exchange
+        local = self._local
         whole = exchange.flat.whole(exchange.flat.vector)
         about = About(
             step=exchange.steps,
@@ -73,31 +81,23 @@ class WorkerCheckpoints:
         self.files.save(about, state, wait)
 
     def restore(self, resume: bool) -> int:
-        """Resume from a checkpoint if there is one; a collective operation for collective methods.
+        """Resume from a checkpoint if there is one. All workers call this, because a method may choose for all.
 
         Args:
-            resume: whether to search for a checkpoint; for collective methods the value of rank 0 applies.
+            resume: whether to search for a checkpoint.
 
         Returns:
-            Number of local steps of the restored state; 0 without a checkpoint.
+            The number of local steps of the restored state, or 0 without a checkpoint.
 
         Raises:
-            UserError: the checkpoint belongs to another model.
+            UserError: the checkpoint belongs to another model, or no checkpoint can be read.
         """
-        exchange, local = self._exchange, self._local
-        if isinstance(exchange, Collective):
-            found = self._read_common(exchange, resume)
-        else:
-            found = self.files.newest() if resume else None
+        exchange = self._exchange
+        coordination = exchange.coordination
+        found = coordination.find_checkpoint(self, resume)
         if found is None:
-            whose = exchange.me.rank if self._independent else "*"
-            if resume and any(self._directory.checkpoints.glob(f"worker-{whose}/step-*.safetensors")):
-                raise UserError(
-                    f"{self._directory.checkpoints}: got checkpoints of which none can be read, see the log of worker"
-                    f" {exchange.me.rank}; expected an intact one, or another run.dir to start again"
-                )
             if resume:
-                _log.info("worker %d: no checkpoint found, starts at step 0", exchange.me.rank)
+                self._check_that_there_is_none()
             return 0
         about, state = found
         if about.fingerprint != exchange.flat.fingerprint:
@@ -105,51 +105,71 @@ class WorkerCheckpoints:
                 f"{self._directory.checkpoints}: got checkpoints of another model (or of regularizers with other"
                 " parameters, or another train.channels_last), expected this run's; set another run.dir"
             )
-        # A job of `train.epochs` continues in the same epoch, which may have another number of steps now.
-        before, now = state["local"].get("epoch_steps"), local.epoch_steps
-        scale = now / before if before and now else 1.0
-        if "model" not in state and exchange.rejoins:  # an older file, without the position of the job
-            state["exchange"]["job_step"] = job_step_of(self._directory.checkpoints, about.job)
+        if "model" not in state:  # an older file, without the position of the job
+            coordination.add_job_step(state["exchange"], lambda: job_step_of(self._directory.checkpoints, about.job))
+        scale = self._scale_of_steps(state["local"])
         if "job_step" in state["exchange"]:
             state["exchange"]["job_step"] = round(scale * state["exchange"]["job_step"])
         steps = round(scale * about.step)
-        exchange.flat.vector.copy_(exchange.flat.part(state["vector"]))
-        own, same_method = about.worker == exchange.me.rank, about.method == self._run.exchange.method
-        if own or exchange.collective:
-            if "model" in state:
-                load_local_state(local.bare, state["model"])
-            else:  # an older file
-                local.bare.load_state_dict(state["local"]["counters"], strict=False)
-            local.load_state_dict(state["local"], optimizer=about.optimizer == self._optimizer, own=own)
-            if same_method:
-                exchange.load_state_dict(self._map_vectors(exchange.flat.part, state["exchange"], about.dimension))
-        else:
-            local.batches.load_state_dict(state["local"]["batches"])  # additional workers begin where the others are
+        self._load(found)
         _log.info("worker %d: resumes from step %d of worker %d", exchange.me.rank, about.step, about.worker)
+        own = about.worker == exchange.me.rank and self.has_same_method(found)
         # The steps of one worker say little about the progress of a job with unequal workers.
-        job_step: int = state["exchange"].get("job_step", steps)
-        if isinstance(exchange, Collective):
-            return exchange.broadcast([job_step])[0]
-        return steps if same_method and own else job_step
+        return coordination.first_step(steps if own else None, state["exchange"].get("job_step", steps))
 
-    def _read_common(self, exchange: Collective, resume: bool) -> tuple[About, dict[str, Any]] | None:
-        """Read the checkpoint that rank 0 selects for this worker, so that all workers resume from the same step."""
-        workers, rank = exchange.job.workers, exchange.job.rank
-        damaged: set[tuple[int, int]] = set()
-        while True:
-            choice = [-1] * (1 + workers)
-            if resume and rank == 0 and (common := find_common_step(self._directory.checkpoints, workers, damaged)):
-                choice = [common.step, *common.sources]
-            step, *sources = self._shard.agree(*exchange.broadcast(choice))
-            if step < 0:
-                return None
-            found = self.files.read(step, sources[rank])
-            if found and isinstance(exchange, FullySync) and found[0].method != self._run.exchange.method:
-                found = self.files.read(step, sources[0])  # equal gradients keep models equal only if they start equal
-            failed = exchange.sum([found is None and rank == other for other in range(workers)])
-            if not any(failed):
-                return found
-            damaged |= {(step, source) for source, one in zip(sources, failed, strict=True) if one}
+    def _check_that_there_is_none(self) -> None:
+        """Refuse to start again from step 0 if there are checkpoints, of which none could be read."""
+        rank = self._exchange.me.rank
+        whose = rank if self._exchange.coordination.own_checkpoints_only else "*"
+        if any(self._directory.checkpoints.glob(f"worker-{whose}/step-*.safetensors")):
+            raise UserError(
+                f"{self._directory.checkpoints}: got checkpoints of which none can be read, see the log of worker"
+                f" {rank}; expected an intact one, or another run.dir to start again"
+            )
+        _log.info("worker %d: no checkpoint found, starts at step 0", rank)
+
+    def _scale_of_steps(self, stored: dict[str, Any]) -> float:
+        """Return the factor for stored steps. A job of `train.epochs` continues in an epoch of another length."""
+        before = stored.get("epoch_steps")
+        now = self._local.epoch_steps
+        return now / before if before and now else 1.0
+
+    def _load(self, checkpoint: Checkpoint) -> None:
+        about, state = checkpoint
+        exchange = self._exchange
+        local = self._local
+        exchange.flat.vector.copy_(exchange.flat.part(state["vector"]))
+        if not exchange.coordination.takes_state_of(about.worker):
+            local.batches.load_state_dict(state["local"]["batches"])  # additional workers begin where the others are
+            return
+        if "model" in state:
+            load_local_state(local.bare, state["model"])
+        else:  # an older file
+            local.bare.load_state_dict(state["local"]["counters"], strict=False)
+        own = about.worker == exchange.me.rank
+        local.load_state_dict(state["local"], optimizer=about.optimizer == self._optimizer, own=own)
+        if self.has_same_method(checkpoint):
+            exchange.load_state_dict(self._map_vectors(exchange.flat.part, state["exchange"], about.dimension))
+
+    # ---- `CheckpointStore`, from which the exchange method chooses
+
+    def newest(self) -> Checkpoint | None:
+        """Read the newest checkpoint that suits this worker."""
+        return self.files.newest()
+
+    def newest_common(self, damaged: Collection[tuple[int, int]]) -> tuple[int, Sequence[int]] | None:
+        """Return the newest step that all workers have saved, and for each rank the worker whose file it reads."""
+        found = find_common_step(self._directory.checkpoints, self._exchange.job.workers, damaged)
+        return None if found is None else (found.step, found.sources)
+
+    def read(self, step: int, worker: int) -> Checkpoint | None:
+        """Read one checkpoint, or return None if it is damaged."""
+        return self.files.read(step, worker)
+
+    def has_same_method(self, checkpoint: Checkpoint) -> bool:
+        """Return whether the method of this job has written a checkpoint."""
+        about, _ = checkpoint
+        return bool(about.method == self._run.exchange.method)
 
     def _map_vectors(self, function: Callable[[Tensor], Any], state: dict[str, Any], dimension: int) -> dict[str, Any]:
         """Apply a function to the entries that have one element for each weight, such as a central variable."""

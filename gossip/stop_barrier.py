@@ -30,9 +30,13 @@ class StopBarrier:
     """
 
     def __init__(self, store: Store, rank: int, workers: int, patience_s: float) -> None:
-        self._store, self._rank, self._workers, self._patience_s = store, rank, workers, patience_s
+        self._store = store
+        self._rank = rank
+        self._workers = workers
+        self._patience_s = patience_s
         self._lock = threading.Lock()
-        self._begun, self._last = 0, -1
+        self._begun = 0
+        self._last = -1
         self.requested = False
         self._closed = threading.Event()
         if isinstance(store, FileStore):  # by default it looks for a file that was removed for 300 s
@@ -46,10 +50,11 @@ class StopBarrier:
                 self._store.set("requested", "")
                 self._publish_step()
             except RuntimeError:  # the store is lost: each worker that received the signal stops by itself
-                self.requested, self._last = True, self._begun
+                self.requested = True
+                self._last = self._begun
 
     def begin(self, step: int) -> bool:
-        """Register the start of a step; False if the workers stop before it.
+        """Register the start of a step. Return False if the workers stop before it.
 
         Raises:
             TimeoutError: another worker has not published its step.
