@@ -46,7 +46,7 @@ class Background(SupervisorCallback):
     def follow(self, plan: Plan) -> None:
         """Name the job before it starts."""
         self._directory = plan.directory
-        if plan.method.gossips:  # only these workers can finish a job without their launcher
+        if plan.supervision.survives_any_loss:
             os.environ[DETACHED] = str(os.getpid())
 
     def prepare(self, job: JobDirectory) -> None:

@@ -6,7 +6,7 @@ import signal
 from collections.abc import Sequence
 
 from gosgd.launch.errors import DONE, RunFailedError, say
-from gosgd.launch.job.plan import Plan
+from gosgd.launch.job.job_spec import JobSpec
 from gosgd.launch.job.progress import format_summary
 
 _PREEMPTION_SIGNALS = (signal.SIGTERM, signal.SIGUSR2)
@@ -28,7 +28,7 @@ def _code(interrupted: int) -> int:
     return DONE if interrupted in _PREEMPTION_SIGNALS else 128 + interrupted
 
 
-def report_end(plan: Plan, step: int, others: Sequence[int], interrupted: int, unsaved: Sequence[str]) -> int:
+def report_end(plan: JobSpec, step: int, others: Sequence[int], interrupted: int, unsaved: Sequence[str]) -> int:
     """Print how the job ended.
 
     Args:
@@ -45,7 +45,8 @@ def report_end(plan: Plan, step: int, others: Sequence[int], interrupted: int, u
     """
     directory = plan.directory
     summary = directory.read_summary()
-    remaining = f"worker{'s' * (len(others) > 1)} {', '.join(map(str, others))} of another launcher"
+    noun = "workers" if len(others) > 1 else "worker"
+    remaining = f"{noun} {', '.join(map(str, others))} of another launcher"
     if interrupted:
         after = f"the job continues with {remaining}" if others else "continue with --resume auto"
         say(f"interrupted after step {step}; {after} (run directory {directory.path})")
@@ -55,7 +56,11 @@ def report_end(plan: Plan, step: int, others: Sequence[int], interrupted: int, u
     if summary is None and others:
         print(f"done; {remaining} will write {directory.summary}")
         return DONE
-    if summary["interrupted"] if summary else plan.method.collective and step < plan.steps:
+    if summary is None:
+        stopped = not plan.supervision.ends_with_final_model(complete=step >= plan.steps)
+    else:
+        stopped = summary["interrupted"]
+    if stopped:
         say(f"stopped after step {step} by a signal to a worker; continue with --resume auto ({directory.path})")
         return DONE
     if summary is None:

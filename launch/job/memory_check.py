@@ -16,8 +16,8 @@ from gosgd.configs.errors import UserError
 from gosgd.configs.patches import patch
 from gosgd.gossip.central import central_variable
 from gosgd.gossip.flat_parameters import FlatParameters
-from gosgd.gossip.membership import control_words
 from gosgd.gossip.membership.job_directory import SHM_DIR, JobDirectory, no_room, remove_stale, root
+from gosgd.gossip.membership.members import words_bytes
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.launch.errors import say
 from gosgd.launch.output import size
@@ -40,12 +40,13 @@ def memory_per_worker(
     evaluates needs two more vectors.
     `checkpoint` is the copy that is written while the training continues.
     """
-    vector, blocks = flat.vector.nbytes, exchange.blocks_of(flat.dimension)
+    vector = flat.vector.nbytes
+    blocks = exchange.blocks_of(flat.dimension)
     parameters = list(parameters)
     trained = [parameter for parameter in parameters if parameter.requires_grad]
     frozen = sum(parameter.nbytes for parameter in parameters if parameter not in flat)
     optimizer = _optimizer_state(run, trained)
-    publishes = run.run.eval_every or hasattr(exchange, "slots")
+    publishes = run.run.eval_every or exchange.message_slots(flat.dimension)
     return {
         "weights": vector,
         **({"frozen weights": frozen} if frozen else {}),
@@ -169,9 +170,7 @@ def check_gpu_memory(components: dict[str, int], workers: int, shard: int, count
     )
 
 
-def shared_memory(
-    workers: int, capacity: int, vector: int, slots: int, has_server: bool = False, blocks: int = 1
-) -> int:
+def shared_memory(workers: int, capacity: int, vector: int, slots: int, has_server: int = 0, blocks: int = 1) -> int:
     """Bytes of shared memory: control words, message slots, published weights and the initial weights of gossip.
 
     Args:
@@ -179,13 +178,16 @@ def shared_memory(
         capacity: maximum number of simultaneous workers.
         vector: bytes of a weight vector.
         slots: message slots per worker.
-        has_server: whether a server keeps a central variable, with one buffer per worker.
+        has_server: 1 if a server keeps a central variable, with one buffer per worker.
         blocks: number of blocks that the weights are exchanged in.
     """
-    words, block = _pages(control_words.size(capacity * blocks) * control_words.WORD), -(-vector // blocks)
-    per_worker = words + has_server * _pages(vector) + slots * _pages(block) + _pages((blocks + 1) * block)
-    center = _pages(central_variable.size(vector, capacity)) if has_server else 0
-    return workers * per_worker + center + (_pages(vector) if slots else 0) + 2 * _PAGE
+    block = -(-vector // blocks)
+    words = _pages(words_bytes(capacity, blocks))
+    published = _pages((blocks + 1) * block)
+    per_worker = words + slots * _pages(block) + published
+    initial = _pages(vector) if slots else 0
+    per_server = _pages(central_variable.size(vector, capacity)) + workers * _pages(vector)
+    return workers * per_worker + initial + has_server * per_server + 2 * _PAGE
 
 
 def _pages(size: int) -> int:

@@ -2,21 +2,28 @@
 
 from __future__ import annotations
 
+import re
 import sys
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
 
 import torch
+from torch import nn
 from torch.nn.parameter import is_lazy
+from typing_extensions import Self
 
 from gosgd.configs import Loaded
 from gosgd.configs.errors import UserError
-from gosgd.gossip.central.protocol import check_socket_path
 from gosgd.gossip.flat_parameters import FlatParameters
 from gosgd.gossip.membership import open_file_limit
-from gosgd.gossip.membership.job_directory import JobDirectory, root
+from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.membership.memory_fence import load as load_fence
 from gosgd.gossip.methods import Exchange
+from gosgd.gossip.methods.method_config import MethodConfig
+from gosgd.gossip.supervision import Supervision
 from gosgd.launch.argument_parser import NOT_RESUMED
+from gosgd.launch.job.job_spec import Command, Fallback, Limits
 from gosgd.launch.job.memory_check import (
     check_gpu_memory,
     check_memory,
@@ -36,7 +43,7 @@ from gosgd.launch.load_config import (
 from gosgd.launch.stored_settings import changed_settings
 from gosgd.trainers import data as datasets
 from gosgd.trainers import loggers, regularizer_setup, tasks
-from gosgd.trainers.checkpoints.selection import check_size
+from gosgd.trainers.checkpoints.selection import check_size, find_common_step
 from gosgd.trainers.config import Run
 from gosgd.trainers.optim.learning_rate_schedule import check_warmup
 from gosgd.trainers.precision import Precision
@@ -44,10 +51,12 @@ from gosgd.trainers.run_directory import RunDirectory
 from gosgd.trainers.tasks.base import check_model
 from gosgd.trainers.train_step import LocalTrainer, needs_check, step_count
 
+_CUDA_ERROR = re.compile(r"CUDA (driver |runtime )?error|CUDA out of memory|\bCUDA_ERROR_", re.IGNORECASE)
+
 
 @dataclass(frozen=True)
 class Plan:
-    """A job that has been checked.
+    """A YAML job that has been checked. It is a `JobSpec`, so a supervisor can run it.
 
     Attributes:
         loaded: the configuration with its text.
@@ -81,16 +90,63 @@ class Plan:
         """Number of workers with which the job starts."""
         return self.run.run.workers
 
+    @cached_property
+    def exchange(self) -> MethodConfig:
+        """The options of the exchange method."""
+        return exchange_options(self.loaded)[1]
+
+    @cached_property
+    def supervision(self) -> Supervision:
+        """How the processes of the exchange method are started and restarted."""
+        return self.method.supervision(self.run.exchange.method, self.exchange)
+
+    @property
+    def limits(self) -> Limits:
+        """The limits for the processes."""
+        options = self.run.run
+        return Limits(options.max_workers, options.restarts, options.grace_s, self.run.train.threads)
+
+    def setting(self, name: str) -> str:
+        """Return the YAML key of a limit."""
+        return f"run.{name}"
+
+    def prepare_directory(self) -> None:
+        """Create the run directory, and write the configuration that the workers read."""
+        self.directory.prepare(self.loaded, self.workers)
+
+    def worker_command(self, further_arguments: Sequence[str]) -> Command:
+        """Return `gosgd train` with the stored configuration. In the environment of a worker it trains that worker."""
+        arguments = ["train", str(self.directory.resolved.absolute()), *further_arguments]
+        if self.resume:
+            arguments += ["--resume", "auto"]
+        return Command("gosgd.__main__", arguments)
+
+    def fallback(self, output: Sequence[str]) -> Fallback | None:
+        """Return the override that moves a worker's messages to host memory, if it has failed with a CUDA error."""
+        if self.exchange.message_memory() == "host" or not _CUDA_ERROR.search("\n".join(output)):
+            return None
+        return Fallback(["exchange.memory=host"], "with messages in host memory after a CUDA error")
+
+    def newest_common_step(self) -> int | None:
+        """Return the newest step of which all workers have a checkpoint, or None if there is none."""
+        found = find_common_step(self.directory.checkpoints, self.workers)
+        return None if found is None else found.step
+
+    def resumed(self) -> Self:
+        """Return the job that continues this one from its checkpoints."""
+        return replace(self, resume=True)
+
     def is_finished(self) -> bool:
-        """Whether the run that this job would continue has made all its steps."""
+        """Return whether the run that this job would continue has made all its steps."""
         summary = self.directory.stored_summary()
-        made, epochs = summary.get("steps", 0), self.run.train.epochs
+        made = summary.get("steps", 0)
+        epochs = self.run.train.epochs
         if epochs and summary.get("epochs"):  # an epoch may have another number of steps now
             made = round(self.steps * summary["epochs"] / epochs)
         return self.resume and summary.get("interrupted") is False and made >= self.steps
 
     def describe(self) -> str:
-        """One line for `gosgd train --dry-run`."""
+        """Return one line for `gosgd train --dry-run`."""
         return (
             f"{self.run.name}: {self.workers} workers, {self.run.exchange.method}, {self.parameters:,} parameters,"
             f" {self.steps:,} steps each, {self.shared_memory:,} bytes of shared memory, into {self.directory.path}"
@@ -131,7 +187,7 @@ def make_plan(
         data = datasets.build(run.data)
         batches = data.batches(rank=0, world_size=run.run.workers, seed=run.seed, sampling=run.train.sampling)
     with locate_errors(loaded, "train"):
-        _check_shard(run, method, batches.batch_size)
+        _check_shard(run, method, exchange, batches.batch_size)
     gpus = torch.accelerator.device_count() if run.run.device == "auto" else 0
     accelerators = gpus > 0
     with locate_errors(loaded, "task" if run.task else "data"):
@@ -154,40 +210,71 @@ def make_plan(
             LocalTrainer(run, model, model, batches, torch.device("cpu"), regularizers)
     with locate_errors(loaded, "optimizer"):
         check_warmup(run.optimizer.schedule, steps)
-    vector, blocks = flat.vector.nbytes, exchange.blocks_of(flat.dimension)
-    slots = exchange.message_slots(flat.dimension)
+    supervision = method.supervision(run.exchange.method, exchange)
     workers_here = here or run.run.workers
-    memory_option, one_host = getattr(exchange, "memory", ""), workers_here == run.run.workers
-    # Jobs of torchrun have no other place for messages. If GPU memory turns out to be unusable, the workers refuse it.
-    on_gpu = accelerators and (memory_option == "device" or (memory_option == "auto" and job is not None and one_host))
-    # The host of the server has a buffer for each worker of the job.
-    started = workers or (run.run.workers if method.has_server else workers_here)
-    needed = shared_memory(started, run.run.max_workers, vector, 0 if on_gpu else slots, method.has_server, blocks)
+    started = workers or supervision.members_on_first_host(workers_here, run.run.workers)
+    needed = _shared_memory_of(run, exchange, flat, supervision.servers, started, workers_here, accelerators, job)
     check_shared_memory(needed, job)
-    memory = memory_per_worker(run, exchange, flat, model.parameters())
-    if not one_host:
-        received = exchange.receive_buffers(flat.dimension, run.run.workers)
-        memory["messages of other hosts"] = received * vector // blocks
-    if accelerators:
-        kept = 0 if method.gossips else memory["exchange"]  # messages may be in the memory of the host
-        check_gpu_memory(memory | {"weights": memory["weights"] + kept}, workers_here, run.train.shard, gpus)
-    # After a join, more workers are here than the job began with.
-    elsewhere = max(0, run.run.workers - workers_here) if slots and run.run.eval_every else 0
-    check_memory(memory, workers_here, accelerators, elsewhere)
-    open_file_limit.check(workers_here, slots)
+    _check_memory_of(run, exchange, flat, model, workers_here, gpus)
+    open_file_limit.check(workers_here, exchange.message_slots(flat.dimension))
     load_fence()  # refuses processors for which a library is missing
-    if method.has_server:
-        check_socket_path(root())
-    samples = batches.batch_size * run.train.grad_accum_steps
-    going_on, dimension = resume != NOT_RESUMED, flat.dimension
-    plan = Plan(loaded, directory, going_on, method, dimension, steps, samples, needed, accelerators)
+    supervision.check_host()
+    going_on = resume != NOT_RESUMED
+    plan = Plan(
+        loaded,
+        directory,
+        resume=going_on,
+        method=method,
+        parameters=flat.dimension,
+        steps=steps,
+        samples=batches.batch_size * run.train.grad_accum_steps,
+        shared_memory=needed,
+        accelerators=accelerators,
+    )
     if going_on and not plan.is_finished() and (stored := stored_config(directory)):
         for change in changed_settings(stored, run):
             print(f"{directory.path}: {change}", file=sys.stderr)
     return plan
 
 
-def _check_shard(run: Run, method: type[Exchange], batch_size: int) -> None:
+def _shared_memory_of(
+    run: Run,
+    exchange: MethodConfig,
+    flat: FlatParameters,
+    servers: int,
+    started: int,
+    here: int,
+    accelerators: bool,
+    job: JobDirectory | None,
+) -> int:
+    """Return the bytes of shared memory that `started` workers need, on a host that has `here` workers in all."""
+    memory = exchange.message_memory()
+    # Jobs of torchrun have no other place for messages. If GPU memory turns out to be unusable, the workers refuse it.
+    tries_gpu_only = memory == "auto" and job is not None and here == run.run.workers
+    on_gpu = accelerators and (memory == "device" or tries_gpu_only)
+    slots = 0 if on_gpu else exchange.message_slots(flat.dimension)
+    blocks = exchange.blocks_of(flat.dimension)
+    return shared_memory(started, run.run.max_workers, flat.vector.nbytes, slots, servers, blocks)
+
+
+def _check_memory_of(
+    run: Run, exchange: MethodConfig, flat: FlatParameters, model: nn.Module, here: int, gpus: int
+) -> None:
+    """Check that the workers of this host fit into its memory and into its GPUs."""
+    memory = memory_per_worker(run, exchange, flat, model.parameters())
+    has_slots = exchange.message_slots(flat.dimension) > 0
+    if here != run.run.workers:
+        received = exchange.receive_buffers(flat.dimension, run.run.workers)
+        memory["messages of other hosts"] = received * flat.vector.nbytes // exchange.blocks_of(flat.dimension)
+    if gpus:
+        on_gpu = 0 if has_slots else memory["exchange"]  # slots may be in the memory of the host
+        check_gpu_memory(memory | {"weights": memory["weights"] + on_gpu}, here, run.train.shard, gpus)
+    # After a join, more workers are here than the job began with.
+    elsewhere = max(0, run.run.workers - here) if has_slots and run.run.eval_every else 0
+    check_memory(memory, here, gpus > 0, elsewhere)
+
+
+def _check_shard(run: Run, method: type[Exchange], exchange: MethodConfig, batch_size: int) -> None:
     """Check that the processes of a worker can train together.
 
     Raises:
@@ -204,7 +291,7 @@ def _check_shard(run: Run, method: type[Exchange], batch_size: int) -> None:
         )
     if count > 1 and run.train.channels_last:
         raise UserError(f"got shard {count} with channels_last, which FSDP2 does not support; remove one of them")
-    if count > 1 and getattr(run.exchange, "trace", "off") != "off":
+    if count > 1 and exchange.trace != "off":
         raise UserError(
             f"got shard {count} with exchange.trace, expected off: a trace holds the weights of one process"
         )

@@ -21,7 +21,7 @@ from typing_extensions import Self
 
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.membership.job_view import JobView
-from gosgd.launch.job.plan import Plan
+from gosgd.launch.job.job_spec import JobSpec
 from gosgd.launch.output import figure_format, number, table
 from gosgd.trainers.run_directory import task_figures
 
@@ -39,8 +39,9 @@ class Progress:
         workers: number of workers on this host, whose steps are shown; all by default.
     """
 
-    def __init__(self, plan: Plan, job: JobDirectory, workers: int | None = None) -> None:
-        self._plan, self._workers = plan, workers or plan.workers
+    def __init__(self, plan: JobSpec, job: JobDirectory, workers: int | None = None) -> None:
+        self._plan = plan
+        self._workers = workers or plan.workers
         self._where = "" if self._workers == plan.workers else " on this host"
         self._total = self._workers * plan.steps
         self._view = JobView.open(job)
@@ -50,7 +51,7 @@ class Progress:
             self._bar = tqdm(
                 total=self._total,
                 unit="step",
-                desc=f"{plan.run.exchange.method} x{self._workers}{self._where}",
+                desc=f"{plan.supervision.method} x{self._workers}{self._where}",
                 dynamic_ncols=wide > 0,
                 ncols=None if wide else 80,
                 nrows=None if wide else 20,
@@ -70,20 +71,8 @@ class Progress:
         self._history.clear()
 
     def step(self) -> int:
-        """Step of the job: steps of all workers together, divided by their number."""
+        """Return the step of the job: the steps of all workers together, divided by their number."""
         return self._position() // self._workers
-
-    def is_ending(self) -> bool:
-        """Whether a worker has finished its training, so that restarted workers may find no peer."""
-        return self._view.is_ending()
-
-    def has_joined(self, rank: int) -> bool:
-        """Whether a worker has joined the job."""
-        return self._view.has_joined(rank)
-
-    def left_early(self, rank: int) -> bool:
-        """Whether a worker left on a signal while others still train."""
-        return self._view.left_early(rank)
 
     def update(self) -> None:
         """Redraw if the display is older than its period."""
@@ -103,18 +92,15 @@ class Progress:
             self.say(self._setup)
 
     def _position(self) -> int:
-        if not self._plan.method.rejoins:  # a restarted worker repeats the steps since its checkpoint
-            newest = [self._view.status(member) for member in self._view.members()]
-            return min(sum(status.step for status in newest), self._total)
-        made = self._view.total_steps()
-        earlier = self._view.total_steps(earlier=True) - made  # of all workers of the job
-        return min(made + earlier * self._workers // self._plan.workers, self._total)
+        completed = self._plan.supervision.completed_steps(self._view, self._workers, self._plan.workers)
+        return min(completed, self._total)
 
     def _draw(self, now: float) -> None:
         self._history.append((now, self._view.total_steps()))
         while now - self._history[0][0] > _RATE_OVER_S and len(self._history) > 2:
             self._history.popleft()
-        (then, before), (_, after) = self._history[0], self._history[-1]
+        then, before = self._history[0]
+        _, after = self._history[-1]
         rate = (after - before) * self._plan.samples / (now - then) if now > then else 0.0
         figures = ", ".join(part for part in (f"{rate:,.0f} samples/s" if rate else "", self._evaluation()) if part)
         position = self._position()
@@ -125,7 +111,7 @@ class Progress:
         self._bar.set_postfix_str(figures, refresh=True)
 
     def _evaluation(self) -> str:
-        """The newest evaluation of this job, without those of an earlier job in the same file."""
+        """Return the newest evaluation of this job, without those of an earlier job in the same file."""
         try:
             with self._metrics.open("rb") as file:
                 file.seek(self._read)

@@ -12,7 +12,7 @@ from gosgd.configs.atomic_files import write_atomically
 from gosgd.gossip.job import JOB
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.launch.job.fork_server import ForkServer, ProcessSpec
-from gosgd.launch.job.plan import Plan
+from gosgd.launch.job.job_spec import Command, Fallback, JobSpec
 from gosgd.launch.job.restart_policy import RestartPolicy
 from gosgd.launch.process_setup import GRACE, SUPERVISOR
 
@@ -44,10 +44,11 @@ class Logs:
             for path in (self.stdout, self.stderr):
                 path.touch()
         except OSError:  # the job continues on a full disk
-            self.stdout = self.stderr = Path(os.devnull)
+            self.stdout = Path(os.devnull)
+            self.stderr = Path(os.devnull)
 
     def errors(self) -> list[str]:
-        """The last lines that the process wrote to stderr."""
+        """Return the last lines that the process wrote to stderr."""
         if not self.stderr.exists():
             return []
         with self.stderr.open("rb") as file:
@@ -60,24 +61,27 @@ class WorkerProcess:
     """One worker, or the server, across its restarts.
 
     Args:
-        rank: None for the server.
+        rank: of the worker, or None for the server.
         plan: the job.
         job: shared-memory directory of the job.
         fork_server: starts the processes.
 
     Attributes:
         name: used in messages.
-        attempt: number of restarts; -1 before the first start.
+        attempt: number of restarts. It is -1 before the first start.
         due: time of the next start, on the monotonic clock.
-        done: whether it will not be started again.
+        done: whether the process will not be started again.
         began: time of the last start, on the clock of `time.time`.
-        pid: id of the running process; None after `poll` has returned its exit code.
-        overrides: changes to the configuration for the next starts, `key=value` each.
+        pid: id of the running process. It is None after `poll` has returned the exit code.
+        fallback: the change of the command since an earlier failure, if any.
     """
 
-    def __init__(self, rank: int | None, plan: Plan, job: JobDirectory, fork_server: ForkServer) -> None:
-        self.rank, self._plan, self._job, self._fork_server = rank, plan, job, fork_server
-        self.restart_policy = RestartPolicy(plan.run.run.restarts)
+    def __init__(self, rank: int | None, plan: JobSpec, job: JobDirectory, fork_server: ForkServer) -> None:
+        self.rank = rank
+        self._plan = plan
+        self._job = job
+        self._fork_server = fork_server
+        self.restart_policy = RestartPolicy(plan.limits.restarts)
         self.name = "the server" if rank is None else f"worker {rank}"
         self.attempt = -1
         self.due = 0.0
@@ -85,46 +89,55 @@ class WorkerProcess:
         self.began = 0.0
         self.logs: Logs | None = None
         self.pid: int | None = None
-        self.overrides: list[str] = []
+        self.fallback: Fallback | None = None
 
     @property
     def running(self) -> bool:
         """Whether the process had not ended at the last `poll`."""
         return self.pid is not None
 
-    def reassign(self, plan: Plan, job: JobDirectory, due: float) -> None:
+    def reassign(self, plan: JobSpec, job: JobDirectory, due: float) -> None:
         """Schedule a start in a new job, regardless of the previous process."""
-        self._plan, self._job, self.due = plan, job, due
-        self.done, self.pid = False, None
+        self._plan = plan
+        self._job = job
+        self.due = due
+        self.done = False
+        self.pid = None
 
     def start(self) -> None:
         """Start a process in a session of its own, with new log files."""
-        threads = str(self._plan.run.train.threads)
         directory = self._plan.directory
-        environment = {
-            "OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", threads),
-            "MKL_NUM_THREADS": os.environ.get("MKL_NUM_THREADS", threads),
-            JOB: str(self._job.path),
-            SUPERVISOR: str(os.getpid()),
-            GRACE: str(self._plan.run.run.grace_s),
-        }
-        if self.rank is None:
-            name, module, command = "server", "gosgd.launch.job.server_main", [str(directory.path), str(self._job.path)]
-        else:
-            name, module = f"worker-{self.rank}", "gosgd.__main__"
-            command = ["train", str(directory.resolved.absolute()), *self.overrides]
-            command += ["--resume", "auto"] if self._plan.resume else []
-            environment |= {"RANK": str(self.rank), "LOCAL_RANK": str(self.rank)}
-            environment |= {"WORLD_SIZE": str(self._plan.workers)}
+        name = "server" if self.rank is None else f"worker-{self.rank}"
         self.attempt += 1
         self.began = time.time()
         self.logs = Logs(directory.logs, name)
-        spec = ProcessSpec(f"gosgd-{name}", module, command, environment, self.logs.stdout, self.logs.stderr)
+        module, arguments = self._command()
+        spec = ProcessSpec(f"gosgd-{name}", module, arguments, self._environment(), self.logs.stdout, self.logs.stderr)
         self.pid = self._fork_server.start(spec)
         self.restart_policy.started(time.monotonic())
         with contextlib.suppress(OSError):  # the job continues on a full disk
             path = directory.pid_file(self.rank)
             write_atomically(path, lambda draft: draft.write_text(f"{self.pid}\n"), flush=False)
+
+    def _command(self) -> Command:
+        if self.rank is None:
+            return Command("gosgd.launch.job.server_main", [str(self._plan.directory.path), str(self._job.path)])
+        return self._plan.worker_command([] if self.fallback is None else self.fallback.arguments)
+
+    def _environment(self) -> dict[str, str]:
+        limits = self._plan.limits
+        environment = {
+            "OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", str(limits.threads)),
+            "MKL_NUM_THREADS": os.environ.get("MKL_NUM_THREADS", str(limits.threads)),
+            JOB: str(self._job.path),
+            SUPERVISOR: str(os.getpid()),
+            GRACE: str(limits.grace_s),
+        }
+        if self.rank is not None:
+            environment["RANK"] = str(self.rank)
+            environment["LOCAL_RANK"] = str(self.rank)
+            environment["WORLD_SIZE"] = str(self._plan.workers)
+        return environment
 
     def poll(self) -> int | None:
         """Return the exit code if the process has ended, negative for a signal, and end its loader processes."""
@@ -155,5 +168,5 @@ class WorkerProcess:
             time.sleep(0.01)
 
     def output(self) -> list[str]:
-        """The last lines that the last process wrote to stderr."""
+        """Return the last lines that the last process wrote to stderr."""
         return [] if self.logs is None else self.logs.errors()

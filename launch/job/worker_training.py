@@ -136,7 +136,7 @@ def _train_as_rank_0(job: Job, config: str, overrides: Sequence[str], resume: st
     view = JobView.open(job.directory)
     _write_verdict(job, {"directory": str(plan.directory.path.absolute()), "resume": plan.resume})
     job = dataclasses.replace(job, server=("-m", "gosgd.launch.job.server_main", str(plan.directory.path.absolute())))
-    here = None if plan.method.has_server else len(job.local_ranks)  # the server's host knows the steps of all
+    here = plan.supervision.members_on_first_host(len(job.local_ranks), plan.workers)
     with Progress(plan, job.directory, here).in_background():
         code, completed = _train(plan.run, plan.directory, job, plan.resume)
         summary = _wait_for_summary(plan, job, view) if code == DONE and completed else None

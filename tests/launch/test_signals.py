@@ -22,7 +22,7 @@ from launching import (
 from support.commands import under_nohup, with_endless_imports
 from support.remote_objects import process_state
 
-from gosgd.launch.job import fork_server, supervisor
+from gosgd.launch.job import fork_server, interruption, supervisor
 from gosgd.launch.job.plan import make_plan
 from gosgd.launch.load_config import read
 
@@ -91,11 +91,11 @@ def test_a_second_signal_ends_workers_that_save_only_if_it_comes_later(job, monk
             enough = len(polls) + 5  # the launcher has handled the signal and still waits for the worker
             until(lambda enough=enough: len(polls) > enough or process_state(worker) in ("", "Z"))
             assert process_state(worker) not in ("", "Z")
-        monkeypatch.setattr(supervisor, "_PAIR_S", 0.0)
+        monkeypatch.setattr(interruption, "_PAIR_S", 0.0)
         os.kill(os.getpid(), signal.SIGTERM)
 
     monkeypatch.setattr(supervisor.WorkerProcess, "poll", counted)
-    monkeypatch.setattr(supervisor, "_PAIR_S", 600.0)
+    monkeypatch.setattr(interruption, "_PAIR_S", 600.0)
     plan = make_plan(read("own.yaml", ["run.workers=1", "run.grace_s=600", f"run.dir={job}/run"]), "never")
     (job / "slowly").touch()
     with fork_server.ForkServer() as server, meanwhile(signal_the_launcher):

@@ -1,0 +1,52 @@
+"""Stop signals that a launcher has received."""
+
+from __future__ import annotations
+
+import signal
+import time
+from types import FrameType
+from typing import Any
+
+from typing_extensions import Self
+
+from gosgd.launch.process_setup import SIGNALS
+
+_PAIR_S = 1.0
+"""Shells and systemd send two signals at once. Only a signal after this time is a second request."""
+
+
+class Interruption:
+    """Handles the stop signals within a `with` block, by recording them.
+
+    Attributes:
+        signal: the first signal received, or 0.
+        repeated: number of later requests to stop.
+    """
+
+    def __init__(self) -> None:
+        self.signal = 0
+        self.repeated = 0
+        self._first_at = 0.0
+        self._previous_handlers: dict[int, Any] = {}
+
+    def __enter__(self) -> Self:
+        self._previous_handlers = {number: signal.getsignal(number) for number in SIGNALS}
+        for number, handler in self._previous_handlers.items():
+            if handler is not signal.SIG_IGN:  # ignored signals, as under nohup, stay ignored
+                signal.signal(number, self.record)
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        for number, handler in self._previous_handlers.items():
+            signal.signal(number, handler)
+
+    def record(self, number: int, frame: FrameType | None = None) -> None:
+        """Record a request to stop."""
+        now = time.monotonic()
+        if not self.signal:
+            self.signal = number
+            self._first_at = now
+        elif now - self._first_at > _PAIR_S:
+            self.repeated += 1
+        elif number == signal.SIGTERM and self.signal == signal.SIGHUP:
+            self.signal = number  # Python handles SIGHUP first if both have arrived

@@ -1,0 +1,93 @@
+"""The supervisor runs a job that has no YAML configuration: a script with `gosgd.attach`."""
+
+import dataclasses
+import json
+from pathlib import Path
+
+import pytest
+from support.run_files import lines
+
+from gosgd import GoSGD
+from gosgd.launch.errors import RunFailedError
+from gosgd.launch.job.fork_server import ForkServer
+from gosgd.launch.job.job_spec import Command, Limits
+from gosgd.launch.job.supervisor import Supervisor
+from gosgd.trainers.run_directory import RunDirectory
+
+SCRIPT = """
+import json, os, signal, sys, time
+from pathlib import Path
+
+import torch
+
+import gosgd
+
+
+def main(arguments):
+    folder, fault = Path(arguments[0]), arguments[1]
+    if fault == "raise":
+        raise RuntimeError("a defect of the script")
+    model = torch.nn.Linear(4, 1)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    with gosgd.attach(model, optimizer, rho=0.5) as exchange:
+        while not (folder / "returned").exists():
+            optimizer.zero_grad()
+            model(torch.ones(4)).square().sum().backward()
+            optimizer.step()
+            if exchange.me == (1, 0):
+                os.kill(os.getpid(), signal.SIGKILL)
+            if exchange.me == (1, 1):
+                (folder / "returned").touch()
+            time.sleep(0.001)
+    if exchange.holds_consensus:
+        summary = dict(method="gosgd", workers=2, steps=exchange.job_step, samples_per_second=0, seconds=0)
+        summary |= dict(mass_total=None, consensus_error=None, interrupted=False, job=-1)
+        (folder / "final").mkdir()
+        (folder / "final/summary.json").write_text(json.dumps(summary))
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))
+"""
+
+
+@dataclasses.dataclass
+class ScriptJob:
+    directory: RunDirectory
+    fault: str
+    supervision = GoSGD.supervision("gosgd", GoSGD.Options())
+    limits = Limits(max_workers=2, restarts=1, grace_s=10.0, threads=1)
+    workers, steps, samples, parameters, accelerators = 2, 1000, 1, 5, False
+
+    def setting(self, name):
+        return f"--{name}"
+
+    def prepare_directory(self):
+        self.directory.path.mkdir()
+
+    def worker_command(self, further_arguments):
+        return Command("users_script", [str(self.directory.path), self.fault, *further_arguments])
+
+    def fallback(self, output):
+        return None
+
+
+def supervise(folder: Path, fault: str, monkeypatch) -> int:
+    (folder / "users_script.py").write_text(SCRIPT)
+    monkeypatch.syspath_prepend(folder)
+    with ForkServer() as fork_server:
+        return Supervisor(ScriptJob(RunDirectory(folder / "run"), fault), fork_server).run()
+
+
+def test_a_killed_worker_of_a_script_is_restarted_and_the_job_ends_with_a_result(job, monkeypatch):
+    assert supervise(job, "kill", monkeypatch) == 0
+    events = [(event["event"], event["worker"]) for event in lines(job / "run/events.jsonl")]
+    assert events == [("failure", 1), ("restart", 1)]
+    assert json.loads((job / "run/final/summary.json").read_text())["steps"] > 0
+
+
+def test_a_failing_script_ends_the_job_in_the_terms_of_its_own_options(job, monkeypatch, capsys):
+    with pytest.raises(RunFailedError, match=r"no restart is left \(--restarts = 1\)"):
+        supervise(job, "raise", monkeypatch)
+    assert "a defect of the script" in capsys.readouterr().err
