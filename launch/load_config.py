@@ -20,6 +20,7 @@ from gosgd.configs.user_code_location import is_mistake, message
 from gosgd.gossip.flat_parameters import FlatParameters
 from gosgd.gossip.methods import METHODS, Exchange
 from gosgd.gossip.methods.method_config import MethodConfig
+from gosgd.gossip.supervision import Supervision
 from gosgd.launch.argument_parser import NOT_RESUMED
 from gosgd.launch.process_setup import add_working_directory_to_path
 from gosgd.launch.stored_settings import assignment, defaults_of_new_method, with_stored_settings
@@ -170,6 +171,12 @@ def exchange_options(loaded: Loaded[Run]) -> tuple[type[Exchange], MethodConfig]
         given = method.Options.of(**options(loaded.config.exchange, "method"))
         given.check(loaded.config.run.workers)
     return method.variant(given), given
+
+
+def supervision_of(loaded: Loaded[Run]) -> Supervision:
+    """Return how the processes of the exchange method are started and restarted."""
+    method, exchange = exchange_options(loaded)
+    return method.supervision(loaded.config.exchange.method, exchange)
 
 
 def planned_model(run: Run, data: Data) -> nn.Module:

@@ -25,7 +25,7 @@ from gosgd.launch.job.fork_server import ForkServer
 from gosgd.launch.job.plan import Plan, make_plan
 from gosgd.launch.job.supervised_process import WorkerProcess
 from gosgd.launch.job.supervisor import Supervisor
-from gosgd.launch.load_config import read
+from gosgd.launch.load_config import read, supervision_of
 from gosgd.launch.output import complete_or_removed
 from gosgd.trainers.config import Run
 
@@ -97,7 +97,7 @@ def _check(given: argparse.Namespace, loaded: Loaded[Run]) -> None:
         raise UserError(f"got {workers} worker, expected at least 2: no worker would remain (--workers 4)")
     if given.several_every and given.several >= workers:
         raise UserError(f"--several: got {given.several}, expected fewer than the {workers} workers")
-    if given.partition_every and loaded.config.exchange.method != "gosgd":
+    if given.partition_every and not supervision_of(loaded).survives_any_loss:
         raise UserError(
             f"--partition-every: got exchange.method {loaded.config.exchange.method}, expected gosgd: on one machine,"
             " no other method allows partitions"

@@ -44,7 +44,7 @@ def run(given: argparse.Namespace) -> int:
         UserError: the configuration or an option is invalid.
     """
     job = check_job(given.config, given.overrides, given.nodes, given.workers_per_node, given.gpus_per_node)
-    kind = given.kind or ("statefulset" if job.gossip else "trainjob")
+    kind = given.kind or ("statefulset" if job.supervision.survives_any_loss else "trainjob")
     _check(given, job, kind)
     shared = node_memory(job) if given.shared_memory is None else size("--shared-memory", given.shared_memory)
     if given.memory is not None and size("--memory", given.memory) <= shared:
@@ -136,14 +136,14 @@ def node_memory(job: ClusterJob) -> int:
         vector = exchanged_weights(run, data)[0].vector
     slots = job.exchange.message_slots(len(vector))
     # The pod of the server has a buffer for each worker of the job. All pods have the same size.
-    workers = job.workers_per_node * (job.nodes if job.method.has_server else 1)
+    workers = job.supervision.members_on_first_host(job.workers_per_node, job.workers_per_node * job.nodes)
     blocks = job.exchange.blocks_of(len(vector))
-    needed = shared_memory(workers, run.run.max_workers, vector.nbytes, slots, job.method.has_server, blocks)
+    needed = shared_memory(workers, run.run.max_workers, vector.nbytes, slots, job.supervision.servers, blocks)
     return math.ceil((1.5 * needed / MIB + _SPARE_MIB) / _STEP_MIB) * _STEP_MIB * MIB
 
 
 def _check(given: argparse.Namespace, job: ClusterJob, kind: str) -> None:
-    if kind == "statefulset" and not job.gossip:
+    if kind == "statefulset" and not job.supervision.survives_any_loss:
         raise UserError(
             f"--kind: got statefulset with exchange.method {job.run.exchange.method}, expected trainjob or pytorchjob:"
             " its workers cannot restart alone"

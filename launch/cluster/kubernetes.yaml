@@ -7,7 +7,7 @@ kubeflow.org/v1 (Kubeflow Training Operator). #}
 #   openssl rand -hex 32 | tr -d '\n' | kubectl create secret generic {{ secret }}{{ namespace }} --from-file=secret=/dev/stdin
 #
 # The image needs gosgd and all packages that the job imports.
-{% if job.gossip_between_nodes %}
+{% if job.network == "nixl" %}
 # Gossip between nodes uses UCX. In a clone of gosgd, run: pip install '.[cluster]'
 {% endif %}
 # Relative paths in the configuration start at /storage:

@@ -16,7 +16,7 @@
 {% endfor %}
 #SBATCH --signal=B:USR2@{{ given.signal_before }}
 #SBATCH --requeue
-{% if job.gossip_between_nodes %}
+{% if job.survives_node_loss %}
 #SBATCH --no-kill
 {% endif %}
 #SBATCH --open-mode=append
@@ -27,18 +27,18 @@
 {% for line in given.setup %}
 {{ "source " ~ files[line] | quote if line in files else line }}
 {% endfor %}
-{% if job.gossip_between_nodes %}
+{% if job.network == "nixl" %}
 # Gossip between nodes uses UCX. In a clone of gosgd, run with this Python: pip install '.[cluster]'
 {% endif %}
-{% if job.gossip_between_nodes or job.nodes > 1 and job.method.collective %}
+{% if job.network in ("nixl", "process group") %}
 # If nodes have several networks, name the fast one (`ip -brief address` lists them):
 {% set variable = "NCCL_SOCKET_IFNAME=ib0" if job.gpus else "GLOO_SOCKET_IFNAME=ib0" %}
-# export {{ "UCX_NET_DEVICES=mlx5_0:1" if job.gossip_between_nodes else variable }}
+# export {{ "UCX_NET_DEVICES=mlx5_0:1" if job.network == "nixl" else variable }}
 {% endif %}
 run={{ run | quote }}
 port={{ given.port or "$((20000 + SLURM_JOB_ID % 10000))" }}
 export OMP_NUM_THREADS={{ job.run.train.threads }}
-{% set lone = " --kill-on-bad-exit=0 --no-kill" if job.gossip_between_nodes else " --kill-on-bad-exit=1" %}
+{% set lone = " --kill-on-bad-exit=0 --no-kill" if job.survives_node_loss else " --kill-on-bad-exit=1" %}
 step_options=(--export=ALL --cpus-per-task={{ cpus }}{{ lone if job.nodes > 1 }})
 start_torchrun() {
     exec {{ "python" if given.setup else python | quote }} -m torch.distributed.run \
@@ -71,7 +71,7 @@ run_is_finished() {
     [[ $summary -nt $run/launch.yaml ]] && grep -q '"interrupted": false' "$summary"
 }
 
-{% if job.gossip_between_nodes %}
+{% if job.survives_node_loss %}
 # With --no-kill SLURM only removes a failed node from the job. If this script ran there, nothing would pass on the
 # signal or requeue the job. So every node asks once a minute whether the batch host still belongs to the running job.
 export batch_host=$SLURMD_NODENAME
@@ -111,15 +111,15 @@ export -f run_is_finished batch_host_has_failed signal_if_batch_host_fails relea
 # shellcheck disable=SC2329  # called by the shells that srun starts
 # Runs on each node. The signal goes to the workers, which are children of torchrun: they save and end. torchrun
 # ignores the signal, which would end it at once, and ends after its workers.
-{% if job.gossip_between_nodes %}
+{% if job.survives_node_loss %}
 # Without workers torchrun would wait 300 s for the other nodes, also for one that has failed, and is killed.
 {% endif %}
 node() {
     (trap '' USR2; start_torchrun) &
     torchrun=$!
-{% set end = ' || kill -KILL "$torchrun" 2> /dev/null' if job.gossip_between_nodes else "" %}
+{% set end = ' || kill -KILL "$torchrun" 2> /dev/null' if job.survives_node_loss else "" %}
     trap 'pkill -USR2 -P "$torchrun"{{ end }}' USR2 TERM
-{% if job.gossip_between_nodes %}
+{% if job.survives_node_loss %}
     signal_if_batch_host_fails $$ &
     watcher=$!
     wait_for "$torchrun"

@@ -14,6 +14,7 @@ from gosgd.configs.atomic_files import private_folder
 from gosgd.configs.errors import UserError
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.methods.method_config import MethodConfig
+from gosgd.gossip.supervision import Supervision
 from gosgd.launch.cluster.control_characters import refuse_control_characters
 from gosgd.launch.errors import say
 from gosgd.launch.load_config import exchange_options, read, run_folder
@@ -62,14 +63,19 @@ class ClusterJob:
         return self.workers_per_node * self.run.train.shard
 
     @property
-    def gossip(self) -> bool:
-        """Whether a worker can restart while the others train."""
-        return self.method.gossips
+    def supervision(self) -> Supervision:
+        """How the processes of the exchange method are started and restarted."""
+        return self.method.supervision(self.run.exchange.method, self.exchange)
 
     @property
-    def gossip_between_nodes(self) -> bool:
-        """Whether messages cross the network, which needs the `cluster` extra."""
-        return self.gossip and self.nodes > 1
+    def network(self) -> str:
+        """What carries the weights between the nodes; see `Supervision.network`."""
+        return self.supervision.network if self.nodes > 1 else "none"
+
+    @property
+    def survives_node_loss(self) -> bool:
+        """Whether the other nodes train on if one fails."""
+        return self.nodes > 1 and self.supervision.survives_any_loss
 
     def describe(self) -> str:
         """First line of generated files."""
@@ -94,7 +100,7 @@ class ClusterJob:
             f"--max-restarts={self.run.run.restarts}",
             f"--rdzv-id={name}",
         ]
-        if self.method.collective:
+        if self.supervision.rendezvous == "c10d":
             endpoint = ["--rdzv-backend=c10d", f"--rdzv-endpoint={address}:{port}"]
             endpoint += [f"--local-addr={here}"] if here else []
             first = f",is_host={int(rank == 0)}" if here else ""

@@ -14,6 +14,7 @@ from gosgd.gossip.communication_matrices import Average, Schedule, WithPeer, mes
 from gosgd.gossip.methods import METHODS
 from gosgd.gossip.methods.method_comparison import Variant, variants
 from gosgd.gossip.methods.method_config import MethodConfig
+from gosgd.gossip.supervision import Supervision
 
 
 class PairwiseConfig(MethodConfig):
@@ -53,6 +54,11 @@ class Case:
     rho: float | None
     config: MethodConfig
     messages: float
+
+    def supervision(self) -> Supervision:
+        """Return how the processes of the live workers are started."""
+        assert self.live is not None
+        return METHODS.get(self.live).variant(self.config).supervision(self.method, self.config)
 
 
 def cases(given: argparse.Namespace) -> list[Case]:

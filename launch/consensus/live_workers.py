@@ -7,7 +7,6 @@ itself can wait.
 from __future__ import annotations
 
 import math
-import threading
 from collections.abc import Sequence
 
 import numpy as np
@@ -18,10 +17,8 @@ from torch import Tensor, nn
 from gosgd import gossip
 from gosgd.configs.errors import UserError
 from gosgd.gossip.analysis.simulator import Settings
-from gosgd.gossip.central.server import Server
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.methods import METHODS
 from gosgd.launch.consensus.cases import Case
 from gosgd.launch.consensus.results import Curve
 from gosgd.launch.worker_pool import WorkerPool, sigterm_raises
@@ -105,10 +102,8 @@ def measure(cases: Sequence[Case], settings: Settings) -> list[Curve]:
 
 
 def _measure(pool: WorkerPool, case: Case, settings: Settings) -> Curve:
-    assert case.live is not None
     directory = JobDirectory.create(settings.workers, settings.workers)
-    if METHODS.get(case.live).variant(case.config).has_server:
-        threading.Thread(target=Server(directory).run, name="gosgd-server", daemon=True).start()
+    case.supervision().serve_in_this_process(directory)
     try:
         pool.call("build", case, directory)
         made = [_error_and_workers(pool.call("step", step)) for step in range(settings.steps)]

@@ -113,9 +113,6 @@ def report(curves: list[Curve], live: list[Curve], settings: Settings) -> str:
     ]
     if live:
         lines.append(f"live: one run of {settings.workers} processes that step together with random gradients")
-    if any(curve.case.method == "downpour" for curve in live):
-        lines.append(
-            "downpour: a live worker fetches at the end of a step, after its own push; a simulated one at the start of"
-            " the next step, after all pushes"
-        )
+    notes = {curve.case.method: curve.case.config.live_difference for curve in live}
+    lines += [f"{method}: {note}" for method, note in notes.items() if note]
     return "\n".join(lines)

@@ -11,7 +11,6 @@ from pathlib import Path
 from gosgd.configs.errors import UserError
 from gosgd.gossip.analysis import expected_error
 from gosgd.gossip.analysis.simulator import Settings, compare
-from gosgd.gossip.methods import METHODS
 from gosgd.launch.consensus.cases import Case, cases
 from gosgd.launch.consensus.results import Curve, document, report, since
 from gosgd.launch.errors import DONE
@@ -35,9 +34,10 @@ def run(given: argparse.Namespace) -> int:
     add_working_directory_to_path()
     settings = _settings(given)
     chosen = cases(given)
-    waiting = [one.method for one in chosen if one.live and METHODS.get(one.live).variant(one.config).collective]
-    if given.slow > 1 and waiting:
-        raise UserError(f"--slow: got --methods {waiting[0]}, expected methods that do not wait for slow workers")
+    if given.slow > 1:
+        for case in chosen:
+            if case.live:
+                case.supervision().check_unequal_speeds()
     for path, kinds in ((given.plot, (".png", ".pdf", ".svg")), (given.json, ())):
         if path is not None and (kinds or path != "-"):
             _check_writable(Path(path), kinds)
