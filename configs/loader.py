@@ -15,7 +15,7 @@ from gosgd.configs.error_messages import components, problems
 from gosgd.configs.errors import ConfigError, clip, describe, suggestion
 from gosgd.configs.overrides import override
 from gosgd.configs.schema_base import Config
-from gosgd.configs.yaml_document import CORE_SCALARS, TAG, parse
+from gosgd.configs.yaml_document import CORE_SCALARS, MAX_BYTES, TAG, parse
 
 Schema = TypeVar("Schema", bound=Config)
 
@@ -116,7 +116,7 @@ def _read(source: str | Path) -> tuple[Path, bytes]:
         if name in recipes() and not path.is_file():
             path = recipe_path(name)
         with path.open("rb") as file:
-            text = file.read(_LARGEST + 1)
+            text = file.read(MAX_BYTES + 1)
     except (FileNotFoundError, NotADirectoryError):
         hint = suggestion(name, recipes())
         raise ConfigError(
@@ -127,13 +127,9 @@ def _read(source: str | Path) -> tuple[Path, bytes]:
     except (OSError, ValueError) as error:
         reason = error.strerror if isinstance(error, OSError) else error
         raise ConfigError(f"{clip(name, 300)}: got no access ({reason}), expected a readable file") from None
-    if len(text) > _LARGEST:
-        raise ConfigError(f"{clip(name, 300)}: got a file of more than 16 MiB, expected a YAML file")
+    if len(text) > MAX_BYTES:  # before decoding: such a file is something else, such as weights
+        raise ConfigError(f"{clip(name, 300)}: got a file of more than {MAX_BYTES >> 20} MiB, expected a YAML file")
     return path, text
-
-
-_LARGEST = 1 << 24
-"""Bytes of a configuration; larger files are something else, such as weights."""
 
 
 def _decode(path: Path, raw: bytes) -> str:

@@ -231,7 +231,7 @@ def test_an_absurdly_long_source_is_a_config_error() -> None:
 def test_a_file_as_large_as_weights_is_not_read_whole() -> None:
     with Path("model.safetensors").open("wb") as file:
         file.truncate(2**24 + 1)
-    with pytest.raises(ConfigError, match=r"model\.safetensors: got a file of more than 16 MiB, expected"):
+    with pytest.raises(ConfigError, match=r"model\.safetensors: got a file of more than 4 MiB, expected"):
         load("model.safetensors", [], Schema)
 
 
