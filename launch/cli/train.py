@@ -98,7 +98,7 @@ def _show(given: Namespace) -> int:
     from gosgd.launch.load_config import read
 
     if given.print_config and given.join is None:
-        print(dump(read(given.config, given.overrides, given.workers).config), end="")
+        print(dump(read(given.config, given.overrides, given.workers, given.resume).config), end="")
         return 0
     plan, _ = _planned(given)
     print(dump(plan.run) if given.print_config else f"{plan.describe()}\n", end="")
@@ -113,5 +113,5 @@ def _planned(given: Namespace) -> tuple[Plan, JobMembership]:
 
     if given.join is not None:
         return plan_to_join(given.join, 1 if given.workers is None else given.workers)
-    plan = make_plan(read(given.config, given.overrides, given.workers), given.resume)
+    plan = make_plan(read(given.config, given.overrides, given.workers, given.resume), given.resume)
     return plan, JobMembership(plan)

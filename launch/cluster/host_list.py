@@ -38,7 +38,7 @@ def run(hosts: str, config: str, overrides: Sequence[str], workers: int | None, 
         UserError: the configuration or the list is invalid, or this host is not in the list.
     """
     names, port = parse(hosts)
-    job = check_job(config, overrides, len(names), workers)
+    job = check_job(config, overrides, len(names), workers, resume=resume)
     train = ["-m", "gosgd", "train", config, *overrides]
     train += [] if resume == NOT_RESUMED else ["--resume", resume]
     address = f"[{names[0]}]" if ":" in names[0] and job.supervision.rendezvous == "c10d" else names[0]

@@ -111,7 +111,12 @@ class ClusterJob:
 
 
 def check_job(
-    config: str, overrides: Sequence[str], nodes: int, workers_per_node: int | None, gpus: int | None = None
+    config: str,
+    overrides: Sequence[str],
+    nodes: int,
+    workers_per_node: int | None,
+    gpus: int | None = None,
+    resume: str = "auto",
 ) -> ClusterJob:
     """Check a configuration for a number of nodes and workers.
 
@@ -121,13 +126,14 @@ def check_job(
         nodes: number of nodes.
         workers_per_node: for nodes without GPUs; `run.workers` if neither this nor `gpus` is given.
         gpus: GPUs per node, with one worker for every `train.shard` of them.
+        resume: see `gosgd train`; the jobs of SLURM and Kubernetes always have `auto`.
 
     Raises:
         UserError: the configuration is invalid, or does not allow this number of workers.
     """
     if nodes < 1:
         raise UserError(f"got {nodes} nodes, expected 1 or more")
-    run = read(config, overrides).config
+    run = read(config, overrides, resume=resume).config
     if gpus is not None:
         workers_per_node, rest = divmod(gpus, run.train.shard)
         if rest:
@@ -136,7 +142,7 @@ def check_job(
         workers_per_node = run.run.workers
     if workers_per_node < 1:
         raise UserError(f"got {workers_per_node} workers on a node, expected 1 or more")
-    loaded = read(config, overrides, nodes * workers_per_node)
+    loaded = read(config, overrides, nodes * workers_per_node, resume)
     method, exchange = exchange_options(loaded)
     return ClusterJob(loaded, method, exchange, nodes, workers_per_node, gpus is not None)
 

@@ -19,6 +19,7 @@ from gosgd.gossip.transports.remote.nixl import check_installed
 from gosgd.gossip.transports.rendezvous import PATIENCE_S, Hosts
 from gosgd.launch.job.plan import Plan
 from gosgd.launch.load_config import read
+from gosgd.launch.stored_settings import assignment
 from gosgd.trainers.config import Run
 from gosgd.trainers.run_directory import RunDirectory, packages
 
@@ -78,7 +79,10 @@ def _prepare(
     directory: RunDirectory, plan: dict[str, Any], config: str, overrides: Sequence[str], workers: int
 ) -> None:
     """Compare configuration and package versions, and create the run directory if the hosts do not share it."""
-    loaded = read(config, overrides, workers)
+    if plan["resume"]:  # as on worker 0's host, the keys that are not set have their stored values
+        loaded = read(config, [*overrides, assignment("run.dir", plan["directory"])], workers, "auto")
+    else:
+        loaded = read(config, overrides, workers)
     _check_transport(loaded.config)
     for name, version in plan["versions"].items():
         here = packages()[name]

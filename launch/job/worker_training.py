@@ -101,7 +101,7 @@ def _train_as_rank_0(job: Job, config: str, overrides: Sequence[str], resume: st
     rejoins = job.hosts is not None and job.hosts.has("verdict")  # the workers of other hosts continue the job
     try:
         with convert_path_errors():
-            loaded = read(config, overrides, job.workers)
+            loaded = read(config, overrides, job.workers, resume)
             if restarted and resume == NOT_RESUMED and (first := run_folder(loaded, resume) / RESOLVED).exists():
                 resume = str(first.parent)  # torchrun restarts all workers together: they continue this job
             plan = make_plan(loaded, resume, here=len(job.local_ranks), job=job.directory)

@@ -9,8 +9,11 @@ import yaml
 from support.stored_runs import RUNS, STORED, copy_of
 
 from gosgd.configs import loader
+from gosgd.configs.errors import UserError
 from gosgd.configs.loader import dump, flatten
 from gosgd.launch.cli.main import main
+from gosgd.launch.cluster.torchrun import check_job
+from gosgd.launch.job import config_agreement
 from gosgd.launch.job.plan import make_plan
 from gosgd.launch.load_config import read
 
@@ -142,3 +145,27 @@ def test_a_configuration_from_a_pipe_is_read_only_once():
     os.close(writer)
     with os.fdopen(reader):
         assert resumed(f"/dev/fd/{reader}").exchange.peers == "uniform"
+
+
+def test_the_printed_configuration_is_that_of_the_resumed_run(capsys):
+    copy_of("8fae1bd/gosgd_events")
+    assert main(["train", "digits", "optimizer.beta1=0.8", "--resume", "run", "--print-config"]) == 0
+    printed = flatten(yaml.safe_load(capsys.readouterr().out))
+    assert (printed["exchange.peers"], printed["optimizer.beta1"]) == ("uniform", 0.8)
+
+
+def test_a_job_on_a_cluster_has_the_stored_settings():
+    copy_of("8fae1bd/gosgd")
+    job = check_job("digits", ["run.dir=run", "train.steps=20"], 1, None)
+    assert changes("8fae1bd/gosgd", job.run) == {"train.steps": 20}
+
+
+def test_other_hosts_agree_to_the_stored_settings():
+    run = copy_of("8fae1bd/persyn")
+    plan = make_plan(read("digits_persyn", ["train.steps=20"], 2), "run")
+    proposal = {"config": dump(plan.run), "versions": {}, "directory": str(run.absolute()), "resume": True}
+    plan.directory.prepare(plan.loaded, 2)
+    plan.directory.release()
+    config_agreement._prepare(plan.directory, proposal, "digits_persyn", ["train.steps=20"], 2)
+    with pytest.raises(UserError, match=r"train\.steps: got 30 on this host and 20"):
+        config_agreement._prepare(plan.directory, proposal, "digits_persyn", ["train.steps=30"], 2)
