@@ -26,6 +26,7 @@ if TYPE_CHECKING:
         consensus_error,
         consensus_of,
     )
+    from gosgd.trainers.optim.muon import MuonAdamW
 
 __version__ = "0.2.0"
 
@@ -38,6 +39,7 @@ __all__ = [
     "GoSGD",
     "Job",
     "MatrixExchange",
+    "MuonAdamW",
     "NoExchange",
     "PerSyn",
     "attach",
@@ -53,6 +55,8 @@ def __getattr__(name: str) -> Any:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     if name == "regularizers":
         return importlib.import_module("gosgd.regularizers")
+    if name == "MuonAdamW":
+        return importlib.import_module("gosgd.trainers.optim").MuonAdamW
     return getattr(importlib.import_module("gosgd.gossip"), name)
 
 

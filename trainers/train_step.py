@@ -80,7 +80,7 @@ class LocalTrainer:
         groups: list[dict[str, Any]] = [{"params": list(bare.parameters())}]
         if learned:  # parameters of regularizers have no weight decay
             groups.append({"params": learned, "weight_decay": 0.0})
-        self.optimizer = optimizers.build(run.optimizer, groups if learned else groups[0]["params"])
+        self.optimizer = optimizers.build(run.optimizer, groups if learned else groups[0]["params"], bare)
         self._initial_options = optimizers.options_of(self.optimizer)
         self._wrapped = model
         self.model = compiled(model, run.train.compile)

@@ -12,7 +12,7 @@ from typing import Any, Literal
 
 import torch
 from pydantic import ValidationInfo, field_validator
-from torch import Tensor
+from torch import Tensor, nn
 from torch.optim import SGD, Adam, AdamW, Optimizer
 
 from gosgd.configs.component_registry import Custom, Registry
@@ -53,6 +53,10 @@ class OptimizerConfig(Config):
     weight_decay: float = Field(0.0, ge=0)
     decay: Literal["all", "weights"] = "all"
     schedule: AnySchedule = ConstantConfig()
+
+    def split(self, groups: list[Group], model: nn.Module) -> list[Group]:
+        """Split parameter groups further, if the optimizer treats the layers of the model differently."""
+        return groups
 
 
 class SgdConfig(OptimizerConfig):
@@ -148,9 +152,8 @@ def parameter_groups(
     Raises:
         UserError: there is no trainable parameter.
     """
-    given: list[Any] = list(parameters)
     groups: list[Group] = []
-    for entry in given if given and isinstance(given[0], dict) else [{"params": given}]:
+    for entry in _as_groups(parameters):
         group: Group = dict(entry)
         trained = [tensor for tensor in group.pop("params") if tensor.requires_grad]
         if "weight_decay" in group or decay == "all":
@@ -164,19 +167,30 @@ def parameter_groups(
     return groups
 
 
-def build(config: OptimizerConfig | Custom, parameters: Iterable[Tensor] | Iterable[Group]) -> Optimizer:
+def _as_groups(parameters: Iterable[Tensor] | Iterable[Group]) -> list[Group]:
+    given: list[Any] = list(parameters)
+    return given if given and isinstance(given[0], dict) else [{"params": given}]
+
+
+def build(
+    config: OptimizerConfig | Custom, parameters: Iterable[Tensor] | Iterable[Group], model: nn.Module | None = None
+) -> Optimizer:
     """Build the optimizer of the parameters that require a gradient.
 
     Args:
         config: options of a registered optimizer, or of a custom class, which is called with `parameters` and the
             options. The schedule is applied by `LearningRate`.
         parameters: tensors or parameter groups.
+        model: of the parameters. `muon` finds the hidden matrices in it; without it, it has only those of groups with
+            `"muon": True`.
 
     Raises:
         UserError: there is no trainable parameter, or the custom class cannot be imported or called, is not a torch
             optimizer, or needs a closure.
     """
     if isinstance(config, OptimizerConfig):
+        if model is not None:
+            parameters = config.split(_as_groups(parameters), model)
         groups = parameter_groups(parameters, config.weight_decay, config.decay)
         return _with_momentum_buffers(OPTIMIZERS.get(config.name)(config, groups))
     return _with_momentum_buffers(_custom(config, parameters))
@@ -227,8 +241,11 @@ def options_of(optimizer: Optimizer) -> list[dict[str, Any]]:
 
 
 def _groups_of(state: dict[str, Any]) -> list[Any]:
-    """Parameter numbers of each group; empty if a custom optimizer has another form of state."""
-    return [group["params"] for group in state.get("param_groups", [])]
+    """Parameter numbers of each group; empty if a custom optimizer has another form of state.
+
+    The numbers show only the size of a group, so a group that was selected by name has the names, too.
+    """
+    return [(group["params"], group.get("selected")) for group in state.get("param_groups", [])]
 
 
 def _shard_state(optimizer: Optimizer, saved: dict[str, Any]) -> dict[str, Any]:

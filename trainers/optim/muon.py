@@ -1,0 +1,238 @@
+"""Muon for the hidden matrices and AdamW for the other parameters, in one optimizer."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable, Sequence
+from typing import Any, Literal
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.optim.adamw import adamw
+
+from gosgd.configs.errors import UserError
+from gosgd.configs.schema_base import Field
+from gosgd.gossip.sharded_replicas import is_sharded, like, local_part
+from gosgd.trainers.optim.hidden_matrices import hidden_matrices
+from gosgd.trainers.optim.optimizers import OPTIMIZERS, AdamWConfig, Group, fusable, parameter_groups
+from gosgd.trainers.optim.orthogonalization import batches_of, iteration_dtype, orthogonalize
+
+_log = logging.getLogger("gosgd")
+_ADAMW_RMS = 0.2
+"""Typical root mean square of an update of AdamW at a learning rate of 1."""
+
+
+class MuonAdamW(Optimizer):
+    """Muon (Jordan et al. 2024) for the matrices of a model's hidden layers, and AdamW for its other parameters.
+
+    A matrix W with the gradient G changes as in `torch.optim.Muon` with `adjust_lr_fn="match_rms_adamw"`:
+
+        M ← momentum · M + (1 − momentum) · G
+        O ← (1 − momentum) · G + momentum · M, orthogonalized
+        W ← (1 − lr · weight_decay) · W − lr · 0.2 · √max(rows, columns) · O
+
+    This update has about the size of AdamW's (Liu et al. 2025), so both parts share `lr` and `weight_decay`.
+    Embeddings, the output layer, convolutions, the factors of LoRA, biases and normalizations belong to AdamW.
+
+    Args:
+        model: the model, after `fully_shard` if it is sharded. Or parameter groups: those with `"muon": True` contain
+            the matrices for Muon.
+        lr: learning rate.
+        betas: decays of AdamW's moving averages of the gradient and of its square.
+        eps: added to AdamW's denominator.
+        weight_decay: factor of the decoupled weight decay.
+        decay: parameters with weight decay: `all`, or only `weights`, which have two or more dimensions.
+        momentum: decay of Muon's moving average M.
+        adamw_lr_factor: factor on `lr` for the parameters of AdamW.
+        exclude: names of further parameters or modules of the model for AdamW; `*` stands for any characters.
+
+    Raises:
+        UserError: an option is out of range, a name in `exclude` matches nothing, or no parameter is trained.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module | Sequence[Group],
+        lr: float = 1e-3,
+        *,
+        betas: tuple[float, float] = (0.9, 0.999),
+        eps: float = 1e-8,
+        weight_decay: float = 0.01,
+        decay: Literal["all", "weights"] = "all",
+        momentum: float = 0.95,
+        adamw_lr_factor: float = 1.0,
+        exclude: Sequence[str] = (),
+    ) -> None:
+        factors = {"lr": lr, "eps": eps, "weight_decay": weight_decay, "adamw_lr_factor": adamw_lr_factor}
+        _check_below(math.inf, factors)
+        _check_below(1, {"betas[0]": betas[0], "betas[1]": betas[1], "momentum": momentum})
+        if decay not in ("all", "weights"):
+            raise UserError(f"got decay={decay!r}, expected 'all' or 'weights'")
+        groups = parameter_groups(_given_groups(model, exclude), weight_decay, decay)
+        fused = fusable(groups, sharded=True)
+        super().__init__(groups, {**factors, "betas": betas, "momentum": momentum, "muon": False, "fused": fused})
+        # The GradScaler then leaves it to `step` to skip an overflow, and does not wait for the device.
+        self._step_supports_amp_scaling = fused
+
+    def add_param_group(self, param_group: Group) -> None:
+        """Add parameters for AdamW, or for Muon if the group has `"muon": True`."""
+        super().add_param_group(param_group)
+        added = self.param_groups[-1]
+        shapes = [tuple(parameter.shape) for parameter in added["params"] if parameter.ndim != 2]
+        if added["muon"] and shapes:
+            self.param_groups.pop()
+            raise UserError(f"got a parameter of shape {shapes[0]} in a group for Muon, expected only matrices")
+
+    @torch.no_grad()
+    def step(self, closure: Callable[[], Any] | None = None) -> Any:
+        """Update the parameters that have a gradient; returns the result of `closure`, if given."""
+        loss = None
+        if closure is not None:
+            with torch.enable_grad():
+                loss = closure()
+        scale, overflow = getattr(self, "grad_scale", None), getattr(self, "found_inf", None)  # set by GradScaler
+        for group in self.param_groups:
+            parameters = [parameter for parameter in group["params"] if parameter.grad is not None]
+            if any(parameter.grad.is_sparse for parameter in parameters):
+                raise UserError("got a sparse gradient, expected dense ones for Muon and AdamW; set sparse=False")
+            update = self._update_with_muon if group["muon"] else self._update_with_adamw
+            update(group, parameters, scale, overflow)
+        return loss
+
+    def _update_with_muon(
+        self, group: Group, matrices: list[Tensor], scale: Tensor | None, overflow: Tensor | None
+    ) -> None:
+        for batch in batches_of(matrices):
+            dtype = iteration_dtype(batch[0].device)
+            directions = [self._direction(matrix, group["momentum"], scale, overflow).to(dtype) for matrix in batch]
+            updates = orthogonalize(torch.stack([_whole(direction) for direction in directions]))
+            shrinkage = group["lr"] * group["weight_decay"]
+            if overflow is not None:
+                applied = overflow.to(updates.device) == 0
+                updates = updates * applied
+                shrinkage = shrinkage * applied
+            rate = group["lr"] * _ADAMW_RMS * math.sqrt(max(batch[0].shape))
+            for matrix, update in zip(batch, updates, strict=True):
+                local_part(matrix).mul_(1 - shrinkage).sub_(local_part(like(matrix, update)), alpha=rate)
+
+    def _direction(self, matrix: Tensor, momentum: float, scale: Tensor | None, overflow: Tensor | None) -> Tensor:
+        """Add the gradient to the moving average, and return their combination as in Nesterov momentum."""
+        state = self.state[matrix]
+        if not state:
+            state["momentum_buffer"] = torch.zeros_like(matrix)
+        average: Tensor = state["momentum_buffer"]
+        gradient = matrix.grad
+        assert gradient is not None
+        local = local_part(gradient)
+        if scale is not None:
+            local.div_(scale.to(local.device))
+        if overflow is not None:  # a gradient that equals the average does not change it
+            local.copy_(torch.where(overflow.to(local.device) == 0, local, local_part(average)))
+        average.lerp_(gradient, 1 - momentum)
+        return gradient.lerp(average, momentum)
+
+    def _update_with_adamw(
+        self, group: Group, parameters: list[Any], scale: Tensor | None, overflow: Tensor | None
+    ) -> None:
+        states = [self.state[parameter] for parameter in parameters]
+        for parameter, state in zip(parameters, states, strict=True):
+            if not state:
+                state["step"] = torch.zeros(
+                    (), dtype=torch.float32, device=parameter.device if group["fused"] else "cpu"
+                )
+                state["exp_avg"] = torch.zeros_like(parameter)
+                state["exp_avg_sq"] = torch.zeros_like(parameter)
+        # The function and not the class, whose `step` would call the global hooks of optimizers a second time.
+        adamw(
+            parameters,
+            [parameter.grad for parameter in parameters],
+            [state["exp_avg"] for state in states],
+            [state["exp_avg_sq"] for state in states],
+            [],
+            [state["step"] for state in states],
+            fused=group["fused"] or None,  # None: torch's foreach kernels on GPUs
+            grad_scale=scale,
+            found_inf=overflow,
+            has_complex=any(parameter.is_complex() for parameter in parameters),
+            amsgrad=False,
+            beta1=group["betas"][0],
+            beta2=group["betas"][1],
+            lr=group["lr"] * group["adamw_lr_factor"],
+            weight_decay=group["weight_decay"],
+            eps=group["eps"],
+            maximize=False,
+        )
+
+
+def _whole(tensor: Any) -> Tensor:
+    """All of a tensor; every rank must call this for a sharded one."""
+    whole: Tensor = tensor.full_tensor() if is_sharded(tensor) else tensor
+    return whole
+
+
+def _check_below(limit: float, options: dict[str, float]) -> None:
+    for name, value in options.items():
+        if not 0 <= value < limit:
+            raise UserError(f"got {name}={value}, expected 0 <= {name} < {limit}")
+
+
+def _given_groups(model: nn.Module | Sequence[Group], exclude: Sequence[str]) -> list[Group]:
+    """The groups that the first argument of `MuonAdamW` stands for."""
+    if isinstance(model, nn.Module):
+        patterns = [exclude] if isinstance(exclude, str) else exclude
+        return _split([{"params": list(model.parameters())}], model, patterns)
+    groups = list(model)
+    if not all(isinstance(group, dict) for group in groups):
+        raise UserError("got parameters, expected the model, whose layers show which matrices are hidden; pass `model`")
+    if exclude:
+        raise UserError(f"got exclude={exclude!r} with parameter groups, which have no names, expected a model")
+    return groups
+
+
+def _split(groups: list[Group], model: nn.Module, exclude: Sequence[str]) -> list[Group]:
+    """Move the hidden matrices of a model from the groups into a first group for Muon, and log the result."""
+    hidden = hidden_matrices(model, exclude)
+    matrices = set(hidden.values())
+    others = [group | {"params": [one for one in group["params"] if one not in matrices]} for group in groups]
+    trained = [parameter for group in others for parameter in group["params"] if parameter.requires_grad]
+    _log.log(
+        logging.INFO if hidden else logging.WARNING,
+        f"muon: Muon updates {len(hidden)} hidden matrices with {sum(map(torch.numel, matrices)):,} parameters, AdamW"
+        f" {len(trained)} tensors with {sum(map(torch.numel, trained)):,}",
+    )
+    return [{"params": list(hidden.values()), "muon": True, "selected": list(hidden)}, *others]
+
+
+class MuonConfig(AdamWConfig):
+    """Options of `muon`, see `gosgd.MuonAdamW`; `beta1`, `beta2` and `eps` are those of AdamW.
+
+    Args:
+        momentum: decay of Muon's moving average of the gradient.
+        adamw_lr_factor: factor on `lr` for the parameters of AdamW.
+        exclude: names of further parameters or modules for AdamW, such as `blocks.0`; `*` stands for any characters.
+    """
+
+    name: Literal["muon"] = "muon"  # type: ignore[assignment]
+    momentum: float = Field(0.95, ge=0, lt=1)
+    adamw_lr_factor: float = Field(1.0, gt=0)
+    exclude: list[str] = Field([])
+
+    def split(self, groups: list[Group], model: nn.Module) -> list[Group]:
+        """Move the hidden matrices into a group for Muon."""
+        return _split(groups, model, self.exclude)
+
+
+@OPTIMIZERS.register(MuonConfig)
+def muon(config: MuonConfig, groups: list[Group]) -> Optimizer:
+    """Muon (Jordan et al. 2024) for the matrices of hidden layers, and AdamW for the other parameters."""
+    return MuonAdamW(
+        groups,
+        config.lr,
+        betas=(config.beta1, config.beta2),
+        eps=config.eps,
+        weight_decay=config.weight_decay,
+        momentum=config.momentum,
+        adamw_lr_factor=config.adamw_lr_factor,
+    )
