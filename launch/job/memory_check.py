@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from gosgd.configs.errors import UserError
 from gosgd.configs.patches import patch
@@ -32,20 +32,21 @@ _GROUPS, _OWN_GROUPS = Path("/sys/fs/cgroup"), Path("/proc/self/cgroup")
 
 
 def memory_per_worker(
-    run: Run, exchange: MethodConfig, flat: FlatParameters, parameters: Iterable[Tensor]
+    run: Run, exchange: MethodConfig, flat: FlatParameters, parameters: Iterable[Tensor], model: nn.Module | None = None
 ) -> dict[str, int]:
     """Bytes of each component, without activations and data.
 
     `evaluation` is the published weights, for which gossip workers reserve memory at the start. The worker that
     evaluates needs two more vectors.
     `checkpoint` is the copy that is written while the training continues.
+    `optimizer` is an upper bound for `muon` without the `model`, because hidden matrices need less than the others.
     """
     vector = flat.vector.nbytes
     blocks = exchange.blocks_of(flat.dimension)
     parameters = list(parameters)
     trained = [parameter for parameter in parameters if parameter.requires_grad]
     frozen = sum(parameter.nbytes for parameter in parameters if parameter not in flat)
-    optimizer = _optimizer_state(run, trained)
+    optimizer = _optimizer_state(run, trained, model)
     publishes = run.run.eval_every or exchange.message_slots(flat.dimension)
     return {
         "weights": vector,
@@ -58,13 +59,15 @@ def memory_per_worker(
     }
 
 
-def _optimizer_state(run: Run, trained: Iterable[Tensor]) -> int:
+def _optimizer_state(run: Run, trained: Iterable[Tensor], model: nn.Module | None = None) -> int:
     """Bytes of the optimizer's state after a step with parameters that have no memory."""
-    parameters = [torch.empty_like(parameter, device="meta").requires_grad_() for parameter in trained]
-    for parameter in parameters:
-        parameter.grad = torch.empty_like(parameter)
+    groups = [{"params": list(trained)}]
+    if model is not None and isinstance(run.optimizer, optimizers.OptimizerConfig):
+        groups = run.optimizer.split(groups, model)
+    groups = [group | {"params": list(map(_without_memory, group["params"]))} for group in groups]
+    parameters = [parameter for group in groups for parameter in group["params"]]
     try:
-        optimizer = optimizers.build(run.optimizer, parameters)
+        optimizer = optimizers.build(run.optimizer, groups if len(groups) > 1 else parameters)
         _keep_off_gpu(optimizer)
         optimizer.step()
     except UserError:
@@ -73,6 +76,13 @@ def _optimizer_state(run: Run, trained: Iterable[Tensor]) -> int:
         return 2 * sum(parameter.nbytes for parameter in parameters)
     values = [value for state in optimizer.state.values() for value in state.values()]
     return sum(value.nbytes for value in values if isinstance(value, Tensor))
+
+
+def _without_memory(parameter: Tensor) -> Tensor:
+    """A parameter of the same shape on the meta device, with a gradient."""
+    empty = torch.empty_like(parameter, device="meta").requires_grad_()
+    empty.grad = torch.empty_like(empty)
+    return empty
 
 
 def _keep_off_gpu(optimizer: torch.optim.Optimizer) -> None:

@@ -12,6 +12,7 @@ import gosgd
 from gosgd import MuonAdamW
 from gosgd.configs import load
 from gosgd.configs.errors import UserError
+from gosgd.launch.job.memory_check import _optimizer_state
 from gosgd.trainers.config import Run
 from gosgd.trainers.models.gpt import Gpt, GptConfig
 from gosgd.trainers.optim import orthogonalization
@@ -217,3 +218,14 @@ def test_an_override_replaces_muon_by_another_optimizer(name, tmp_path):
 
 def test_muon_has_every_option_of_adamw_with_its_default():
     assert MuonConfig().model_dump().items() >= (AdamWConfig().model_dump() | {"name": "muon"}).items()
+
+
+def test_the_memory_estimate_equals_the_state_after_a_step(tmp_path):
+    (tmp_path / "run.yaml").write_text(RECIPE)
+    run = load(tmp_path / "run.yaml", ["optimizer.exclude=[blocks.0]"], Run).config
+    model = small_gpt()
+    optimizer = build(run.optimizer, model.parameters(), model)
+    train(model, optimizer)
+    used = sum(value.nbytes for state in optimizer.state.values() for value in state.values())
+    assert _optimizer_state(run, model.parameters(), model) == used
+    assert _optimizer_state(run, model.parameters()) > used
