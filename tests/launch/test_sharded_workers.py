@@ -40,6 +40,14 @@ def test_a_sharded_worker_equals_a_whole_one_also_if_it_resumes_with_other_shard
     assert job_directories() == []
 
 
+def test_muon_orthogonalizes_whole_matrices_in_a_sharded_worker(job):
+    given = ["model.hidden=[17, 17, 17]", "optimizer={name: muon, lr: 0.01}", "train.clip=1", "--workers=1"]
+    train(*given, "train.steps=6", "run.dir=whole")
+    train(*given, "train.steps=3", "run.dir=parts")
+    train(*given, "train.steps=6", "run.dir=parts", "train.shard=2", "--resume=auto")
+    assert_close(job / "whole", job / "parts")
+
+
 ADAPTER = """
 from torch import nn
 

@@ -112,6 +112,19 @@ def test_a_run_stopped_by_a_signal_goes_on_to_the_bit(source, monkeypatch, metho
     assert torch.equal(whole, parts)
 
 
+@pytest.mark.parametrize("method", METHODS)
+def test_muon_goes_on_to_the_bit_after_a_signal(source, monkeypatch, method):
+    optimizer = "optimizer={name: muon, lr: 0.01, decay: weights, schedule: {name: cosine, warmup: 2}}"
+    given = [f"exchange={METHODS[method]}", optimizer, "train.clip=1", "train.steps=10"]
+    whole, _ = alone(source, "whole", *given)
+    with monkeypatch.context() as patch:
+        signal_at(patch, 3, signal.SIGTERM)
+        alone(source, "parts", *given)
+    assert last_steps(source.parent / "parts", [0]) == [4]
+    parts, _ = alone(source, "parts", *given, resume=True)
+    assert torch.equal(whole, parts)
+
+
 def test_regularizers_go_on_to_the_bit_after_a_signal(source, monkeypatch):
     whole, expected = alone(source, "whole", REGULARIZERS)
     with monkeypatch.context() as patch:
