@@ -88,7 +88,8 @@ def leave(queue: MessageQueue, step: int) -> bool | None:
     heir = _choose_heir(queue, expected)
     if heir is not None:
         for block, mass in enumerate(queue.masses):
-            queue.push(heir, mass, step, block)
+            # No later step would correct a rounding error in the final model.
+            queue.push(heir, mass, step, block, exact=True)
     return None
 
 

@@ -190,11 +190,14 @@ class MessageQueue:
 
     # ---- sending
 
-    def push(self, peer: Peer, shares: int, step: int, block: int = 0, copies: Copies | None = None) -> bool:
+    def push(
+        self, peer: Peer, shares: int, step: int, block: int = 0, copies: Copies | None = None, exact: bool = False
+    ) -> bool:
         """Send one block of the weights with `shares` of its mass.
 
         Args:
             copies: messages since the last change of the weights, whose slots can be used again. This one is added.
+            exact: whether the weights must not be rounded. Those for a joining peer never are.
 
         Returns:
             False if the message was skipped and the mass kept: there are no shares to send, the peer has not read the
@@ -210,7 +213,7 @@ class MessageQueue:
             return False
         if copies is None:
             copies = {}
-        place = self._place(peer, block, copies)
+        place = self._place(peer, block, copies, exact)
         if place is None:
             self.counters.skipped_no_slot += counted
             return False
@@ -228,9 +231,9 @@ class MessageQueue:
         self._completions.add(event, partial(self._announce, message))
         return True
 
-    def _place(self, peer: Peer, block: int, copies: Copies) -> _Place | None:
+    def _place(self, peer: Peer, block: int, copies: Copies, exact: bool) -> _Place | None:
         """Find the slot for a message. If all slots are occupied, one is added and this message is skipped."""
-        exact = peer.state() == State.JOINING
+        exact = peer.state() == State.JOINING or exact
         copy = copies.get(block)
         if copy is not None and self.transport.slot_word(copy.slot, exact, peer.member) == copy.location:
             return _Place(copy.slot, copy.location, filled=True)
