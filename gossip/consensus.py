@@ -9,10 +9,12 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from gosgd.gossip.transports.int8_format import GROUP
+
 _PIECE = 1 << 18
 """Elements of each worker that are compared at a time."""
-_BLOCK, _BLOCKS = 64, 64
-"""Length and number of the blocks in a sample of coordinates."""
+_BLOCK, _BLOCKS = GROUP, 64
+"""Length and number of the blocks in a sample of coordinates. A block has one scale in an int8 message."""
 _LATEST = 64
 """Largest number of distances that wait on the device; older ones would have no weight."""
 
@@ -65,9 +67,13 @@ class OnlineEstimate:
         self._next = 0
         self._pending: deque[Tensor] = deque(maxlen=_LATEST)
 
-    def observe(self, own: Tensor, received: Tensor) -> None:
-        """Measure one message before it is merged, without waiting for the device; both [D] on one device."""
-        distance = self._distance(own, received)
+    def observe(self, own: Tensor, received: Tensor, scales: Tensor | None = None) -> None:
+        """Measure one message before it is merged, without waiting for the device; both [D] on one device.
+
+        Args:
+            scales: [D / GROUP, 1], if `received` holds the values of an int8 message.
+        """
+        distance = self._distance(own, received, scales)
         if distance.device.type == "cpu":
             self._add(float(distance))
         else:
@@ -83,9 +89,11 @@ class OnlineEstimate:
             self._add(float(self._pending.popleft()))
         return self._mean / self._weight * (workers - 1) / 2 if self._weight and workers > 1 else None
 
-    def _distance(self, own: Tensor, received: Tensor) -> Tensor:
+    def _distance(self, own: Tensor, received: Tensor, scales: Tensor | None) -> Tensor:
         rows = own.numel() // _BLOCK
         if rows <= _BLOCKS:
+            if scales is not None:
+                received = (received.view(rows, _BLOCK) * scales).flatten()
             return (own - received).float().square().sum()
         if self._next == len(self._draws):  # one draw takes as long as the gather, so draw a thousand samples at a time
             draws = torch.randint(rows, (1000, _BLOCKS), generator=self._generator)
@@ -95,5 +103,8 @@ class OnlineEstimate:
             self._next = 0
         sample = self._draws[self._next]
         self._next += 1
-        gap = own[: rows * _BLOCK].view(rows, _BLOCK)[sample] - received[: rows * _BLOCK].view(rows, _BLOCK)[sample]
+        theirs = received[: rows * _BLOCK].view(rows, _BLOCK)[sample]
+        if scales is not None:
+            theirs = theirs * scales[sample]
+        gap = own[: rows * _BLOCK].view(rows, _BLOCK)[sample] - theirs
         return gap.float().square().sum() * (own.numel() / gap.numel())

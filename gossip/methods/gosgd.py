@@ -10,6 +10,7 @@ import math
 import random
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 from weakref import WeakSet
 
@@ -53,6 +54,7 @@ class GoSGD(Exchange):
         memory = self.options.memory
         slots = self.options.message_slots(self.flat.dimension)
         spec = self._vector_spec(slots, WIRES[self.options.wire_dtype])
+        spec = replace(spec, buffers=self.flat.dimension - self.flat.parameter_size)
         gpu_memory = memory == "device" or (memory == "auto" and job.hosts is None)
         ipc = ipc_of(self.flat.vector) if gpu_memory else None
         if job.hosts is None:
@@ -65,9 +67,10 @@ class GoSGD(Exchange):
         self.queue = MessageQueue(self.transport, self.initial, self._write, self._merge, self.options.patience)
         self._masses = self.queue.masses
         spec = self.transport.spec
-        self._copier = WeightCopier(self.flat, self.seed, parts=[spec.part(block) for block in range(spec.blocks)])
+        parts = [spec.part(block) for block in range(spec.blocks)]
+        self._copier = WeightCopier(self.flat, self.seed, parts=parts, worker=self.me)
         self._generator = random.Random(repr((self.seed, *self.me)))
-        self._bytes = self.options.message_bytes(self.flat.dimension, self.flat.vector.dtype)
+        self._bytes = spec.message_bytes()
         self._optimizers: WeakSet[Optimizer] = WeakSet()
         self._pushes = self._policy(ByteBudget(self.options.max_bandwidth, self._bytes))
 

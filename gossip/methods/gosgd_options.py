@@ -15,8 +15,9 @@ from gosgd.gossip.membership.member import MAX_BLOCKS
 from gosgd.gossip.methods.gosgd_simulation import AdaptiveGossipSimulation, GossipSimulation
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.queue.peer_selection import ADAPTIVE, UNIFORM, Chooser, check_peers, chooser
+from gosgd.gossip.transports.vector_layout import VectorSpec
 
-WIRES = {"float32": None, "float16": torch.float16, "bfloat16": torch.bfloat16}
+WIRES = {"float32": None, "float16": torch.float16, "bfloat16": torch.bfloat16, "int8": torch.int8}
 _MOST_RHO = 64.0
 
 
@@ -38,8 +39,9 @@ class GoSGDConfig(MethodConfig):
             to 8 for large ones. More blocks use less memory.
         patience: steps after which a peer with an unread message is no longer chosen.
         start_timeout_s: longest wait for the other workers' processes at the start.
-        wire_dtype: precision of the weights in messages; `float32` does not round. The first message to a joining
-            worker is never rounded, and merging uses the model's own precision. `float16` limits values to 65,504.
+        wire_dtype: precision of the weights in messages; `float32` does not round, and `int8` rounds without bias to
+            about a quarter of its bytes. Messages to a joining worker and from a leaving one are never rounded, and
+            merging uses the model's own precision. `float16` limits values to 65,504.
         max_bandwidth: bytes per second that a worker may send. Messages above the limit are skipped and their mass is
             kept. Messages to joining workers and those at the end are always sent.
         leave_host: with `hierarchical` peers, the probability that a message goes to another host. With more messages
@@ -56,7 +58,7 @@ class GoSGDConfig(MethodConfig):
     blocks: int = Field(default=0, ge=0, le=MAX_BLOCKS)
     patience: int = Field(default=50, ge=1)
     start_timeout_s: float = Field(default=120.0, gt=0)
-    wire_dtype: Literal["float32", "float16", "bfloat16"] = "float32"
+    wire_dtype: Literal["float32", "float16", "bfloat16", "int8"] = "float32"
     max_bandwidth: float | None = Field(default=None, gt=0)
     leave_host: float = Field(default=0.1, ge=0, le=1)
     memory: Literal["auto", "device", "host"] = "auto"
@@ -105,9 +107,10 @@ class GoSGDConfig(MethodConfig):
         """Return the most exchanges of a worker per step, which is one with every other worker."""
         return 1.0 if self.peers == ADAPTIVE else min(float(workers - 1), _MOST_RHO)
 
-    def message_bytes(self, dimension: int, dtype: torch.dtype) -> int:
-        """Return the bytes of a message with weights of D elements."""
-        return super().message_bytes(dimension, WIRES[self.wire_dtype] or dtype)
+    def message_bytes(self, dimension: int, dtype: torch.dtype, buffers: int = 0) -> int:
+        """Return the bytes of a message with weights of D elements, of which the last `buffers` are buffers."""
+        wire_dtype, blocks = WIRES[self.wire_dtype], self.blocks_of(dimension)
+        return VectorSpec(dimension, dtype, wire_dtype=wire_dtype, blocks=blocks, buffers=buffers).message_bytes()
 
     def exchanges(self, workers: int) -> Schedule:
         """Return a push and its merge at equal masses. The weight is a = 1/3, or less with several messages."""

@@ -12,6 +12,7 @@ import logging
 import threading
 import weakref
 from collections import deque
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -40,6 +41,18 @@ class CopyBackend:
             The event after the copy; None if it is complete.
         """
         slot.copy_(vector)
+        return None
+
+    def compute_into(self, slot: Tensor, compute: Callable[[Tensor], None]) -> Event | None:
+        """Fill a slot with a message that is computed from the weights, before any later work changes them.
+
+        Args:
+            compute: writes the message into a tensor like the slot, which is on the device of the weights.
+
+        Returns:
+            The event after which the slot is filled; None if it is.
+        """
+        compute(slot)
         return None
 
     def fetch(self, slot: Tensor) -> Tensor:
@@ -155,7 +168,8 @@ class GpuBackend(CopyBackend):
     def __init__(self, streams: Streams) -> None:
         self._streams = streams
         self._copying: Event | None = None
-        self._buffer: Tensor | None = None
+        self._outgoing: Tensor | None = None
+        self._incoming: Tensor | None = None
         self._merged: Event | None = None
         self._steps: deque[Event] = deque()
 
@@ -169,18 +183,34 @@ class GpuBackend(CopyBackend):
         self._copying = streams.record(aside=_SNAPSHOTS)
         return self._copying
 
+    def compute_into(self, slot: Tensor, compute: Callable[[Tensor], None]) -> Event | None:
+        """Compute the message on the stream that computes. If the slot is in host memory, copy it there aside."""
+        if slot.device == self._streams.device:
+            compute(slot)
+            return self._streams.record()
+        self.protect_snapshot()  # the last message may still be copied from the buffer
+        if self._outgoing is None or len(self._outgoing) < slot.nbytes:
+            self._outgoing = self._allocate(slot.nbytes)
+        message = self._outgoing[: slot.nbytes].view(slot.dtype)
+        compute(message)
+        return self.snapshot(slot, message, len(message))
+
+    def _allocate(self, nbytes: int) -> Tensor:
+        return torch.empty(nbytes, dtype=torch.uint8, device=self._streams.device)
+
     def fetch(self, slot: Tensor) -> Tensor:
         """The slot itself if it is in GPU memory, otherwise a copy, which does not delay earlier steps."""
         if slot.device == self._streams.device:
             return slot
-        if self._buffer is None or self._buffer.dtype != slot.dtype:
-            self._buffer = torch.empty(slot.shape, dtype=slot.dtype, device=self._streams.device)
+        if self._incoming is None or len(self._incoming) < slot.nbytes:
+            self._incoming = self._allocate(slot.nbytes)
             self._merged = self._streams.record()
         if self._merged is not None:  # until then earlier work may use the buffer
             self._streams.wait(self._merged, aside=_MESSAGES)
-        self._streams.copy(self._buffer, slot, aside=_MESSAGES)
+        message = self._incoming[: slot.nbytes].view(slot.dtype)
+        self._streams.copy(message, slot, aside=_MESSAGES)
         self._streams.wait(self._streams.record(aside=_MESSAGES))
-        return self._buffer
+        return message
 
     def record(self) -> Event | None:
         """An event on the stream that computes."""

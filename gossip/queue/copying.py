@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from functools import partial
 
 import torch
 from torch import Event, Tensor
@@ -12,6 +13,8 @@ from torch.utils.hooks import RemovableHandle
 from gosgd.gossip.consensus import OnlineEstimate
 from gosgd.gossip.flat_parameters import FlatParameters
 from gosgd.gossip.queue.copy_backends import CopyBackend, backend_for
+from gosgd.gossip.queue.int8_rounding import Int8Rounding
+from gosgd.gossip.transports.int8_format import Int8Layout
 
 _OBSERVATION_STEPS = 10
 """Steps between two measurements of the distance to a message, which cost as much as the merge in a small model."""
@@ -27,6 +30,7 @@ class WeightCopier:
         seed: of the sample that the consensus error is estimated from.
         backend: of the device of the weights; found automatically by default.
         parts: the elements of every block of the weights; one block by default.
+        worker: identifies this worker, so that its rounding is independent of that of the others.
     """
 
     def __init__(
@@ -35,10 +39,14 @@ class WeightCopier:
         seed: int,
         backend: CopyBackend | None = None,
         parts: Sequence[slice] = (slice(0, None),),
+        worker: tuple[int, ...] = (),
     ) -> None:
         self._blocks = [flat.vector[part] for part in parts]
         self._parameters = [min(max(0, flat.parameter_size - part.start), len(flat.vector[part])) for part in parts]
         self._backend = backend_for(flat.vector) if backend is None else backend
+        elements = range(len(flat.vector))
+        self._layouts = [Int8Layout.of(elements[part], flat.parameter_size, flat.vector.dtype) for part in parts]
+        self._rounding = Int8Rounding(self._blocks[0], repr(("rounding", seed, *worker)))
         self._overlaps = False
         self._copying: set[int] = set()
         self._estimates = [OnlineEstimate(seed=seed) for _ in parts]
@@ -61,12 +69,22 @@ class WeightCopier:
 
     def write(self, slot: Tensor, block: int = 0) -> Event | None:
         """Copy a block of the weights into a slot; returns the event after the copy, None if it is complete."""
+        if slot.dtype == torch.int8:
+            return self._backend.compute_into(slot, partial(self._round, block))
         weights = self._blocks[block]
         event = self._backend.snapshot(slot[: len(weights)], weights, self._parameters[block])
         self._copying.add(block)
         if not self._overlaps:
             self._protect_snapshots()
         return event
+
+    def _round(self, block: int, slot: Tensor) -> None:
+        layout = self._layouts[block]
+        head, groups, tail = layout.split_block(self._blocks[block])
+        message = layout.split_message(slot)
+        self._rounding.round(groups, message.values, message.scales)
+        message.head.copy_(head)
+        message.tail.copy_(tail)
 
     def merge(self, slot: Tensor, weight: float, steps: int, block: int = 0) -> Event | None:
         """w <- (1 - weight) w + weight slot.
@@ -79,12 +97,32 @@ class WeightCopier:
         Returns:
             The event after the merge; None if it is complete.
         """
-        vector, parameters = self._blocks[block], self._parameters[block]
         if block in self._copying:  # snapshots of other blocks may go on
             self._protect_snapshots()
-        theirs = self._backend.fetch(slot)[: len(vector)]
-        if weight != 1.0 and steps >= self._observe_at[block]:
+        observe = weight != 1.0 and steps >= self._observe_at[block]
+        if observe:
             self._observe_at[block] = steps + _OBSERVATION_STEPS
+        message = self._backend.fetch(slot)
+        if message.dtype == torch.int8:
+            self._merge_int8(message, weight, block, observe)
+        else:
+            self._merge_floats(message, weight, block, observe)
+        return self._backend.record()
+
+    def _merge_int8(self, slot: Tensor, weight: float, block: int, observe: bool) -> None:
+        layout = self._layouts[block]
+        head, groups, tail = layout.split_block(self._blocks[block])
+        message = layout.split_message(slot)
+        if observe:
+            self._estimates[block].observe(groups.flatten(), message.values.flatten(), message.scales)
+        self._rounding.merge(groups, message.values, message.scales, weight)
+        head.lerp_(message.head, weight)
+        tail.lerp_(message.tail, weight)
+
+    def _merge_floats(self, slot: Tensor, weight: float, block: int, observe: bool) -> None:
+        vector, parameters = self._blocks[block], self._parameters[block]
+        theirs = slot[: len(vector)]
+        if observe:
             self._estimates[block].observe(vector[:parameters], theirs[:parameters])
         buffers = vector[parameters:]
         before = buffers.clone() if theirs.dtype != vector.dtype else None
@@ -97,7 +135,6 @@ class WeightCopier:
             # Buffers that are equal on all workers must not be changed by the rounding of messages.
             same = (before.to(theirs.dtype) == theirs[parameters:]) & theirs[parameters:].isfinite()
             buffers.copy_(torch.where(same, before, buffers))
-        return self._backend.record()
 
     def consensus_error(self, workers: int) -> float | None:
         """Estimate of the consensus error of M workers; None before there is one for every block."""

@@ -30,6 +30,7 @@ from gosgd.gossip.queue.completion_queue import CompletionQueue
 from gosgd.gossip.queue.mass import LIMIT, SCANT, merge_weight, shares_to_mint
 from gosgd.gossip.queue.message import Copies, Counters, Merge, MessageId, Peer, PendingSend, Write
 from gosgd.gossip.transports.base import Slot, SlotLostError, Transport
+from gosgd.gossip.transports.vector_layout import with_block
 
 _log = logging.getLogger("gosgd")
 _MAX_STEP = 1 << 48
@@ -235,7 +236,7 @@ class MessageQueue:
         """Find the slot for a message. If all slots are occupied, one is added and this message is skipped."""
         exact = peer.state() == State.JOINING or exact
         copy = copies.get(block)
-        if copy is not None and self.transport.slot_word(copy.slot, exact, peer.member) == copy.location:
+        if copy is not None and self._location(copy.slot, exact, peer, block) == copy.location:
             return _Place(copy.slot, copy.location, filled=True)
         unread = [message for other in self.peers for message in other.pending.values()]
         occupied = {message.slot for message in [*unread, *copies.values()]}
@@ -243,8 +244,13 @@ class MessageQueue:
         if slot is None:
             self.transport.grow()
             return None
-        location = self.transport.slot_word(slot, exact, peer.member)
+        location = self._location(slot, exact, peer, block)
         return None if location is None else _Place(slot, location, filled=False)
+
+    def _location(self, slot: int, exact: bool, peer: Peer, block: int) -> int | None:
+        """Return the SLOT word of a message, or None if the peer cannot read this slot yet."""
+        word = self.transport.slot_word(slot, exact, peer.member)
+        return None if word is None else with_block(word, block)
 
     def _announce(self, message: PendingSend) -> None:
         _, receiver, sequence, block = message.id

@@ -7,18 +7,26 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from gosgd.gossip.membership.control_words import ON_GPU
 from gosgd.gossip.membership.member import MAX_BLOCKS
+from gosgd.gossip.transports.int8_format import Int8Layout
 
-_WIRE_DTYPES = (None, torch.float32, torch.float16, torch.bfloat16)
-_SHIFT = 32
-"""A SLOT word holds the slot's number below this bit, and the index of the message's dtype above it."""
+_WIRE_DTYPES = (None, torch.float32, torch.float16, torch.bfloat16, torch.int8)
+# From its lowest bit on, a SLOT word holds the slot's number, the index of the message's dtype, ON_GPU, and the block.
+_DTYPE_SHIFT = 32
+_DTYPE_MASK = 0xFF
+_BLOCK_SHIFT = 41
 _SMALLEST_BLOCK = 1 << 20
 
 
 def default_blocks(dimension: int) -> int:
     """Number of blocks that a vector is exchanged in: 1 for small ones, whose messages cost more than their copy."""
     return min(MAX_BLOCKS, max(1, dimension // _SMALLEST_BLOCK))
+
+
+def with_block(word: int, block: int) -> int:
+    """Add the block to the SLOT word of an int8 message, whose length depends on it. Other words stay as they are."""
+    is_int8 = word >> _DTYPE_SHIFT & _DTYPE_MASK == _WIRE_DTYPES.index(torch.int8)
+    return word | block << _BLOCK_SHIFT if is_int8 else word
 
 
 @dataclass(frozen=True)
@@ -32,6 +40,7 @@ class VectorSpec:
         fingerprint: of the model, see `gosgd.gossip.flat_parameters.FlatParameters`.
         wire_dtype: dtype of the weights in messages; None for `dtype`.
         blocks: number of blocks that the vector is exchanged in.
+        buffers: number of elements at the end of the vector that are buffers, which int8 messages do not round.
     """
 
     dimension: int
@@ -40,6 +49,7 @@ class VectorSpec:
     fingerprint: int = 0
     wire_dtype: torch.dtype | None = None
     blocks: int = 1
+    buffers: int = 0
 
     @property
     def block_size(self) -> int:
@@ -50,6 +60,16 @@ class VectorSpec:
         """The elements of a block."""
         return slice(block * self.block_size, min((block + 1) * self.block_size, self.dimension))
 
+    def int8_layout(self, block: int) -> Int8Layout:
+        """The layout of an int8 message with a block."""
+        return Int8Layout.of(range(self.dimension)[self.part(block)], self.dimension - self.buffers, self.dtype)
+
+    def message_bytes(self) -> int:
+        """Bytes of the messages with all blocks, if they may be rounded."""
+        if self.wire_dtype == torch.int8:
+            return sum(self.int8_layout(block).nbytes for block in range(self.blocks))
+        return self.dimension * min(self.dtype.itemsize, (self.wire_dtype or self.dtype).itemsize)
+
     def encode(self, slot: int, exact: bool) -> int:
         """The SLOT word for a message in a slot.
 
@@ -57,18 +77,27 @@ class VectorSpec:
             exact: whether the weights must not be rounded.
         """
         rounded = not exact and self.wire_dtype is not None and self.wire_dtype.itemsize < self.dtype.itemsize
-        return slot | _WIRE_DTYPES.index(self.wire_dtype) << _SHIFT if rounded else slot
+        return slot | _WIRE_DTYPES.index(self.wire_dtype) << _DTYPE_SHIFT if rounded else slot
 
     def decode(self, slot: Tensor, word: int) -> Tensor:
-        """The message [block_size] that a SLOT word describes, as a view of its slot.
+        """The message that a SLOT word describes, as a view of its slot: [block_size], or all its bytes for int8.
 
         Raises:
             ValueError: there is no such format; the sender runs another version.
         """
-        number = (word & ~ON_GPU) >> _SHIFT
+        number = word >> _DTYPE_SHIFT & _DTYPE_MASK
         if number >= len(_WIRE_DTYPES):
             raise ValueError(f"got a message in format {number}, expected 0 to {len(_WIRE_DTYPES) - 1}")
         dtype = _WIRE_DTYPES[number] or self.dtype
         if dtype.itemsize > self.dtype.itemsize:
             raise ValueError(f"got a message of {dtype}, expected at most {self.dtype.itemsize} bytes an element")
-        return slot.view(dtype)[: self.block_size]
+        block = word >> _BLOCK_SHIFT
+        if block >= self.blocks:
+            raise ValueError(f"got a message with block {block}, expected 0 to {self.blocks - 1}")
+        if dtype != torch.int8:
+            return slot.view(dtype)[: self.block_size]
+        layout = self.int8_layout(block)
+        if layout.groups:
+            return slot.view(dtype)[: layout.nbytes]
+        # Nothing in this block is rounded. It may even be empty, but the network cannot read 0 bytes.
+        return slot[: max(1, layout.head + layout.tail)]

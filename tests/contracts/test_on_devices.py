@@ -58,8 +58,9 @@ def test_a_worker_that_is_killed_comes_back_and_nobody_stumbles_over_its_slots(t
     assert max(one.relative for one in replayed(tmp_path).deviations) <= 1e-5
 
 
-def test_rounded_messages_are_understood_in_mapped_slots(team):
-    job = team("gosgd", 2, {"rho": 1.0, "wire_dtype": "bfloat16"}, worker=LateWorker)
+@pytest.mark.parametrize("wire_dtype", ["bfloat16", "int8"])
+def test_rounded_messages_are_understood_in_mapped_slots(team, wire_dtype):
+    job = team("gosgd", 2, {"rho": 1.0, "wire_dtype": wire_dtype}, worker=LateWorker)
     job.ask("start")
     job.ask("perturb")
     for _ in range(40):

@@ -19,6 +19,7 @@ from gosgd.gossip.queue.mass import TOTAL, share_out
 from gosgd.gossip.queue.mass_audit import audit
 from gosgd.gossip.queue.protocol import MessageQueue
 from gosgd.gossip.transports.cuda_driver import DriverError
+from gosgd.gossip.transports.int8_format import Int8Layout
 
 D = 16  # elements of a weight matrix of 4 x 4, 64 bytes
 
@@ -233,6 +234,24 @@ def test_a_message_from_the_hosts_memory_does_not_replace_one_that_is_being_merg
     assert not streams.races
 
 
+def test_a_computed_message_in_the_hosts_memory_is_not_replaced_while_it_is_copied():
+    streams = CheckedStreams("meta")
+    backend = GpuBackend(streams)
+    streams.copy = lambda to, of, aside=0: streams.launch([of], [to], aside)  # a meta tensor has nothing to copy
+    for _ in range(3):
+        event = backend.compute_into(torch.zeros(D, dtype=torch.int8), lambda message: streams.launch([], [message]))
+    assert not streams.races
+    assert streams.log[-3:] == ["record in line", "wait aside", "record aside"]
+    assert not event.query()
+
+
+def test_a_computed_message_in_gpu_memory_needs_no_copy():
+    streams, slot = FakeStreams(), torch.zeros(D, dtype=torch.int8)
+    event = GpuBackend(streams).compute_into(slot, lambda message: message.fill_(7))
+    assert (slot.tolist(), streams.log) == ([7] * D, ["record in line"])
+    assert not event.query()
+
+
 def test_only_a_death_waits_for_the_device():
     """A message that is being copied is announced first, then taken back like any other."""
     meeting, here, there = pair()
@@ -265,7 +284,9 @@ def test_a_slot_in_the_hosts_memory_is_brought_over_while_the_gpu_computes():
     here = device.fetch(torch.ones(D, dtype=torch.float16))
     assert (here.device.type, here.dtype) == ("meta", torch.float16)
     assert streams.log == ["record in line", "wait aside", f"copy {D} aside", "record aside", "wait in line"]
-    assert device.fetch(torch.ones(D, dtype=torch.float16)) is here, "one place is enough: the stream keeps the order"
+    again = device.fetch(torch.ones(D - 1, dtype=torch.int8))
+    assert again.shape == (D - 1,)
+    assert again.untyped_storage() is here.untyped_storage(), "one place is enough: the stream keeps the order"
     assert device.fetch(torch.ones(D)).dtype == torch.float32
 
 
@@ -340,8 +361,12 @@ def test_nothing_on_the_step_path_asks_a_device_for_a_number():
     meta = torch.device("meta")
     flat = type("FlatParameters", (), {"vector": torch.empty(100_000, device=meta), "parameter_size": 90_000})()
     messages = WeightCopier(flat, 0, CopyBackend())
+    slots = [torch.empty(100_000, dtype=dtype, device=meta) for dtype in (torch.float32, torch.float16)]
+    slots.append(
+        torch.empty(Int8Layout.of(range(100_000), 90_000, torch.float32).nbytes, dtype=torch.int8, device=meta)
+    )
     for step in range(0, 100, 5):
-        slot = torch.empty(100_000, dtype=torch.float16 if step % 2 else torch.float32, device=meta)
+        slot = slots[step % 3]
         messages.write(slot)
         messages.merge(slot, 0.5, step)
         messages.record_staleness(1)
@@ -364,7 +389,7 @@ class OnGpu:
 def test_the_estimate_takes_in_what_was_left_on_a_device(monkeypatch):
     here, later = OnlineEstimate(), OnlineEstimate()
     really = later._distance
-    monkeypatch.setattr(later, "_distance", lambda mine, theirs: OnGpu(float(really(mine, theirs))))
+    monkeypatch.setattr(later, "_distance", lambda *message: OnGpu(float(really(*message))))
     for value in range(80):
         for estimate in (here, later):
             estimate.observe(torch.zeros(10), torch.full((10,), float(value)))

@@ -1,0 +1,72 @@
+"""Rounding of weights to 8 bits: bias, size of the error, and special values."""
+
+import math
+
+import pytest
+import torch
+
+from gosgd.gossip.queue.int8_rounding import Int8Rounding
+from gosgd.gossip.transports.int8_format import GROUP, Int8Layout
+from gosgd.gossip.transports.vector_layout import VectorSpec, with_block
+
+
+def received(weights, rounding=None):
+    """What a receiver without mass makes of weights [groups, GROUP]."""
+    rounding = rounding or Int8Rounding(weights.flatten(), 0)
+    values, scales = torch.empty(weights.shape, dtype=torch.int8), torch.empty(len(weights), 1)
+    rounding.round(weights, values, scales)
+    theirs = torch.zeros_like(weights)
+    rounding.merge(theirs, values, scales, 1.0)
+    return theirs
+
+
+def normal(groups):
+    return torch.randn(groups, GROUP, generator=torch.Generator().manual_seed(0))
+
+
+def test_the_mean_of_many_messages_is_the_weights_even_far_below_the_step():
+    weights = normal(2)
+    weights[1, :32] = 1.0  # the weights of a norm, followed by biases of an eighth of a step
+    weights[1, 32:] = 0.001
+    rounding, messages = Int8Rounding(weights.flatten(), 0), 2000
+    mean = torch.stack([received(weights, rounding) for _ in range(messages)]).double().mean(0)
+    largest_deviation = weights.abs().amax(1, keepdim=True) / 126 / 2 / math.sqrt(messages)
+    assert ((mean - weights).abs() < 4.5 * largest_deviation).all()
+
+
+def test_the_error_is_below_the_step_of_each_group_in_all_pieces():
+    weights = normal(2500) * torch.logspace(-30, 30, 2500).unsqueeze(1)
+    steps = (received(weights) - weights) / (weights.abs().amax(1, keepdim=True) / 126)
+    assert steps.abs().max() < 1.001
+    assert steps.std().item() == pytest.approx(math.sqrt(1 / 6), rel=0.03)
+
+
+def test_workers_round_independently():
+    weights = normal(100)
+    errors = [(received(weights, Int8Rounding(weights.flatten(), seed)) - weights).flatten() for seed in "ab"]
+    assert torch.corrcoef(torch.stack(errors))[0, 1].abs() < 0.06
+
+
+def test_zeros_stay_zero_alone_and_beside_other_weights():
+    weights = normal(2)
+    weights[0] = weights[1, :40] = 0
+    assert not received(weights)[weights == 0].any()
+
+
+@pytest.mark.parametrize("value", [math.inf, -math.inf, math.nan])
+def test_a_weight_that_is_not_finite_shows_in_its_group_and_in_no_other(value):
+    weights = normal(3)
+    weights[1, 5] = value
+    assert received(weights).isfinite().sum(1).tolist() == [GROUP, 0, GROUP]
+
+
+def test_groups_begin_at_the_same_weights_in_every_block():
+    assert Int8Layout.of(range(100, 1000), 900, torch.float32) == Int8Layout(torch.float32, 28, 12, 104)
+
+
+def test_a_message_with_an_unknown_block_is_refused():
+    spec = VectorSpec(256, wire_dtype=torch.int8, blocks=2)
+    word = spec.encode(0, exact=False)
+    assert spec.decode(torch.empty(128), with_block(word, 1)).nbytes == 2 * (GROUP + 4)
+    with pytest.raises(ValueError, match="got a message with block 2, expected 0 to 1"):
+        spec.decode(torch.empty(128), with_block(word, 2))
