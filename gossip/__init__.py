@@ -66,13 +66,13 @@ def attach(
     `exchange.close()` after the last step.
 
     Args:
-        model: see `build`.
+        model: the model, on its device, or a list of the model and the modules that are exchanged with it.
         optimizer: the optimizer, or a list of all optimizers that change the weights. The exchange follows the steps of
             the last one, which must be the last to make its step in each iteration.
-        method: see `build`.
-        job: see `build`.
-        seed: see `build`.
-        options: see `build`.
+        method: name of the exchange method; `build` lists the names.
+        job: the job and this worker's rank. By default they come from the environment that torchrun sets.
+        seed: seed of the method's random choices.
+        options: options of the method, such as `rho`.
 
     Raises:
         UserError: the method or an option is unknown or out of range, or `optimizer` is not an optimizer of this model.
@@ -118,10 +118,11 @@ def build(
     Args:
         method: a name (`none`, `fully_sync`, `persyn`, `easgd`, `downpour`, `gosgd`, `matrix`) or
             `package.module:Class` of an Exchange of your own.
-        model: on its device; or the model and modules that are exchanged with it, such as regularizers with parameters.
-        job: this worker's place; by default from the environment that torchrun sets.
-        seed: of the method's own random choices.
-        options: the method's options.
+        model: the model, on its device, or a list of the model and the modules that are exchanged with it, such as
+            regularizers with parameters.
+        job: the job and this worker's rank. By default they come from the environment that torchrun sets.
+        seed: seed of the method's random choices.
+        options: options of the method, such as `rho`.
 
     Raises:
         UserError: the method or an option is unknown or out of range.

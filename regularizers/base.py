@@ -21,6 +21,7 @@ from gosgd.configs.schema_base import Config
 from gosgd.regularizers.layer_selection import Layers, factors, named_layers, preactivation_layers
 
 REGULARIZERS: Registry[type[Regularizer]] = Registry("regularizer")
+"""Regularizers by their names in the configuration."""
 _log = logging.getLogger("gosgd")
 _CHECKED_EVERY = 50
 """Calls between two checks that the loss is finite, on devices where the check forces a synchronization."""
@@ -44,9 +45,9 @@ class Regularizer(nn.Module):
     """A loss on the activations of a model's last forward pass: `loss = criterion(model(x), y) + regularizer(y)`.
 
     Args:
-        model: hooks are added to it; it may be compiled or wrapped afterwards.
-        example_inputs: [N, ...], a batch of inputs, from which regularizers determine the shapes of their parameters.
-        options: see the Config of the regularizer.
+        model: the model to regularize. It gets forward hooks, and may be compiled or wrapped afterwards.
+        example_inputs: a batch of inputs [N, ...], from which regularizers determine the shapes of their parameters.
+        options: options of the regularizer, such as `weight` and `layers`.
 
     Attributes:
         layers: regularized layers by name.
@@ -111,10 +112,10 @@ class Regularizer(nn.Module):
         return hook
 
     def scale(self, layer: str, output: Tensor, terms: int = 1) -> float:
-        """Scale for a gradient that `observe` computes: the weight of the loss; never 0.
+        """Return the scale for a gradient that `observe` computes. It is the weight of the loss, and never 0.
 
         Args:
-            output: of the layer; the gradient has its dtype.
+            output: output of the layer. The gradient has its dtype.
             terms: number of terms whose mean is the loss. In float16 it is the scale, because the gradient of a mean
                 could underflow.
         """
@@ -123,18 +124,18 @@ class Regularizer(nn.Module):
         return self.options.weight * self._factors[layer] or 1.0
 
     def observe(self, layer: str, inputs: tuple[Tensor, ...], output: Tensor) -> Any:
-        """Return the data that `losses` needs from one call of a layer; runs in the forward pass without autocast.
+        """Return the data that `losses` needs from one call of a layer. This runs in the forward pass without autocast.
 
         Args:
             layer: name of the layer.
-            inputs: of the call.
-            output: of the call; later layers may change it in place.
+            inputs: inputs of the call.
+            output: output of the call. Later layers may change it in place.
         """
         return output
 
     @abstractmethod
     def losses(self, seen: dict[str, list[Any]], targets: Tensor) -> dict[str, Tensor]:
-        """The unweighted scalar loss of each layer that was called.
+        """Return the unweighted scalar loss of each layer that was called.
 
         Args:
             seen: the results of `observe` for each layer, one for each call.
@@ -142,7 +143,7 @@ class Regularizer(nn.Module):
         """
 
     def update(self) -> None:
-        """Update moving averages with the last batch; called after `losses`.
+        """Update moving averages with the last batch. This is called after `losses`.
 
         On the CPU the call is omitted if the loss is not finite.
         """

@@ -29,7 +29,7 @@ def mean_square_loss(y: Tensor) -> Tensor:
 
 @REGULARIZERS.register(MeanSquareConfig)
 class MeanSquare(Regularizer):
-    """Mean square of the pre-activations."""
+    """Penalises the mean square of the pre-activations."""
 
     Options = MeanSquareConfig
 

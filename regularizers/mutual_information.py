@@ -60,10 +60,10 @@ def features(batch: Tensor, side: int) -> Tensor:
 
 @REGULARIZERS.register(MutualInformationConfig)
 class MutualInformation(Regularizer):
-    """± the Donsker-Varadhan bound on the mutual information of noisy representations, with one critic for each layer.
+    """Lowers or raises the Donsker-Varadhan bound on the mutual information of noisy representations.
 
-    After each batch the critics take steps with their own optimizer on the detached representations. The loss of the
-    model uses the critics from before these steps.
+    Each layer has one critic. After each batch the critics take steps with their own optimizer on the detached
+    representations. The loss of the model uses the critics from before these steps.
 
     Raises:
         UserError: there are no example_inputs, or several tensors for each sample.

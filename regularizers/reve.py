@@ -116,7 +116,10 @@ class ReveConfig(RegularizerConfig):
 
 @REGULARIZERS.register(ReveConfig)
 class Reve(Regularizer):
-    """REVE loss (5.13) on the input of the classifier; a `FactoredLinear` classifier needs no decomposition."""
+    """Computes the REVE loss (thesis, eq. 5.13) on the input of the classifier.
+
+    A `FactoredLinear` classifier needs no decomposition.
+    """
 
     Options = ReveConfig
     needs_classes = True

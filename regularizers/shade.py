@@ -135,10 +135,10 @@ class Shade(Regularizer):
     averages, which are part of its checkpoint.
 
     Args:
-        model: hooks are added to it.
-        example_inputs: [N, ...], a batch; needed for `statistics: position` and for named layers other than linear
-            layers and convolutions.
-        options: see ShadeConfig.
+        model: the model to regularize. It gets forward hooks.
+        example_inputs: a batch of inputs [N, ...]. It is needed for `statistics: position`, and for named layers other
+            than linear layers and convolutions.
+        options: the fields of `ShadeConfig`.
 
     Raises:
         UserError: an option is invalid, a layer pattern matches nothing, or the shape of a layer is unknown.
@@ -168,7 +168,7 @@ class Shade(Regularizer):
         return {name: tuple(units_second(self.layers[name], output).shape[1:2]) for name, output in outputs.items()}
 
     def averages(self, layer: str) -> Averages:
-        """Moving averages of a layer, as views."""
+        """Return views of the moving averages of a layer."""
         return Averages(*self.get_buffer(attribute_name(layer)))
 
     def observe(self, layer: str, inputs: tuple[Tensor, ...], output: Tensor) -> tuple[Tensor, Tensor, int]:

@@ -63,9 +63,9 @@ class VarianceConstancy(Regularizer):
     clips the norm of each layer's gradient at 1 (`train.clip_layers`).
 
     Args:
-        model: hooks are added to it.
-        example_inputs: [N, ...], a batch of the model's inputs.
-        options: see VarianceConstancyConfig.
+        model: the model to regularize. It gets forward hooks.
+        example_inputs: a batch of inputs [N, ...].
+        options: the fields of `VarianceConstancyConfig`.
 
     Raises:
         UserError: an option is invalid, a layer pattern matches nothing, or the batch has fewer than 2n samples.
@@ -92,7 +92,7 @@ class VarianceConstancy(Regularizer):
             )
 
     def beta(self, layer: str, output: Tensor) -> Tensor:
-        """beta of the units of a layer's output [N, ...].
+        """Return beta for the units of a layer's output [N, ...].
 
         Raises:
             UserError: the outputs for example_inputs had another shape.
