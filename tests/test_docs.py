@@ -19,7 +19,7 @@ from support.ports import free_port
 from torch import nn
 
 import gosgd
-from docs import generate, plots
+from docs import generate, plots, python_reference
 from gosgd.gossip.analysis import expected_error
 from gosgd.launch.cli import main
 from gosgd.launch.cli import parser as command_line
@@ -256,6 +256,13 @@ def test_links_lead_somewhere():
 def test_generated_parts_are_current():
     stale = [path.name for path, text in generate.current() if not path.exists() or path.read_text() != text]
     assert stale == [], "run python -m docs.generate"
+
+
+def test_the_reference_describes_every_exported_name():
+    entries = dict(re.findall(r"^### (\S+)\n(.*?)(?=^##|\Z)", python_reference.page(), re.M | re.S))
+    for name in {*gosgd.__all__, *gosgd.regularizers.__all__} - {"regularizers"}:
+        after_source = entries[name].partition("Source: ")[2].partition("\n")[2]
+        assert after_source.strip(), f"{name} has no docstring"
 
 
 def test_every_key_of_the_configuration_is_explained():
