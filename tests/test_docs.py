@@ -21,6 +21,7 @@ from torch import nn
 import gosgd
 from docs import generate, plots, python_reference
 from gosgd.gossip.analysis import expected_error
+from gosgd.gossip.membership import status
 from gosgd.launch.cli import main
 from gosgd.launch.cli import parser as command_line
 
@@ -263,6 +264,12 @@ def test_the_reference_describes_every_exported_name():
     for name in {*gosgd.__all__, *gosgd.regularizers.__all__} - {"regularizers"}:
         after_source = entries[name].partition("Source: ")[2].partition("\n")[2]
         assert after_source.strip(), f"{name} has no docstring"
+
+
+def test_the_table_of_states_has_the_legal_transitions():
+    rows = re.findall(r"^\| `([A-Z]+)` \|.*\|(.*)\|$", (DOCS / "inside.md").read_text(), re.M)
+    documented = {state: set(re.findall(r"`(\w+)`", following)) for state, following in rows}
+    assert documented == {state.name: {one.name for one in legal} for state, legal in status._NEXT_STATES.items()}
 
 
 def test_every_key_of_the_configuration_is_explained():
