@@ -6,6 +6,7 @@ come from `__all__`. Only the names for authors of components are listed here.
 
 from __future__ import annotations
 
+import ast
 import re
 import textwrap
 from collections.abc import Iterable, Iterator
@@ -278,12 +279,21 @@ def _paragraphs(target: griffe.Object) -> Iterator[str]:
     for section in _sections(target):
         if isinstance(section, griffe.DocstringSectionText):
             for paragraph in section.value.split("\n\n"):
-                is_code = paragraph.startswith("    ")
-                yield f"```python\n{textwrap.dedent(paragraph)}\n```" if is_code else _escaped(paragraph)
+                yield _fenced(paragraph) if paragraph.startswith("    ") else _escaped(paragraph)
         elif isinstance(section, griffe.DocstringSectionParameters):
             yield _table("argument", [(one.name, _joined(one.description)) for one in section.value])
         else:
             yield from _outcomes(section)
+
+
+def _fenced(indented: str) -> str:
+    """Return an indented paragraph as a block of Python, or of plain text if it is a formula."""
+    content = textwrap.dedent(indented)
+    try:
+        ast.parse(content)
+    except SyntaxError:
+        return f"```text\n{content}\n```"
+    return f"```python\n{content}\n```"
 
 
 def _outcomes(section: griffe.DocstringSection) -> list[str]:
