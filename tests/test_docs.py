@@ -226,7 +226,8 @@ def test_commands_in_sentences_have_options_that_there_are():
     for page in PAGES:
         for command in re.findall(r"`gosgd ([^`]+)`", prose(page)):
             name, *rest = command.split()
-            if name.startswith("-"):
+            is_format_tag = re.fullmatch(r"(checkpoint|central variable) \d+", command)
+            if name.startswith("-") or is_format_tag:
                 continue
             assert name in parsers, f"{page.name}: gosgd {command}"
             help_text = parsers[name].format_help()
