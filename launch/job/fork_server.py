@@ -286,7 +286,8 @@ def _reset_interpreter() -> None:
     atexit._clear()  # functions that the launcher registered
     finalizers: Any = weakref.finalize
     finalizers._registry.clear()
-    finalizers._registered_with_atexit = False
+    if finalizers._registered_with_atexit:  # unlike an assignment, this fails if a later Python renames the flag
+        finalizers._registered_with_atexit = False
     atexit.register(logging.shutdown)
     np.random.seed()  # otherwise all workers draw the same numbers
     threads = os.environ.get("OMP_NUM_THREADS", "").partition(",")[0]
