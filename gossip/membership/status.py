@@ -5,12 +5,14 @@ Both are views of the header of the control words. They cache nothing that anoth
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from gosgd.gossip.membership import control_words
 from gosgd.gossip.membership.control_words import DONE, HELD, STATE, STEP, Words
 from gosgd.gossip.membership.member import Finish, JobPhase, State
 
+_JOINING = int(State.JOINING)
 _NEXT_STATES: dict[int, set[State]] = {
     State.ABSENT: {State.STARTING},
     State.STARTING: {State.JOINING, State.ACTIVE, State.GONE},
@@ -146,6 +148,28 @@ class MemberStatus:
     def drift(self) -> float:
         """The member's estimate of its distance from the mean, which adaptive peers use."""
         return self._words[control_words.DRIFT] / control_words.DRIFT_SCALE
+
+
+# The next two functions run after every step, where a call of a property for each peer would be a quarter of the time.
+
+
+def total_steps_and_mass(statuses: Iterable[MemberStatus]) -> tuple[int, int]:
+    """Return the sums of `steps_made` and of `held_mass`."""
+    steps = 0
+    mass = 0
+    for status in statuses:
+        words = status._words
+        steps += words[DONE]
+        mass += words[HELD]
+    return steps, mass
+
+
+def any_joining(statuses: Iterable[MemberStatus]) -> bool:
+    """Return whether any of the members waits for weights."""
+    for status in statuses:  # noqa: SIM110 (a generator takes twice as long)
+        if status._words[STATE] == _JOINING:
+            return True
+    return False
 
 
 class OwnStatus(MemberStatus):

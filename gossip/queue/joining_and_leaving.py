@@ -8,16 +8,14 @@ from __future__ import annotations
 import time
 
 from gosgd.gossip.membership.member import Member, State
-from gosgd.gossip.membership.status import MemberStatus
+from gosgd.gossip.membership.status import MemberStatus, any_joining
 from gosgd.gossip.queue.mass import split
 from gosgd.gossip.queue.message import Peer
 from gosgd.gossip.queue.protocol import MessageQueue
 
 _CHECK_S = 0.1
 """Time between two searches for dead peers, which need a system call for each peer."""
-# These are compared after every step, and a look-up in an Enum takes longer than reading the state.
-_JOINING = State.JOINING
-_ACTIVE = State.ACTIVE
+_ACTIVE = int(State.ACTIVE)  # compared after every step; a look-up in an Enum takes longer than reading the state
 
 
 class JobOverError(RuntimeError):
@@ -30,7 +28,8 @@ def maintain(queue: MessageQueue, step: int) -> None:
     queue.poll()
     if queue.status.state == _ACTIVE:
         queue.mint()
-        bootstrap(queue, step)
+        if any_joining(queue.peer_statuses):
+            bootstrap(queue, step)
     now = time.monotonic()
     if now - queue.checked_at > _CHECK_S:
         queue.checked_at = now
@@ -40,7 +39,7 @@ def maintain(queue: MessageQueue, step: int) -> None:
 def bootstrap(queue: MessageQueue, step: int) -> None:
     """Send weights to joining workers that have no message yet. They do nothing until all blocks have arrived."""
     for peer in queue.peers:
-        if peer.status.state == _JOINING and peer in queue.reachable():
+        if peer.state() == State.JOINING and peer in queue.reachable():
             for block, mass in enumerate(queue.masses):
                 if not queue.has_unread(peer, block):
                     _, shares = split(mass)

@@ -65,6 +65,7 @@ class MessageQueue:
         status: of this worker.
         masses: shares that this worker holds, by block.
         peers: the other workers, except for removed ones.
+        peer_statuses: the status of each of them.
         checked_at: time of the last search for dead peers, on the monotonic clock.
     """
 
@@ -91,6 +92,7 @@ class MessageQueue:
             (block, control_words.announcement(self._lanes.of(transport.me.rank, block))) for block in range(blocks)
         ]
         self._known_generations = [0] * transport.capacity
+        self.peer_statuses: list[MemberStatus] = []
         self._undiscarded: list[Member] = []
         # Running totals, by lane.
         self._sequence = [0] * self._lanes.total
@@ -128,11 +130,15 @@ class MessageQueue:
             known = self._known_generations[rank]
             if rank != self.transport.me.rank and count > known:
                 *outdated, last = [self._peer(Member(rank, generation)) for generation in range(known, count)]
-                self.peers += outdated
+                self._set_peers(self.peers + outdated)
                 newest.append(last)
         self._known_generations = counts
         self.remove_dead()
-        self.peers += newest
+        self._set_peers(self.peers + newest)
+
+    def _set_peers(self, peers: list[Peer]) -> None:
+        self.peers = peers
+        self.peer_statuses = [peer.status for peer in peers]
 
     def _peer(self, member: Member) -> Peer:
         words = self.transport.open(member)
@@ -152,6 +158,12 @@ class MessageQueue:
         """Return the reachable peers whose announcements have been valid."""
         reachable = self.transport.reachable
         return [peer for peer in self.peers if peer.valid and reachable(peer.member)]
+
+    def reachable_statuses(self) -> list[MemberStatus]:
+        """Return the status of each peer in `reachable`."""
+        if self.transport.reaches_all:
+            return [peer.status for peer in self.peers if peer.valid]
+        return [peer.status for peer in self.reachable()]
 
     def expected(self) -> list[Peer]:
         """Return the peers that a leaving worker waits for: all that have not been out of reach for long."""
@@ -398,7 +410,7 @@ class MessageQueue:
                 self._take_back(message)
             else:
                 self._give_up(message)
-        self.peers.remove(peer)
+        self._set_peers([other for other in self.peers if other is not peer])
         self._undiscarded.append(peer.member)
 
     def _take_back(self, message: PendingSend) -> None:

@@ -9,7 +9,7 @@ from abc import ABC, abstractmethod
 from operator import itemgetter
 
 from gosgd.gossip.membership.member import Member
-from gosgd.gossip.membership.status import MemberStatus
+from gosgd.gossip.membership.status import MemberStatus, total_steps_and_mass
 from gosgd.gossip.queue.adaptive_peers import AdaptiveRule, PeerState
 from gosgd.gossip.queue.mass import split
 from gosgd.gossip.queue.message import Copies, Peer
@@ -193,13 +193,12 @@ class ProportionalPushes(RandomPushes):
         Merged mass counts for later steps only, because its sender was credited for the earlier ones. Otherwise the
         workers would send more than rho messages per step.
         """
-        peers = self._queue.reachable()
-        steps = self._queue.status.steps_made + coming
-        own = self._queue.masses[0]
-        mass = own
-        for peer in peers:
-            steps += peer.status.steps_made
-            mass += peer.status.held_mass
+        queue = self._queue
+        peers = queue.reachable_statuses()
+        steps, mass = total_steps_and_mass(peers)
+        own = queue.masses[0]
+        steps += queue.status.steps_made + coming
+        mass += own
         # The sum of steps falls when a peer is removed or out of reach, and jumps when one with steps is added.
         made = max(0, steps - self._counted) if self._counted else len(peers) + 1
         self._credit += self.rho * made * own / max(1, mass)

@@ -40,12 +40,14 @@ class Transport(MemberTable):
         words: control words of this member. No other member writes them.
         spec: size and format of the weight vectors.
         directory: of the job on this host.
+        reaches_all: whether `reachable` is always true, so that a caller need not ask for each member.
     """
 
     me: Member
     words: Words
     spec: VectorSpec
     directory: JobDirectory
+    reaches_all = False
 
     # ---- this member
 

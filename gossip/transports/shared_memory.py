@@ -48,6 +48,7 @@ class SharedMemory(JobMembers, Transport):
         if not 0 <= rank < self.capacity:
             raise UserError(f"got rank {rank}, expected 0 to {self.capacity - 1}; raise run.max_workers")
         self.spec = spec
+        self.reaches_all = self._sides is None
         self.me = self._claim(rank, generation)
         self._host = HostSlots(self, self.me, spec)
         self._gpu = GpuSlots(self, self.me, spec, ipc) if ipc is not None else None

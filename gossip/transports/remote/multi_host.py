@@ -69,6 +69,7 @@ class MultiHost(SharedMemory):
         self._registrar: Registrar | None = None
         self._watcher = JobMembers(directory, spec.blocks)  # for the network thread: the class is not thread-safe
         super().__init__(directory, rank, spec, hosts.next_generation(rank), ipc)
+        self.reaches_all = False
         self._hosts = hosts
         self._published: Tensor | None = None
         self._initial: Tensor | None = None
