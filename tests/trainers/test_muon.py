@@ -112,7 +112,8 @@ def test_a_model_of_transformers_names_its_output_layer_and_may_have_conv1d():
     transformers = pytest.importorskip("transformers")
     config = transformers.GPT2Config(vocab_size=11, n_embd=4, n_layer=1, n_head=1, tie_word_embeddings=False)
     model = transformers.GPT2LMHeadModel(config)
-    model.later = nn.Linear(4, 4)
+    conv1d = type(model.transformer.h[0].mlp.c_fc)
+    model.later = type("FSDPConv1D", (conv1d,), {})(4, 4)  # `fully_shard` gives a module such a subclass
     block = [f"transformer.h.0.{name}.weight" for name in ("attn.c_attn", "attn.c_proj", "mlp.c_fc", "mlp.c_proj")]
     assert list(hidden_matrices(model)) == [*block, "later.weight"]
 

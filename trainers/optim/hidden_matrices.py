@@ -38,7 +38,7 @@ def hidden_matrices(model: nn.Module, exclude: Sequence[str] = ()) -> dict[str, 
 
 def _is_linear(module: nn.Module) -> bool:
     # The Conv1D of transformers is a linear layer with a transposed matrix.
-    return isinstance(module, _LINEAR_LAYERS) or type(module).__name__ == "Conv1D"
+    return isinstance(module, _LINEAR_LAYERS) or any(kind.__name__ == "Conv1D" for kind in type(module).__mro__)
 
 
 def _is_trained_matrix(parameter: Tensor) -> bool:
