@@ -47,13 +47,13 @@ class Job:
     """A job, as one of its workers sees it.
 
     Attributes:
-        rank: of this worker, 0 to workers - 1, or more if it joined later.
+        rank: the number of this worker. It is below `workers`, unless the worker has joined later.
         workers: M, the number of workers that the job was started with.
         local_rank: index among the workers of this host.
-        directory: shared by the workers of this host.
+        directory: the folder in shared memory through which the workers of this host find each other.
         supervised: whether a launcher owns the directory and removes it; otherwise the last worker does.
-        hosts: of the job; None if there is only one.
-        shard: of this process if each worker is a group of processes that hold one replica of the model.
+        hosts: the hosts of the job, or None if there is only one.
+        shard: the place of this process in its worker, if a worker is a group of processes that hold one model.
         server: arguments of the interpreter that start a server process, for jobs without a launcher.
     """
 

@@ -73,13 +73,14 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
     `abandon` instead of `close`. A `with` statement chooses between the two.
 
     Args:
-        model: on its device. Its tensors become views of one vector. In a sequence of modules, which are exchanged
-            together, the first is the model.
+        model: the model, which must be on its device. Its tensors become views of one vector. In a sequence of
+            modules, which are exchanged together, the first is the model.
         job: the job and this worker's rank. By default they come from the environment of torchrun or `gosgd train`.
-        seed: of the method's random choices.
+        seed: the seed of the method's random choices.
         options: options of the method; see its `Options`.
 
     Attributes:
+        job: the job and this worker's rank.
         flat: the weights of this worker.
         steps: local steps that this worker's weights contain. A late worker takes over the count of a peer.
         initial: shares of the mass with which this worker begins.

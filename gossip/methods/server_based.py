@@ -60,7 +60,7 @@ class ServerBased(Exchange):
 
     Attributes:
         client: access to w~, from `start` on.
-        folder: of the snapshots of w~; see `store_center_in`.
+        folder: where the server writes snapshots of w~; see `store_center_in`.
     """
 
     rejoins = True

@@ -39,7 +39,7 @@ class Transport(MemberTable):
         me: this member.
         words: control words of this member. No other member writes them.
         spec: size and format of the weight vectors.
-        directory: of the job on this host.
+        directory: the job directory on this host.
         reaches_all: whether `reachable` is always true, so that a caller need not ask for each member.
     """
 

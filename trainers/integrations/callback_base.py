@@ -45,10 +45,10 @@ class IndependentTraining:
     other workers. Before and after, the group is the one that the trainer has created.
 
     Args:
-        options: of the method `gosgd`, such as `rho`.
+        options: the options of the method `gosgd`, such as `rho`.
 
     Attributes:
-        exchange: of the current or the last training; None before the first.
+        exchange: the exchange of the current or the last training. It is None before the first.
     """
 
     exchange: GoSGD | None = None

@@ -31,7 +31,7 @@ class GossipCallback(IndependentTraining, Callback):
     `trainer.test()` and `trainer.save_checkpoint()` work as with DDP.
 
     Args:
-        options: of the method `gosgd`, such as `rho`.
+        options: the options of the method `gosgd`, such as `rho`.
     """
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:

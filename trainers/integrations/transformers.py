@@ -37,7 +37,7 @@ class GossipCallback(IndependentTraining, TrainerCallback, ExportableState):
     `trainer.evaluate()` and `trainer.save_model()` work as with DDP.
 
     Args:
-        options: of the method `gosgd`, such as `rho`.
+        options: the options of the method `gosgd`, such as `rho`.
     """
 
     _distributed: ClassVar[dict[str, Any]] = {}
