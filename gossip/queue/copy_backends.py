@@ -25,6 +25,15 @@ _LEAD = 2
 """Steps that the host may be ahead of a GPU."""
 _SNAPSHOTS, _MESSAGES = 1, 2
 """Numbers of the streams for snapshots of the weights, and for messages from host memory."""
+_CPU_PIECE = 1 << 16
+"""With pieces of this many elements, all passes but the first read from the cache of a core."""
+_GPU_PIECE = 1 << 21
+"""On a GPU, smaller pieces need more kernels, and larger ones more memory."""
+
+
+def piece_size(vector: Tensor) -> int:
+    """Number of elements of a vector that a conversion processes at a time."""
+    return min(len(vector), _CPU_PIECE if vector.device.type == "cpu" else _GPU_PIECE)
 
 
 class CopyBackend:

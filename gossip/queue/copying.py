@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from functools import partial
+from functools import cached_property, partial
 
 import torch
 from torch import Event, Tensor
@@ -12,13 +12,12 @@ from torch.utils.hooks import RemovableHandle
 
 from gosgd.gossip.consensus import OnlineEstimate
 from gosgd.gossip.flat_parameters import FlatParameters
-from gosgd.gossip.queue.copy_backends import CopyBackend, backend_for
+from gosgd.gossip.queue.copy_backends import CopyBackend, backend_for, piece_size
 from gosgd.gossip.queue.int8_rounding import Int8Rounding
 from gosgd.gossip.transports.int8_format import Int8Layout
 
 _OBSERVATION_STEPS = 10
 """Steps between two measurements of the distance to a message, which cost as much as the merge in a small model."""
-_PIECE = 1 << 17
 _LARGEST = torch.finfo(torch.float16).max
 
 
@@ -124,29 +123,38 @@ class WeightCopier:
         theirs = slot[: len(vector)]
         if observe:
             self._estimates[block].observe(vector[:parameters], theirs[:parameters])
-        buffers = vector[parameters:]
-        before = buffers.clone() if theirs.dtype != vector.dtype else None
-        for mine, part in self._parts(vector, theirs):
-            if weight == 1.0:
-                mine.copy_(_widened(part, vector.dtype))
-            else:
-                mine.lerp_(_widened(part, vector.dtype), weight)
-        if before is not None:
+        if theirs.dtype == vector.dtype:
+            _move(vector, theirs, weight)
+            return
+        for mine, rounded in self._pieces(vector[:parameters], theirs[:parameters]):
+            _move(mine, self._widened(rounded), weight)
+        for mine, rounded in self._pieces(vector[parameters:], theirs[parameters:]):
             # Buffers that are equal on all workers must not be changed by the rounding of messages.
-            same = (before.to(theirs.dtype) == theirs[parameters:]) & theirs[parameters:].isfinite()
-            buffers.copy_(torch.where(same, before, buffers))
+            same = (mine.to(rounded.dtype) == rounded) & rounded.isfinite()
+            _move(mine, torch.where(same, mine, self._widened(rounded)), weight)
+
+    @cached_property
+    def _scratch(self) -> Tensor:
+        return self._blocks[0].new_empty(piece_size(self._blocks[0]))
+
+    def _pieces(self, vector: Tensor, theirs: Tensor) -> Iterable[tuple[Tensor, Tensor]]:
+        """Both vectors, in pieces that fit into the scratch memory."""
+        size = len(self._scratch)
+        return zip(vector.split(size), theirs.split(size), strict=True) if len(vector) else ()
+
+    def _widened(self, piece: Tensor) -> Tensor:
+        """A piece of a 16-bit message in the precision of the weights; valid until the next call.
+
+        Numbers above the range of float16, such as variances of batch normalization, arrive as infinities, which no
+        average would remove. They are replaced by the largest number of float16.
+        """
+        wide = self._scratch[: piece.shape[0]].copy_(piece)
+        return wide.clamp_(-_LARGEST, _LARGEST) if piece.dtype == torch.float16 else wide
 
     def consensus_error(self, workers: int) -> float | None:
         """Estimate of the consensus error of M workers; None before there is one for every block."""
         errors = [estimate.error(workers) for estimate in self._estimates]
         return None if None in errors else sum(error for error in errors if error is not None)
-
-    @staticmethod
-    def _parts(vector: Tensor, theirs: Tensor) -> Iterable[tuple[Tensor, Tensor]]:
-        """Both vectors, in pieces that fit into a cache if the CPU has to convert them."""
-        if theirs.dtype == vector.dtype or vector.device.type != "cpu":
-            return ((vector, theirs),)
-        return zip(torch.split(vector, _PIECE), torch.split(theirs, _PIECE), strict=True)
 
     def record_staleness(self, steps: int) -> None:
         """Record that a message was merged `steps` after it was sent."""
@@ -161,11 +169,9 @@ class WeightCopier:
         return found
 
 
-def _widened(part: Tensor, dtype: torch.dtype) -> Tensor:
-    """A part of a message in the precision of the weights.
-
-    Numbers above the range of float16, such as variances of batch normalization, arrive as infinities, which no average
-    would remove. They are replaced by the largest number of float16.
-    """
-    wide = part.to(dtype)
-    return wide.clamp_(-_LARGEST, _LARGEST) if part.dtype == torch.float16 and dtype != torch.float16 else wide
+def _move(mine: Tensor, theirs: Tensor, weight: float) -> None:
+    """mine <- (1 - weight) mine + weight theirs. With a weight of 1, `mine` need not be finite."""
+    if weight == 1.0:
+        mine.copy_(theirs)
+    else:
+        mine.lerp_(theirs, weight)

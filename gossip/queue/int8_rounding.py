@@ -7,19 +7,17 @@ No operation synchronizes the device or draws from torch's global random generat
 from __future__ import annotations
 
 import random
+from collections.abc import Iterator
 from functools import cached_property
 
 import torch
 from torch import Tensor
 
+from gosgd.gossip.queue.copy_backends import piece_size
 from gosgd.gossip.transports.int8_format import GROUP
 
 _LARGEST_VALUE = 126
 """With 127, a rounding error in w / s + u could give 128, and a further pass would have to clamp the values."""
-_CPU_PIECE = 1 << 16
-"""Elements that are processed at a time, so that all passes but the first read from the cache of a core."""
-_GPU_PIECE = 1 << 21
-"""Elements that a GPU processes at a time. Smaller pieces need more kernels, and larger ones more memory."""
 _NOISE_PERIOD = 1 << 16
 _INTEGERS = {torch.float32: torch.int32, torch.float64: torch.int64}
 
@@ -35,8 +33,7 @@ class Int8Rounding:
     def __init__(self, vector: Tensor, seed: int | str) -> None:
         self._device = vector.device
         self._dtype = torch.promote_types(vector.dtype, torch.float32)
-        piece = _CPU_PIECE if vector.device.type == "cpu" else _GPU_PIECE
-        self._groups = max(1, min(piece, len(vector)) // GROUP)
+        self._groups = max(1, piece_size(vector) // GROUP)
         self._generator = random.Random(seed)
 
     @cached_property
@@ -62,8 +59,7 @@ class Int8Rounding:
         """
         integers = _INTEGERS[self._dtype]
         smallest_scale = torch.finfo(self._dtype).tiny  # groups of zeros must not be divided by zero
-        for piece, its_values, its_scales in self._pieces(weights, values, scales):
-            scratch = self._scratch[: len(piece)]
+        for piece, its_values, its_scales, scratch in self._pieces(weights, values, scales):
             if piece.dtype == scratch.dtype:
                 torch.abs(piece, out=scratch)
             else:
@@ -78,15 +74,16 @@ class Int8Rounding:
 
     def merge(self, weights: Tensor, values: Tensor, scales: Tensor, weight: float) -> None:
         """weights <- (1 - weight) weights + weight values scales, with the shapes of `round`."""
-        for piece, its_values, its_scales in self._pieces(weights, values, scales):
-            theirs = self._scratch[: len(piece)].copy_(its_values)
+        for piece, its_values, its_scales, scratch in self._pieces(weights, values, scales):
+            theirs = scratch.copy_(its_values).mul_(its_scales)
             if piece.dtype == theirs.dtype:
-                piece.mul_(1 - weight).addcmul_(theirs, its_scales, value=weight)
+                piece.lerp_(theirs, weight)
             else:  # 16-bit weights are rounded once, at the end
-                piece.copy_(theirs.mul_(its_scales * weight).add_(piece, alpha=1 - weight))
+                piece.copy_(theirs.mul_(weight).add_(piece, alpha=1 - weight))
 
-    def _pieces(self, weights: Tensor, values: Tensor, scales: Tensor) -> list[tuple[Tensor, Tensor, Tensor]]:
+    def _pieces(self, weights: Tensor, values: Tensor, scales: Tensor) -> Iterator[tuple[Tensor, ...]]:
+        """Yield pieces of the three tensors, and scratch memory with the shape of the piece of the weights."""
         groups = self._groups
-        if len(weights) <= groups:
-            return [(weights, values, scales)]
-        return [*zip(weights.split(groups), values.split(groups), scales.split(groups), strict=True)]
+        for pieces in zip(weights.split(groups), values.split(groups), scales.split(groups), strict=True):
+            length = pieces[0].shape[0]
+            yield *pieces, self._scratch if length == groups else self._scratch[:length]
