@@ -1,0 +1,102 @@
+"""Time to write and to merge a message in each `wire_dtype`, relative to a plain copy of the weights.
+
+One thread does what a worker does, block by block. Times are processor times, so other programs change them little.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from benchmarks.common import command_line, report
+from benchmarks.common.report import spread
+from benchmarks.common.training_loops import NETWORKS
+from gosgd.gossip.flat_parameters import FlatParameters
+from gosgd.gossip.methods.gosgd_options import WIRES
+from gosgd.gossip.queue.copying import WeightCopier
+from gosgd.gossip.transports.vector_layout import VectorSpec, default_blocks, with_block
+
+COPY = "plain copy"
+_MERGE_WEIGHT = 1 / 3
+
+
+class Messages:
+    """A message with every block of the weights in one `wire_dtype`, on the device of the weights."""
+
+    def __init__(self, flat: FlatParameters, wire_dtype: str) -> None:
+        blocks = default_blocks(flat.dimension)
+        buffers = flat.dimension - flat.parameter_size
+        spec = VectorSpec(flat.dimension, wire_dtype=WIRES[wire_dtype], blocks=blocks, buffers=buffers)
+        self.nbytes = spec.message_bytes()
+        self._copier = WeightCopier(flat, 0, parts=[spec.part(block) for block in range(blocks)])
+        self._slots: list[Tensor] = []
+        for block in range(blocks):
+            word = with_block(spec.encode(block, exact=False), block)
+            self._slots.append(spec.decode(flat.vector.new_zeros(spec.block_size), word))
+        self._steps = 0
+
+    def write(self) -> None:
+        """Copy or round the weights into the slots."""
+        for block, slot in enumerate(self._slots):
+            self._copier.write(slot, block)
+
+    def merge(self) -> None:
+        """Merge the slots into the weights."""
+        self._steps += 1
+        for block, slot in enumerate(self._slots):
+            self._copier.merge(slot, _MERGE_WEIGHT, self._steps, block)
+
+
+def measure(network: str, rounds: int) -> dict[str, Any]:
+    """Time all operations in turns; returns their seconds in each round, and the bytes of the messages."""
+    flat = FlatParameters(NETWORKS[network].build())
+    messages = {wire_dtype: Messages(flat, wire_dtype) for wire_dtype in WIRES}
+    operations: dict[str, Callable[[], object]] = {COPY: partial(torch.zeros_like(flat.vector).copy_, flat.vector)}
+    # All writes come first, so that a merge finds its message in memory, like a receiver, and not in a cache.
+    operations |= {f"write {wire_dtype}": message.write for wire_dtype, message in messages.items()}
+    operations |= {f"merge {wire_dtype}": message.merge for wire_dtype, message in messages.items()}
+    for operation in operations.values():
+        operation()
+    seconds: dict[str, list[float]] = {name: [] for name in operations}
+    for _ in range(rounds):
+        for name, operation in operations.items():
+            began = time.thread_time()
+            operation()
+            seconds[name].append(time.thread_time() - began)
+    return {"bytes": {wire_dtype: message.nbytes for wire_dtype, message in messages.items()}, "seconds": seconds}
+
+
+def show(found: dict[str, Any]) -> None:
+    """Print the table."""
+    seconds, whole = found["seconds"], found["bytes"]["float32"]
+
+    def over_copy(name: str) -> str:
+        return spread(mine / copy for mine, copy in zip(seconds[name], seconds[COPY], strict=True)).text(2)
+
+    rows = [
+        [wire_dtype, f"{nbytes / whole:.3f}", over_copy(f"write {wire_dtype}"), over_copy(f"merge {wire_dtype}")]
+        for wire_dtype, nbytes in found["bytes"].items()
+    ]
+    print(f"\n{COPY} of {whole / 1e6:.0f} MB: {spread(seconds[COPY]).text(1, 1e3)} ms")
+    print(report.table(["wire_dtype", "bytes", "write over copy", "merge over copy"], rows))
+
+
+def main(arguments: list[str] | None = None) -> None:
+    """Run the benchmark and report its results."""
+    parser = command_line.parser("speed.message_precision", __doc__)
+    parser.add_argument("--model", choices=NETWORKS, default="25m")
+    parser.add_argument("--rounds", type=command_line.COUNT, default=15)
+    given, found = command_line.begin(parser, arguments, model="200k", rounds=2)
+    torch.set_num_threads(1)
+    results = measure(given.model, given.rounds)
+    show(results)
+    report.finish(given, found, results)
+
+
+if __name__ == "__main__":
+    report.run(main)

@@ -1,0 +1,25 @@
+"""The benchmarks of rounded messages run at a small size and report their results."""
+
+import json
+
+from benchmarks.accuracy import fine_tuning
+from benchmarks.speed import message_precision
+
+
+def test_writing_and_merging_are_timed_beside_a_plain_copy(tmp_path, capsys):
+    message_precision.main(["--quick", "--json", str(tmp_path / "out.json")])
+    found = json.loads((tmp_path / "out.json").read_text())["results"]
+    assert 0.26 < found["bytes"]["int8"] / found["bytes"]["float32"] < 0.28
+    assert {"plain copy", "write int8", "merge int8", "merge bfloat16"} <= found["seconds"].keys()
+    assert all(len(seconds) == 2 for seconds in found["seconds"].values())
+    assert "merge over copy" in capsys.readouterr().out
+
+
+def test_fine_tuning_runs_differ_by_the_rounding_alone(tmp_path, capsys):
+    fine_tuning.main(["--quick", "--json", str(tmp_path / "out.json")])
+    found = json.loads((tmp_path / "out.json").read_text())["results"]
+    losses = {run["wire_dtype"]: run["loss"] for run in found["runs"]}
+    assert list(losses) == ["float32", "bfloat16", "int8"]
+    assert 0 < abs(losses["int8"] - losses["float32"]) < 0.02
+    assert losses["float32"] < found["initial_loss"]
+    assert "change in int8 steps" in capsys.readouterr().out
