@@ -1,7 +1,8 @@
 """Cost of gossip, of the trainer and of the regularizers on a GPU that several workers share; see docs/gpu.md.
 
-Parts: `memory` (copy and merge relative to the memory bandwidth), `exchange` (step time with gossip and DDP relative to
-no exchange), `trainer` (throughput compared with a hand-written loop), `regularizers` (step time relative to none).
+Parts: `memory` (copy, rounding and merge relative to the memory bandwidth), `exchange` (step time with gossip and DDP
+relative to no exchange), `trainer` (throughput compared with a hand-written loop), `regularizers` (step time relative
+to none), `optimizers` (step time of a GPT with Muon relative to AdamW).
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from benchmarks.gpu import exchange as gpu_exchange
 from benchmarks.gpu import memory as gpu_memory
 from benchmarks.gpu import steps as gpu_steps
 
-PARTS = ("memory", "exchange", "trainer", "regularizers")
+PARTS = ("memory", "exchange", "trainer", "regularizers", "optimizers")
 PUBLISHED = (
     "For scale, as published: 94.01 % on CIFAR-10 in 2.59 s on one A100 (airbench94_muon.py,"
     " github.com/KellerJordan/cifar10-airbench), 2.095 s reported since (github.com/hiverge/cifar10-speedrun)."
@@ -52,6 +53,9 @@ def main(arguments: list[str] | None = None) -> None:
         "--device", choices=("cuda", "cpu"), default="cuda", help="cpu only checks that the script works"
     )
     parser.add_argument("--models", nargs="+", choices=NETWORKS, default=["7m", "25m"], help="models of the exchange")
+    parser.add_argument(
+        "--also", nargs="+", choices=gpu_exchange.OTHER_OPTIONS, default=[], help="further variants of the exchange"
+    )
     parser.add_argument("--workers", type=command_line.COUNT, default=2, help="workers that share the device")
     parser.add_argument("--batch", type=command_line.COUNT, default=512, help="batch size of exchange and trainer")
     parser.add_argument("--rounds", type=command_line.COUNT, default=10)
@@ -69,8 +73,9 @@ def main(arguments: list[str] | None = None) -> None:
         gpu_memory.show(results["memory"])
     if "exchange" in given.parts:
         results["exchange"] = []
+        others = [*dict.fromkeys(given.also)]
         for model in given.models:
-            made = gpu_exchange.measure(device, model, given.workers, given.batch, given.rounds, given.steps)
+            made = gpu_exchange.measure(device, model, given.workers, given.batch, given.rounds, given.steps, others)
             results["exchange"].append(made)
             gpu_exchange.show(made)
     if "trainer" in given.parts:
@@ -85,6 +90,9 @@ def main(arguments: list[str] | None = None) -> None:
         model = "200k" if given.quick else "wide_resnet"
         results["regularizers"] = gpu_steps.regularized(device, model, min(given.batch, 128), given.rounds, given.steps)
         gpu_steps.show_regularized(results["regularizers"])
+    if "optimizers" in given.parts:
+        results["optimizers"] = gpu_steps.optimized(device, given.quick, given.rounds, given.steps)
+        gpu_steps.show_optimized(results["optimizers"])
     print()
     report.finish(given, found, results)
 

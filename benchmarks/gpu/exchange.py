@@ -9,7 +9,7 @@ from __future__ import annotations
 import copy
 import statistics
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -25,6 +25,12 @@ from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.launch.worker_pool import WorkerPool
 
 RATES = {"gossip 0.01": 0.01, "gossip 0.1": 0.1, "gossip 0.4": 0.4, "gossip 1": 1.0}
+OTHER_OPTIONS: dict[str, dict[str, Any]] = {
+    "int8": {"rho": 1.0, "wire_dtype": "int8"},
+    "auto": {"rho": "auto"},
+    "auto-int8": {"rho": "auto", "wire_dtype": "int8"},
+}
+"""Variants that are measured on request, each with a model and an exchange of its own."""
 _WARM_UP = 10
 
 
@@ -39,11 +45,19 @@ class Worker:
     """Process with one loop per variant.
 
     Args:
-        directories: job directories of the process group and of gossip.
+        directories: job directories of the process group, of gossip, and of each of `others`.
+        others: keys of `OTHER_OPTIONS`.
     """
 
     def __init__(
-        self, rank: int, workers: int, network: str, kind: str, batch: int, directories: list[JobDirectory]
+        self,
+        rank: int,
+        workers: int,
+        network: str,
+        kind: str,
+        batch: int,
+        directories: list[JobDirectory],
+        others: list[str],
     ) -> None:
         self._device = torch.device(kind, 0) if kind != "cpu" else torch.device("cpu")
         jobs = [Job(rank, workers, rank, directory, supervised=True) for directory in directories]
@@ -51,13 +65,17 @@ class Worker:
         self._counters = SharedCounters(directories[0].path / "counters", workers)
         chosen = NETWORKS[network]
         model = chosen.build().to(self._device)
-        none, parallel, gossiped = (copy.deepcopy(model) for _ in range(3))
-        self._gossip = gosgd.GoSGD(gossiped, job=jobs[1], seed=0, rho=0.0)
-        self._loops = {
-            "none": Loop(none, chosen.shape, rank, batch=batch),
-            "gossip": Loop(gossiped, chosen.shape, rank, batch=batch, exchange=self._gossip.step),
-        }
-        self._gossip.overlap(self._loops["gossip"].optimizer)
+        none, parallel = (copy.deepcopy(model) for _ in range(2))
+        self._loops = {"none": Loop(none, chosen.shape, rank, batch=batch)}
+        self._exchanges: dict[str, gosgd.GoSGD] = {}
+        options = {"gossip": {"rho": 0.0}} | {name: OTHER_OPTIONS[name] for name in others}
+        for name, job in zip(options, jobs[1:], strict=True):
+            gossiped = copy.deepcopy(model)
+            exchange = gosgd.GoSGD(gossiped, job=job, seed=0, **options[name])
+            self._loops[name] = Loop(gossiped, chosen.shape, rank, batch=batch, exchange=exchange.step)
+            exchange.overlap(self._loops[name].optimizer)
+            self._exchanges[name] = exchange
+        self._gossip = self._exchanges["gossip"]
         self.missing = ""
         try:
             jobs[0].process_group(self._device)
@@ -68,23 +86,25 @@ class Worker:
 
     def about(self) -> tuple[int, bool, str]:
         """Start gossip; return the vector length, whether slots are in device memory, and unavailable variants."""
-        self._gossip.start()
+        for exchange in self._exchanges.values():
+            exchange.start()
         return self._gossip.flat.dimension, "GPU" in self._gossip.memory_in_use, self.missing
 
     def run(self, variant: str, steps: int) -> Round:
         """Run one round of a variant, at the same time as the other workers."""
         loop = self._loops[variant.partition(" ")[0]]
+        counters = self._exchanges.get(variant, self._gossip).queue.counters
         if variant in RATES:
             self._gossip.rho = RATES[variant]
         for _ in range(_WARM_UP):
             loop.step()
         self._wait()
-        before, began = self._gossip.queue.counters.received, time.perf_counter()
+        before, began = counters.received, time.perf_counter()
         for _ in range(steps):
             loop.step()
         self._wait()
         seconds = (time.perf_counter() - began) / steps
-        merged = (self._gossip.queue.counters.received - before) / steps
+        merged = (counters.received - before) / steps
         turn = self._counters.increment(self._rank)
         while variant != "ddp" and not self._counters.reached(turn):
             loop.step()  # keeps the device busy until all workers have been timed
@@ -109,16 +129,18 @@ class Worker:
         return spent / steps
 
 
-def measure(device: torch.device, network: str, workers: int, batch: int, rounds: int, steps: int) -> dict[str, Any]:
+def measure(
+    device: torch.device, network: str, workers: int, batch: int, rounds: int, steps: int, others: Sequence[str] = ()
+) -> dict[str, Any]:
     """Measure all variants in turns; lists are [rounds][workers]."""
     found: dict[str, Any] = {"model": network, "workers": workers, "batch": batch, "steps": steps}
     with (
-        job_directories(2, workers) as places,
-        WorkerPool(workers, Worker, workers, network, device.type, batch, places) as pool,
+        job_directories(2 + len(others), workers) as places,
+        WorkerPool(workers, Worker, workers, network, device.type, batch, places, [*others]) as pool,
     ):
         said = pool.call("about")
         found["dimension"], found["device_slots"], found["missing"] = said[0]
-        variants = ["none", *([] if found["missing"] else ["ddp"]), *RATES]
+        variants = ["none", *([] if found["missing"] else ["ddp"]), *RATES, *others]
         found["variants"] = {variant: {"step_s": [], "merged": []} for variant in variants}
         for turn in range(rounds):
             report.progress(f"{network}, {workers} workers: round {turn + 1} of {rounds}")
@@ -137,7 +159,8 @@ def show(found: dict[str, Any]) -> None:
     for variant, times in flat.items():
         ratio = spread(mine / none for mine, none in zip(times, flat["none"], strict=True))
         merged = statistics.fmean(value for row in found["variants"][variant]["merged"] for value in row)
-        rows.append([variant, spread(times).text(3, 1e3), ratio.text(3), f"{merged:.3f}" if variant in RATES else ""])
+        gossips = variant in RATES or variant in OTHER_OPTIONS
+        rows.append([variant, spread(times).text(3, 1e3), ratio.text(3), f"{merged:.3f}" if gossips else ""])
     slots = "device memory" if found["device_slots"] else "the host's memory"
     print(
         f"\n{found['model']}: {found['dimension']:,} elements, batch {found['batch']}, {found['workers']} workers on"

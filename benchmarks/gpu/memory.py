@@ -1,4 +1,4 @@
-"""Copy and merge of a weight vector relative to the bandwidth of the device memory, in one process.
+"""Copy, rounding and merge of a weight vector relative to the bandwidth of the device memory, in one process.
 
 Also measures torch's fused SGD on the tensors of a model and on one flat tensor of the same size.
 """
@@ -15,11 +15,14 @@ from torch import nn
 from benchmarks.common import report
 from benchmarks.common.report import spread
 from benchmarks.common.training_loops import NETWORKS
+from benchmarks.speed.message_precision import Messages
 from gosgd.gossip.flat_parameters import FlatParameters
 from gosgd.gossip.queue.copy_backends import backend_for
 from gosgd.gossip.transports.cuda_ipc import ipc_of
 
 _SLOTS = 8  # more than fits into a cache
+_ROUNDED = ("bfloat16", "int8")
+_KINDS = ("copy", "snapshot", "merge", *(f"{what} {wire}" for wire in _ROUNDED for what in ("write", "merge")))
 _REPEATS = 20
 _LARGE = 1 << 28  # bytes of the copy that measures the bandwidth
 _AHEAD = 20_000_000  # ticks of a GPU's clock, about 10 ms
@@ -47,6 +50,10 @@ def timed(work: Callable[[int], object], device: torch.device) -> float:
     return float(first.elapsed_time(last)) / 1e3 / _REPEATS
 
 
+def _in_every_turn(work: Callable[[], None]) -> Callable[[int], None]:
+    return lambda turn: work()
+
+
 def optimizers(model: nn.Module, device: torch.device) -> dict[str, float]:
     """Duration of an SGD step with momentum on the tensors of a model and on one flat tensor."""
     found = {}
@@ -66,9 +73,12 @@ def measure(device: torch.device, models: list[str], rounds: int) -> dict[str, A
     here, there = (torch.zeros(size // 4, device=device) for _ in range(2))
     found: dict[str, Any] = {"shared": False, "bandwidth": [], "models": {}, "optimizers": {}}
     vectors = {}
+    rounded = {}
     for name in models:
         model = NETWORKS[name].build().to(device)
-        vector = FlatParameters(model).vector
+        flat = FlatParameters(model)
+        vector = flat.vector
+        rounded[name] = {wire: Messages(flat, wire) for wire in _ROUNDED}
         ipc = ipc_of(vector) if device.type == "cuda" else None
         found["shared"] |= ipc is not None
         made = [
@@ -78,7 +88,7 @@ def measure(device: torch.device, models: list[str], rounds: int) -> dict[str, A
             slot.copy_(vector)
         vectors[name] = (vector, made)
         found["models"][name] = {"bytes": vector.nbytes} | {
-            f"{kind}{what}": [] for kind in ("copy", "snapshot", "merge") for what in ("", "_s")
+            f"{kind}{what}": [] for kind in _KINDS for what in ("", "_s")
         }
         found["optimizers"][name] = optimizers(model, device)
     for _ in range(rounds):
@@ -97,10 +107,19 @@ def measure(device: torch.device, models: list[str], rounds: int) -> dict[str, A
                 vector.lerp_(way.fetch(made[turn % _SLOTS]), 0.25)
                 way.record()
 
-            for kind, work, passes in (("copy", copy, 2), ("snapshot", snapshot, 2), ("merge", merge, 3)):
+            size_of_weights = vector.nbytes
+            works: list[tuple[str, Callable[[int], object], int]] = [
+                ("copy", copy, 2 * size_of_weights),
+                ("snapshot", snapshot, 2 * size_of_weights),
+                ("merge", merge, 3 * size_of_weights),
+            ]
+            for wire, messages in rounded[name].items():
+                works.append((f"write {wire}", _in_every_turn(messages.write), size_of_weights + messages.nbytes))
+                works.append((f"merge {wire}", _in_every_turn(messages.merge), 2 * size_of_weights + messages.nbytes))
+            for kind, work, moved in works:
                 seconds = timed(work, device)
                 lists[f"{kind}_s"].append(seconds)
-                lists[kind].append(passes * vector.nbytes / seconds)
+                lists[kind].append(moved / seconds)
     return found
 
 
@@ -111,7 +130,7 @@ def show(found: dict[str, Any]) -> None:
     print(f"\nlarge copy: {whole.text(0, 1e-9)} GB/s read and written; slots in {memory}")
     rows = []
     for name, lists in found["models"].items():
-        for kind in ("copy", "snapshot", "merge"):  # a snapshot is a copy with two streams that wait for each other
+        for kind in _KINDS:  # a snapshot is a copy with two streams that wait for each other
             share = spread(rate / whole.median for rate in lists[kind])
             rows.append(
                 [

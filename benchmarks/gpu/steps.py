@@ -1,4 +1,4 @@
-"""Step time of the trainer and of the regularizers on a device, relative to hand-written loops."""
+"""Step time of the trainer, the regularizers and the optimizers on a device, relative to plain loops."""
 
 from __future__ import annotations
 
@@ -12,14 +12,17 @@ from torch import Tensor, nn
 from benchmarks.common import report
 from benchmarks.common.report import spread
 from benchmarks.common.shared_memory import job_directories
-from benchmarks.common.training_loops import CLASSES
+from benchmarks.common.training_loops import CLASSES, NETWORKS, Loop, Network
 from benchmarks.speed import regularizers
 from benchmarks.speed.trainer import PlainLoop, TrainerLoop, batches, images
 from gosgd.gossip.job import Job
 from gosgd.trainers import models
 from gosgd.trainers.models import ModelConfig
 from gosgd.trainers.models.cnn import CnnConfig
+from gosgd.trainers.models.gpt import GptConfig
 from gosgd.trainers.models.wide_resnet import WideResNetConfig
+from gosgd.trainers.optim import optimizers
+from gosgd.trainers.optim.muon import MuonConfig
 from gosgd.trainers.train_step import compiled, to_channels_last
 
 SAMPLES = 10_000
@@ -123,10 +126,34 @@ def regularized(device: torch.device, name: str, batch: int, rounds: int, steps:
 
 def show_regularized(found: dict[str, Any]) -> None:
     """Print the table of regularizers."""
-    plain = found["steps_s"]["plain"]
+    _show_ratios(found, "plain")
+
+
+def _show_ratios(found: dict[str, Any], baseline: str) -> None:
+    plain = found["steps_s"][baseline]
     rows = []
     for variant, taken in found["steps_s"].items():
         ratio = spread(mine / theirs for mine, theirs in zip(taken, plain, strict=True))
         rows.append([variant, spread(taken).text(3, 1e3), ratio.text(3)])
     print(f"\n{found['model']}, batch {found['batch']}")
-    print(report.table(["variant", "step ms", "over plain"], rows))
+    print(report.table(["variant", "step ms", f"over {baseline}"], rows))
+
+
+def optimized(device: torch.device, quick: bool, rounds: int, steps: int) -> dict[str, Any]:
+    """Measure steps of a GPT with AdamW and with Muon in turns, with the default precision of torch."""
+    if quick:
+        network, batch = Network(GptConfig(layers=1, heads=1, width=16), (4,), "tiny GPT, 4 tokens a sample"), 1
+    else:
+        network, batch = Network(NETWORKS["gpt2"].config, (256,), "GPT-2, 256 tokens a sample"), 4
+    loops: dict[str, Callable[[], object]] = {}
+    for config in (optimizers.AdamWConfig(lr=1e-4), MuonConfig(lr=1e-4)):
+        model = network.build().to(device)
+        loop = Loop(model, network.shape, 0, batch=batch)
+        loop.optimizer = optimizers.build(config, model.parameters(), model)  # type: ignore[assignment]
+        loops[config.name] = loop.step
+    return {"model": network.described, "batch": batch, "steps_s": in_turn(loops, rounds, steps, device)}
+
+
+def show_optimized(found: dict[str, Any]) -> None:
+    """Print the table of optimizers."""
+    _show_ratios(found, "adamw")

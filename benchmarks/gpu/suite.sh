@@ -15,7 +15,7 @@ WHEELS=${WHEELS:+$(realpath -m "$WHEELS")}
 CIFAR=${CIFAR:+$(realpath -m "$CIFAR")}
 cd "$(dirname "$(realpath "$0")")/../.." || exit 1 # realpath, because benchmarks/gpu_suite.sh is a link to this file
 
-STAGES=(about transport hosts methods memory exchange steps training profile)
+STAGES=(about transport hosts methods memory exchange steps training language_model profile)
 if [[ ${1:-} == --list ]]; then
     printf '%s\n' "${STAGES[@]}"
     exit 0
@@ -123,7 +123,7 @@ PYTHON_END
     exchange)
         for model in 7m 25m; do
             run "exchange_$model" 280 "$PYTHON" -m benchmarks.gpu --parts exchange --models "$model" --workers 2 --rounds 8 \
-                --json "$OUT/gpu_exchange_$model.json"
+                --also int8 auto auto-int8 --json "$OUT/gpu_exchange_$model.json"
         done
         ;;
     steps)
@@ -152,6 +152,20 @@ PYTHON_END
             [[ -s "$OUT/run_$name/workers/0/metrics.jsonl" ]] && runs+=("$OUT/run_$name")
         done
         run curves 60 "$PYTHON" -m gosgd report "${runs[@]}" --out "$OUT/gpu_training.html"
+        ;;
+    language_model)
+        run optimizers 180 "$PYTHON" -m benchmarks.gpu --parts optimizers --rounds 5 --steps 20 --json "$OUT/gpu_optimizers.json"
+        runs=()
+        for variant in "adamw float32" "muon float32" "muon int8"; do
+            read -r optimizer wire_dtype <<<"$variant"
+            name=gpt_${optimizer}_$wire_dtype
+            rm -rf "$OUT/run_$name"
+            run "train_$name" 110 "$PYTHON" -m gosgd train gpt --workers 4 "optimizer.name=$optimizer" exchange.rho=auto \
+                "exchange.wire_dtype=$wire_dtype" run.workers_per_device=4 run.checkpoint_every=0 run.tensorboard=false \
+                "run.dir=$OUT/run_$name"
+            [[ -s "$OUT/run_$name/workers/0/metrics.jsonl" ]] && runs+=("$OUT/run_$name")
+        done
+        run gpt_curves 60 "$PYTHON" -m gosgd report "${runs[@]}" --out "$OUT/gpu_language_model.html"
         ;;
     profile)
         rm -rf "$OUT/run_profile"

@@ -19,6 +19,9 @@ def test_every_part_measures_what_its_bars_speak_of(tmp_path, capsys):
         "memory",
         "exchange",
         "trainer",
+        "optimizers",
+        "--also",
+        "int8",
         "--quick",
         "--json",
         str(tmp_path / "out.json"),
@@ -27,7 +30,10 @@ def test_every_part_measures_what_its_bars_speak_of(tmp_path, capsys):
     found = json.loads((tmp_path / "out.json").read_text())
     assert found["machine"]["device"] == "cpu"
     (exchange,) = found["results"]["exchange"]
-    assert list(exchange["variants"]) == ["none", "ddp", "gossip 0.01", "gossip 0.1", "gossip 0.4", "gossip 1"]
+    assert list(exchange["variants"]) == ["none", "ddp", "gossip 0.01", "gossip 0.1", "gossip 0.4", "gossip 1", "int8"]
+    assert sum(value for row in exchange["variants"]["int8"]["merged"] for value in row) > 0
+    assert min(found["results"]["memory"]["models"]["200k"]["write int8"]) > 0
+    assert list(found["results"]["optimizers"]["steps_s"]) == ["adamw", "muon"]
     assert sum(value for row in exchange["variants"]["gossip 1"]["merged"] for value in row) > 0
     said = capsys.readouterr().out
     assert "of the large copy" in said and "over none" in said and "samples/s" in said and "airbench94" in said
@@ -43,7 +49,7 @@ def test_without_a_gpu_the_script_says_so(monkeypatch, capsys):
 def test_the_suite_names_its_stages_and_refuses_others():
     suite = ["bash", str(ROOT / "benchmarks" / "gpu" / "suite.sh")]
     shown = subprocess.run([*suite, "--list"], capture_output=True, text=True, check=True).stdout.split()
-    assert shown == ["about", "transport", "hosts", "methods", "memory", "exchange", "steps", "training", "profile"]
+    assert " ".join(shown) == "about transport hosts methods memory exchange steps training language_model profile"
     wrong = subprocess.run([*suite, "nonsense"], capture_output=True, text=True, check=False)
     assert wrong.returncode == 2
     assert "got stage nonsense, expected one of: about" in wrong.stderr
