@@ -80,7 +80,7 @@ def _weights(job: Run, exchange: MethodConfig) -> tuple[FlatParameters | None, d
         flat, model = exchanged_weights(job, data.build(job.data))
     except UserError as error:
         return None, {}, str(error)
-    return flat, memory_per_worker(job, exchange, flat, model.parameters()), ""
+    return flat, memory_per_worker(job, exchange, flat, model.parameters(), model), ""
 
 
 def _row(name: str, config: MethodConfig, workers: int, flat: FlatParameters | None) -> dict[str, Any]:

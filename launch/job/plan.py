@@ -261,7 +261,7 @@ def _check_memory_of(
     run: Run, exchange: MethodConfig, flat: FlatParameters, model: nn.Module, here: int, gpus: int
 ) -> None:
     """Check that the workers of this host fit into its memory and into its GPUs."""
-    memory = memory_per_worker(run, exchange, flat, model.parameters())
+    memory = memory_per_worker(run, exchange, flat, model.parameters(), model)
     has_slots = exchange.message_slots(flat.dimension) > 0
     if here != run.run.workers:
         received = exchange.receive_buffers(flat.dimension, run.run.workers)
