@@ -85,6 +85,10 @@ class Transport(MemberTable):
         """Return whether all control words of all members are known, so that the mass can be audited."""
         return True
 
+    def link_throughput(self) -> float | None:
+        """Return the bytes per second at which recent messages from other hosts have arrived, or None without any."""
+        return None
+
     # ---- slots for messages
 
     @property

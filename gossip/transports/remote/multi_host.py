@@ -273,6 +273,10 @@ class MultiHost(SharedMemory):
         assert self._network is not None
         return all(one.complete for one in [*self._network.members.values()] if one.serial or one.ended)
 
+    def link_throughput(self) -> float | None:
+        """Return the bytes per second at which recent messages from other hosts have arrived, or None without any."""
+        return self._fetcher.throughput
+
     def discard(self, member: Member) -> None:
         """Free the memory of a member's messages."""
         remote = self._remote(member)

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import time
+from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from statistics import median
 
 import torch
 from torch import Tensor
@@ -16,12 +19,14 @@ from gosgd.gossip.transports.remote.nixl import IN_HOST, Agent, whole_pages
 from gosgd.gossip.transports.remote.remote_member import RemoteMember
 from gosgd.gossip.transports.vector_layout import VectorSpec
 
+_REMEMBERED_READS = 7
+
 
 class WeightFetcher:
     """Reads announced messages, published snapshots and initial weights.
 
     A message becomes visible to this member when its weights have arrived in one of the buffers. While all buffers hold
-    unread messages, further ones stay with their senders. Used by the network thread, except for two attributes.
+    unread messages, further ones stay with their senders. Only the network thread calls the methods.
 
     Args:
         me: this member.
@@ -32,6 +37,7 @@ class WeightFetcher:
         buffers: registered memory for one message each.
 
     Attributes:
+        throughput: bytes per second of one read, as the median over the last messages; None before the first.
         watching: whether published weights are wanted.
         wanted: destination of the founders' initial weights, and a function to call when they have arrived.
     """
@@ -49,6 +55,8 @@ class WeightFetcher:
         self._snapshots: dict[int, tuple[RemoteMember, Tensor, Tensor]] = {}
         self._registered: Tensor | None = None
         self._source: RemoteMember | None = None
+        self._throughputs: deque[float] = deque(maxlen=_REMEMBERED_READS)
+        self.throughput: float | None = None
         self.watching = False
         self.wanted: tuple[Tensor, Callable[[], None]] | None = None
 
@@ -83,7 +91,11 @@ class WeightFetcher:
         if buffer is None:
             return False
 
+        began = time.monotonic()
+
         def show() -> None:
+            self._throughputs.append(vector.nbytes / (time.monotonic() - began))
+            self.throughput = median(self._throughputs)
             words[where] = buffer | slot & ~SLOT_INDEX
             for index in sorted(words, reverse=True):
                 remote.words[index] = words[index]
