@@ -60,6 +60,8 @@ class MessageQueue:
         write: copies this worker's weights into a slot. It gets no slot if one contains the weights already.
         merge: merges a slot into this worker's weights.
         patience: a peer that leaves a message unread for more than this many steps is no longer chosen.
+        slot_limit: number of slots above which none is added, except in place of those that stopped peers hold. With
+            0 a slot is added whenever all are occupied.
 
     Attributes:
         status: of this worker.
@@ -78,6 +80,7 @@ class MessageQueue:
     masses: list[int] = field(init=False)
     peers: list[Peer] = field(default_factory=list)
     checked_at: float = 0.0
+    slot_limit: int = 0
 
     def __post_init__(self) -> None:
         transport = self.transport
@@ -226,7 +229,7 @@ class MessageQueue:
             return False
         if copies is None:
             copies = {}
-        place = self._place(peer, block, copies, exact)
+        place = self._place(peer, step, block, copies, exact)
         if place is None:
             self.counters.skipped_no_slot += counted
             return False
@@ -244,8 +247,8 @@ class MessageQueue:
         self._completions.add(event, partial(self._announce, message))
         return True
 
-    def _place(self, peer: Peer, block: int, copies: Copies, exact: bool) -> _Place | None:
-        """Find the slot for a message. If all slots are occupied, one is added and this message is skipped."""
+    def _place(self, peer: Peer, step: int, block: int, copies: Copies, exact: bool) -> _Place | None:
+        """Find the slot for a message. If all are occupied, the message is skipped, and a slot may be added."""
         exact = peer.state() == State.JOINING or exact
         copy = copies.get(block)
         if copy is not None and self._location(copy.slot, exact, peer, block) == copy.location:
@@ -254,10 +257,17 @@ class MessageQueue:
         occupied = {message.slot for message in [*unread, *copies.values()]}
         slot = next((slot for slot in range(self.transport.slots()) if slot not in occupied), None)
         if slot is None:
-            self.transport.grow()
+            if self._may_add_slot(unread, step):
+                self.transport.grow()
             return None
         location = self._location(slot, exact, peer, block)
         return None if location is None else _Place(slot, location, filled=False)
+
+    def _may_add_slot(self, unread: list[PendingSend], step: int) -> bool:
+        if not self.slot_limit or self.status.state == State.LEAVING:  # a leaving worker makes no steps to wait for
+            return True
+        held_by_stopped = {message.slot for message in unread if step - message.step > self.patience}
+        return self.transport.slots() - len(held_by_stopped) < self.slot_limit
 
     def _location(self, slot: int, exact: bool, peer: Peer, block: int) -> int | None:
         """Return the SLOT word of a message, or None if the peer cannot read this slot yet."""
