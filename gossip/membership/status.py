@@ -12,6 +12,7 @@ from gosgd.gossip.membership import control_words
 from gosgd.gossip.membership.control_words import DONE, HELD, STATE, STEP, Words
 from gosgd.gossip.membership.member import Finish, JobPhase, State
 
+_NANOSECONDS = 1e9
 _JOINING = int(State.JOINING)
 _NEXT_STATES: dict[int, set[State]] = {
     State.ABSENT: {State.STARTING},
@@ -148,6 +149,23 @@ class MemberStatus:
     def drift(self) -> float:
         """The member's estimate of its distance from the mean, which adaptive peers use."""
         return self._words[control_words.DRIFT] / control_words.DRIFT_SCALE
+
+    # ---- measurements for `rho: auto`, which are 0 until the member has made them
+
+    @property
+    def step_s(self) -> float:
+        """The duration of the member's local steps, without the exchange."""
+        return self._words[control_words.STEP_NS] / _NANOSECONDS
+
+    @property
+    def message_s(self) -> float:
+        """The time that the member needs to send one message and to merge one."""
+        return self._words[control_words.MESSAGE_NS] / _NANOSECONDS
+
+    @property
+    def link_interval_s(self) -> float:
+        """The time between two messages from one worker of another host that the member's link can carry."""
+        return self._words[control_words.LINK_INTERVAL_NS] / _NANOSECONDS
 
 
 # The next two functions run after every step, where a call of a property for each peer would be a quarter of the time.
@@ -295,3 +313,12 @@ class OwnStatus(MemberStatus):
     def set_drift(self, drift: float) -> None:
         """Set `drift`."""
         self._words[control_words.DRIFT] = int(drift * control_words.DRIFT_SCALE)
+
+    def set_costs(self, step_s: float, message_s: float) -> None:
+        """Set `step_s` and `message_s`. Neither becomes 0, which would mean that it is unknown."""
+        self._words[control_words.MESSAGE_NS] = max(1, round(message_s * _NANOSECONDS))
+        self._words[control_words.STEP_NS] = max(1, round(step_s * _NANOSECONDS))
+
+    def set_link_interval_s(self, seconds: float) -> None:
+        """Set `link_interval_s`."""
+        self._words[control_words.LINK_INTERVAL_NS] = round(seconds * _NANOSECONDS)

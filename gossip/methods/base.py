@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -146,6 +147,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         self._left = False
         self._closed = False
         self._interrupted: Callable[[], bool] = lambda: False
+        self._show: Callable[[str], None] = lambda line: print(line, file=sys.stderr)
         self._start_hook = self._start_at_first_forward_pass()
         self._hooks: list[RemovableHandle] = [self._start_hook]
 
@@ -248,6 +250,10 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         if self.status.started:
             raise UserError(f"got a trace to write from step {self.steps} on, expected `record` before the first step")
         self.tracer.begin(folder, updates, job_step)
+
+    def report_to(self, show: Callable[[str], None]) -> None:
+        """Pass the lines that this method has for the user to `show`, instead of printing them to stderr."""
+        self._show = show
 
     def store_center_in(self, folder: Path) -> bool:
         """Name the folder for snapshots of a server's central variable, and return whether the method writes any."""

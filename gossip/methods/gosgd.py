@@ -11,7 +11,7 @@ import random
 import time
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Any
+from typing import Any, Literal
 from weakref import WeakSet
 
 from torch import Event, Tensor
@@ -21,12 +21,16 @@ from gosgd.gossip.membership.member import JobPhase, Member, State
 from gosgd.gossip.methods.base import METHODS, Exchange, log
 from gosgd.gossip.methods.gosgd_options import WIRES, GoSGDConfig
 from gosgd.gossip.queue import joining_and_leaving
+from gosgd.gossip.queue.automatic_rate import AUTO, AutomaticRate
 from gosgd.gossip.queue.copying import WeightCopier
+from gosgd.gossip.queue.cost_meter import time_a_message
+from gosgd.gossip.queue.link_pacer import LinkPacer
 from gosgd.gossip.queue.mass import TOTAL
 from gosgd.gossip.queue.message import Copies, MessageId
 from gosgd.gossip.queue.peer_selection import ADAPTIVE, UNIFORM, chooser
 from gosgd.gossip.queue.protocol import MessageQueue
 from gosgd.gossip.queue.push_policy import AdaptivePushes, ByteBudget, ProportionalPushes, PushPolicy, RandomPushes
+from gosgd.gossip.sharded_replicas import Shard
 from gosgd.gossip.startup import agree_on_weights, wait_for_founders
 from gosgd.gossip.trace import message
 from gosgd.gossip.transports.base import Transport
@@ -52,7 +56,10 @@ class GoSGD(Exchange):
     def _open_transport(self) -> Transport:
         job = self.job
         memory = self.options.memory
-        slots = self.options.message_slots(self.flat.dimension)
+        if job.hosts is None:
+            slots = self.options.message_slots(self.flat.dimension)
+        else:
+            slots = self.options.slots_between_hosts(self.flat.dimension)
         spec = self._vector_spec(slots, WIRES[self.options.wire_dtype])
         spec = replace(spec, buffers=self.flat.dimension - self.flat.parameter_size)
         gpu_memory = memory == "device" or (memory == "auto" and job.hosts is None)
@@ -64,7 +71,10 @@ class GoSGD(Exchange):
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
-        self.queue = MessageQueue(self.transport, self.initial, self._write, self._merge, self.options.patience)
+        slot_limit = self.transport.spec.slots if self.options.saves_memory(self.flat.dimension) else 0
+        self.queue = MessageQueue(
+            self.transport, self.initial, self._write, self._merge, self.options.patience, slot_limit=slot_limit
+        )
         self._masses = self.queue.masses
         spec = self.transport.spec
         parts = [spec.part(block) for block in range(spec.blocks)]
@@ -73,14 +83,17 @@ class GoSGD(Exchange):
         self._bytes = spec.message_bytes()
         self._optimizers: WeakSet[Optimizer] = WeakSet()
         self._pushes = self._policy(ByteBudget(self.options.max_bandwidth, self._bytes))
+        self._automatic: AutomaticRate | None = None
+        self._rate_shown = False
+        self._apply_rho()
 
     def _policy(self, budget: ByteBudget) -> PushPolicy:
         options = self.options
         if options.peers == ADAPTIVE:
-            return AdaptivePushes(self.queue, options.rho, self._generator, budget)
+            return AdaptivePushes(self.queue, options.first_rho, self._generator, budget)
         choose = chooser(options.peers, options.leave_host, self._on_this_host)
         policy = RandomPushes if options.peers == UNIFORM else ProportionalPushes
-        return policy(self.queue, options.rho, self._generator, budget, choose)
+        return policy(self.queue, options.first_rho, self._generator, budget, choose)
 
     def _on_this_host(self, rank: int) -> bool:
         """Return whether the worker with this rank runs on this host."""
@@ -88,19 +101,35 @@ class GoSGD(Exchange):
 
     @property
     def rho(self) -> float:
-        """Messages per local step, on average; may be changed during training.
+        """Messages per local step, on average. With `rho="auto"` it is the rate that is in effect now.
+
+        It may be set to a number or to `"auto"` during training.
 
         The memory for messages is that for the initial rho. On one host it grows if it does not suffice. Between hosts
         it stays, and with a much larger rho messages are skipped.
         """
+        if self._automatic is not None and self._automatic.rate is not None:
+            return self._automatic.rate.rho
         return self._pushes.rho
 
     @rho.setter
-    def rho(self, rho: float) -> None:
+    def rho(self, rho: float | Literal["auto"]) -> None:
         options = self.Options.of(**{**self.options.model_dump(), "rho": rho})
         options.check(self.job.workers)
         self.options = options
-        self._pushes.rho = rho
+        self._apply_rho()
+
+    def _apply_rho(self) -> None:
+        """Let the push policy follow the option `rho`."""
+        if self.options.rho != AUTO:
+            self._automatic = None
+            self._pushes.rho = self.options.first_rho
+            self._pushes.pace_with(None)
+        elif self._automatic is None:
+            pacer = LinkPacer(self.queue, self._bytes, (self.job.shard or Shard()).count, self._generator)
+            self._automatic = AutomaticRate(self.queue, pacer, self.options.highest_rate(self.transport.capacity))
+            self._pushes.rho = self._automatic.rho
+            self._pushes.pace_with(pacer)
 
     @property
     def mass(self) -> int:
@@ -130,6 +159,8 @@ class GoSGD(Exchange):
             if not self.transport.slots():  # all first workers decide together whether slots are in GPU memory
                 wait_for_founders(self.transport, deadline, interrupted, ready=False)
         self.transport.reserve()
+        if self._automatic is not None and self.flat.vector.device.type != "cpu" and not self.status.started:
+            self._automatic.meter.least_message_s = time_a_message(self.transport, self._copier)
         self._weights_ready()
         if founder:
             self.status.become_active()
@@ -207,15 +238,34 @@ class GoSGD(Exchange):
         alone = len(self._optimizers) == 1 and not self.tracer.on
         if alone and self.status.state == State.ACTIVE:
             self.flat.check()
+            began = time.perf_counter()
             self._pushes.merge_before_update()
+            if self._automatic is not None:
+                self._automatic.meter.add_exchange(time.perf_counter() - began)
 
     def step(self) -> None:
         """Push if it is time for it, then merge the received messages."""
         self.count_step()
         self._copier.limit_lead()
+        began = time.perf_counter()
         self._pushes.push_next(self.steps)
         self._pushes.after_step(self.steps)
         joining_and_leaving.maintain(self.queue, self.steps)
+        if self._automatic is not None:
+            self._adapt_rate(self._automatic, began)
+
+    def _adapt_rate(self, automatic: AutomaticRate, exchange_began: float) -> None:
+        """Measure this step, and follow the rate if it has been chosen anew. The first worker shows it once."""
+        now = time.perf_counter()
+        automatic.meter.add_exchange(now - exchange_began)
+        if not automatic.end_step(now):
+            return
+        self._pushes.rho = automatic.rho
+        if not self._rate_shown and automatic.rate is not None and automatic.settled:
+            self._rate_shown = True
+            first_process = self.me.generation == 0 and (self.job.shard or Shard()).index == 0
+            if first_process and self.queue.peers and self.evaluates():
+                self._show(automatic.rate.describe())
 
     def answer(self) -> None:
         """Merge messages and pass their mass on, so that a pause neither holds mass nor lets the weights become old."""
@@ -226,7 +276,7 @@ class GoSGD(Exchange):
         held = [self.queue.masses[0], *(peer.status.held_mass for peer in self.queue.reachable())]
         whole = min(TOTAL // self.transport.blocks, 4 * sum(held) // 3)
         average = whole // len(held) + 1  # initial masses are rounded
-        peers = [peer for peer in self.queue.available(self.steps) if not peer.status.finished]
+        peers = [peer for peer in self._pushes.receivers(self.steps) if not peer.status.finished]
         copies: Copies = {}
         for peer in self._generator.sample(peers, len(peers)):
             if self.queue.masses[0] > average:  # the other blocks follow a push by some steps
@@ -270,7 +320,14 @@ class GoSGD(Exchange):
             "staleness_max": most,
             "consensus_estimate": self._copier.consensus_error(len(self.queue.peers) + 1),
             "mass_reissued": self.status.minted_mass / TOTAL,
+            **self._rate_stats(),
         }
+
+    def _rate_stats(self) -> dict[str, float | None]:
+        if self._automatic is None:
+            return {}
+        rate = self._automatic.rate
+        return {"rho": self.rho, "rho_between_hosts": None if rate is None else rate.between_hosts}
 
     def state_dict(self) -> dict[str, Any]:
         """Return the progress of the job, and the state of the random generator that chooses times and receivers."""

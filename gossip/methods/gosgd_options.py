@@ -14,11 +14,16 @@ from gosgd.gossip.communication_matrices import Merge, Schedule, WithPeer
 from gosgd.gossip.membership.member import MAX_BLOCKS
 from gosgd.gossip.methods.gosgd_simulation import AdaptiveGossipSimulation, GossipSimulation
 from gosgd.gossip.methods.method_config import MethodConfig
+from gosgd.gossip.queue.automatic_rate import AUTO, FIRST_RHO
 from gosgd.gossip.queue.peer_selection import ADAPTIVE, UNIFORM, Chooser, check_peers, chooser
 from gosgd.gossip.transports.vector_layout import VectorSpec
 
 WIRES = {"float32": None, "float16": torch.float16, "bfloat16": torch.bfloat16, "int8": torch.int8}
 _MOST_RHO = 64.0
+_LARGE = 32_000_000
+"""Elements from which `rho: auto` sends fewer messages rather than use more memory than one copy of the weights."""
+_LARGE_RECEIVE_BUFFERS = 3
+"""Of the eight blocks in that copy, those that hold messages from other hosts."""
 
 
 class GoSGDConfig(MethodConfig):
@@ -26,7 +31,8 @@ class GoSGDConfig(MethodConfig):
 
     Attributes:
         rho: messages per local step, on average. Above 1, a worker pushes to several others after each step, at most to
-            each once, with equal parts of its mass.
+            each once, with equal parts of its mass. `auto` sends as many as pay off, from the measured duration of a
+            step, cost of a message and throughput of the link to other hosts.
         peers: receiver of a push: `exponential` (1, 2, 4, ... ranks further, in turn), `ring` (the next worker),
             `hierarchical` (mostly on this host), or a user-defined function `package.module:name`. With these, workers
             push in proportion to their mass, so that slow workers do not accumulate it. `uniform` is the rule of the
@@ -34,7 +40,7 @@ class GoSGDConfig(MethodConfig):
             receivers that lower the consensus error most.
         slots: number of unread messages of a worker that there is memory for from the start; each takes one block of
             the weights. There are more if rho times the number of blocks is larger, and at least two for each block if
-            rho is 1 or more.
+            rho is 1 or more. With `auto`, the messages of a model from 32M parameters on take one copy of the weights.
         blocks: number of blocks that the weights are sent in, one after each step; 0 chooses 1 for small models and up
             to 8 for large ones. More blocks use less memory.
         patience: steps after which a peer with an unread message is no longer chosen.
@@ -52,7 +58,7 @@ class GoSGDConfig(MethodConfig):
     """
 
     method: Literal["gosgd"] = "gosgd"
-    rho: float = Field(default=0.1, ge=0, le=_MOST_RHO)
+    rho: Annotated[float, Field(ge=0, le=_MOST_RHO)] | Literal["auto"] = 0.1
     peers: Annotated[str | Chooser, AfterValidator(check_peers)] = "exponential"
     slots: int = Field(default=4, ge=1, le=64)
     blocks: int = Field(default=0, ge=0, le=MAX_BLOCKS)
@@ -63,6 +69,15 @@ class GoSGDConfig(MethodConfig):
     leave_host: float = Field(default=0.1, ge=0, le=1)
     memory: Literal["auto", "device", "host"] = "auto"
 
+    @property
+    def first_rho(self) -> float:
+        """The rate with which a job begins, and for which its figures are computed."""
+        return FIRST_RHO if self.rho == "auto" else self.rho
+
+    def saves_memory(self, dimension: int) -> bool:
+        """Return whether messages are skipped instead of adding slots for them, for weights of D elements."""
+        return self.rho == "auto" and dimension >= _LARGE
+
     def check(self, workers: int) -> None:
         """Check the function for `peers`, and that a trace can be replayed."""
         if self.trace != "off" and self.wire_dtype != "float32":
@@ -72,8 +87,8 @@ class GoSGDConfig(MethodConfig):
             )
         if self.peers != ADAPTIVE:
             chooser(self.peers)
-        elif self.rho > 1:
-            raise UserError(f"got rho={self.rho:g} with peers=adaptive, expected at most 1")
+        elif self.first_rho > 1:
+            raise UserError(f"got rho={self.first_rho:g} with peers=adaptive, expected at most 1")
 
     def blocks_of(self, dimension: int) -> int:
         """Return the number of blocks that weights of D elements are exchanged in."""
@@ -93,11 +108,22 @@ class GoSGDConfig(MethodConfig):
         From rho = 1 on it copies all blocks after each step, while some receivers have not read the last copies yet.
         """
         blocks = self.blocks_of(dimension)
-        return max(self.slots, 2 * blocks if self.rho >= 1 else math.ceil(self.rho * blocks))
+        if self.saves_memory(dimension):
+            return max(self.slots, blocks)
+        if self.first_rho >= 1:
+            return max(self.slots, 2 * blocks)
+        return max(self.slots, math.ceil(self.first_rho * blocks))
+
+    def slots_between_hosts(self, dimension: int) -> int:
+        """Return the slots of a worker in a job on several hosts, where `receive_buffers` need memory too."""
+        slots = self.message_slots(dimension)
+        return max(self.slots, slots - _LARGE_RECEIVE_BUFFERS) if self.saves_memory(dimension) else slots
 
     def receive_buffers(self, dimension: int, workers: int) -> int:
         """Return the number of messages that other hosts send in one step, and at least `slots`."""
-        return max(self.slots, min(math.ceil(self.rho), workers - 1) * self.blocks_of(dimension))
+        if self.saves_memory(dimension):
+            return _LARGE_RECEIVE_BUFFERS
+        return max(self.slots, min(math.ceil(self.first_rho), workers - 1) * self.blocks_of(dimension))
 
     def copies(self, dimension: int) -> float:
         """Return the number of copies of the weights in the slots of a worker."""
@@ -114,7 +140,7 @@ class GoSGDConfig(MethodConfig):
 
     def exchanges(self, workers: int) -> Schedule:
         """Return a push and its merge at equal masses. The weight is a = 1/3, or less with several messages."""
-        rate = min(self.rho, workers - 1)
+        rate = min(self.first_rho, workers - 1)
         parts = max(1, math.ceil(rate)) + 2
         event = f"a message from worker 1 to worker 2 at equal masses, a = 1/{parts}"
         rule = WithPeer(event, lambda sender, receiver: Merge(receiver, sender, 1 / parts), rate, exact=False)
@@ -123,11 +149,22 @@ class GoSGDConfig(MethodConfig):
     def simulation(self, settings: Settings) -> Simulation:
         """Return a simulation that includes the masses of workers and messages."""
         if self.peers == ADAPTIVE:
-            return AdaptiveGossipSimulation(self.rho, settings)
-        return GossipSimulation(self.rho, settings, chooser(self.peers), proportional=self.peers != UNIFORM)
+            return AdaptiveGossipSimulation(self.first_rho, settings)
+        return GossipSimulation(self.first_rho, settings, chooser(self.peers), proportional=self.peers != UNIFORM)
 
     variants: ClassVar = {"": {"peers": "exponential"}, "uniform": {"peers": UNIFORM}, "adaptive": {"peers": ADAPTIVE}}
 
     @classmethod
     def at_rate(cls, rate: float) -> dict[str, Any]:
         return {"rho": rate}
+
+    @classmethod
+    def automatic(cls) -> dict[str, Any]:
+        return {"rho": AUTO}
+
+    def assumption(self) -> str:
+        if self.rho != AUTO:
+            return ""
+        return (
+            f"rho auto: a job chooses its rate from measured times; the figures are for its first rate, {FIRST_RHO:g}"
+        )

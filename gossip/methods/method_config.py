@@ -45,6 +45,15 @@ class MethodConfig(Config):
         """Return the options for `rate` exchanges of a worker per step, or none if the rate cannot be chosen."""
         return {}
 
+    @classmethod
+    def automatic(cls) -> dict[str, Any]:
+        """Return the options with which the method chooses its rate during the training, or none if it cannot."""
+        return {}
+
+    def assumption(self) -> str:
+        """Return what `exchanges` and `simulation` assume because it is only decided during the training."""
+        return ""
+
     def highest_rate(self, workers: int) -> float:
         """Return the most exchanges of a worker per step."""
         return 1.0

@@ -9,7 +9,7 @@ from __future__ import annotations
 from fractions import Fraction
 from typing import Any, Literal
 
-from pydantic import Field
+from pydantic import Field, field_validator
 
 from gosgd.gossip.communication_matrices import Average, Schedule, Together, all_workers
 from gosgd.gossip.methods.base import METHODS
@@ -22,13 +22,19 @@ class PerSynConfig(MethodConfig):
 
     Attributes:
         tau: local steps between two synchronisations.
-        rho: synchronisations per step; 1/rho need not be an integer.
+        rho: synchronisations per step; 1/rho need not be an integer. `auto` stands for 0.1, so that a configuration for
+            gossip can be run with `exchange.method=persyn`.
     """
 
     alternatives = ("tau", "rho")
     method: Literal["persyn"] = "persyn"
     tau: int | None = Field(default=None, ge=1)
     rho: float | None = Field(default=None, ge=0, le=1)
+
+    @field_validator("rho", mode="before")
+    @classmethod
+    def _replace_auto(cls, rho: Any) -> Any:
+        return 0.1 if rho == "auto" else rho
 
     def exchanges(self, workers: int) -> Schedule:
         """All workers take their mean at a synchronisation."""

@@ -11,6 +11,7 @@ from operator import itemgetter
 from gosgd.gossip.membership.member import Member
 from gosgd.gossip.membership.status import MemberStatus, total_steps_and_mass
 from gosgd.gossip.queue.adaptive_peers import AdaptiveRule, PeerState
+from gosgd.gossip.queue.link_pacer import LinkPacer
 from gosgd.gossip.queue.mass import split
 from gosgd.gossip.queue.message import Copies, Peer
 from gosgd.gossip.queue.peer_selection import Chooser, exponential
@@ -61,6 +62,8 @@ class PushPolicy(ABC):
         budget: limit for the bytes sent.
     """
 
+    _pacer: LinkPacer | None = None
+
     def __init__(self, queue: MessageQueue, rho: float, generator: random.Random, budget: ByteBudget) -> None:
         self.rho = rho
         self._queue = queue
@@ -71,6 +74,18 @@ class PushPolicy(ABC):
     @abstractmethod
     def after_step(self, step: int) -> None:
         """Decide whether to push after this step, and push."""
+
+    def pace_with(self, pacer: LinkPacer | None) -> None:
+        """Send to other hosts only when `pacer` allows it. With None they are treated like peers on this host."""
+        self._pacer = pacer
+
+    def receivers(self, step: int) -> list[Peer]:
+        """Return the peers that a new push may go to."""
+        peers = self._queue.available(step)
+        if self._pacer is None:
+            return peers
+        now = time.monotonic()
+        return [peer for peer in peers if self._pacer.allows(peer, now)]
 
     def merge_before_update(self) -> None:
         """Merge the messages that have arrived since the last step."""
@@ -94,6 +109,8 @@ class PushPolicy(ABC):
         sent = queue.push(peer, split(queue.masses[0], parts)[1], step, copies=copies)
         if sent:
             self._budget.spend()
+            if self._pacer is not None:
+                self._pacer.sent(peer, time.monotonic())
             self._send_later(peer, 1, parts)
         return sent
 
@@ -139,7 +156,7 @@ class RandomPushes(PushPolicy):
 
     def _push_to_chosen(self, step: int, count: int) -> int:
         """Push to `count` peers, each with a part of the mass equal to what is kept; returns the number of messages."""
-        peers = {peer.member.rank: peer for peer in self._queue.available(step)}
+        peers = {peer.member.rank: peer for peer in self.receivers(step)}
         if count > 1:  # all parts are sent: with a skipped one the sender would keep more than the others get
             counters = self._queue.counters
             wanted = min(count, len(peers))
@@ -221,7 +238,7 @@ class AdaptivePushes(PushPolicy):
         self._publish()
         if not affordable or not shares:
             return
-        peers = queue.available(step)
+        peers = self.receivers(step)
         gains = rule.gains(shares, [_state_of(peer.status) for peer in peers])
         for gain, peer in sorted(zip(gains, peers, strict=True), key=itemgetter(0), reverse=True):
             if not rule.worth(gain):

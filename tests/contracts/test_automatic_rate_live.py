@@ -1,0 +1,76 @@
+"""`rho="auto"` in a training loop with real processes."""
+
+import numpy as np
+import pytest
+import torch
+from support.workers import Worker
+
+from gosgd.gossip.flat_parameters import FlatParameters
+from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.queue.copying import WeightCopier
+from gosgd.gossip.queue.cost_meter import time_a_message
+from gosgd.gossip.transports.shared_memory import SharedMemory
+from gosgd.gossip.transports.vector_layout import VectorSpec
+
+
+class Listening(Worker):
+    def __init__(self, *arguments, **options):
+        super().__init__(*arguments, **options)
+        self.lines = []
+        self.exchange.report_to(self.lines.append)
+
+    def heard(self):
+        return self.lines
+
+    def rho(self):
+        return self.exchange.rho
+
+
+def in_turns(job, rounds):
+    for _ in range(rounds):
+        job.ask("steps", 1, 0.05)
+
+
+@pytest.mark.parametrize("peers", ["exponential", "adaptive"])
+def test_one_worker_reports_the_rate_and_no_mass_is_lost(team, peers):
+    job = team("gosgd", 3, {"rho": "auto", "peers": peers}, worker=Listening)
+    job.ask("start")
+    in_turns(job, 140)
+    first, *others = job.ask("heard")
+    assert len(first) == 1
+    assert first[0].startswith("rho auto: ")
+    assert others == [[], []]
+    for stats in job.ask("stats"):
+        assert 0 < stats["rho"] <= (1 if peers == "adaptive" else 2)
+        assert stats["rho_between_hosts"] is None
+        assert stats["sent"] > 0
+    assert job.audit().balanced
+    assert np.isfinite(job.last(job.ask("close")).ask("vector")).all()
+
+
+def test_the_rate_can_be_fixed_and_released_during_the_training(team):
+    job = team("gosgd", 2, {"rho": "auto"}, worker=Listening)
+    job.ask("start")
+    job.ask("change_rate", 0.0)
+    in_turns(job, 10)
+    assert job.ask("rho") == [0.0, 0.0]
+    assert [(stats["sent"], "rho" in stats) for stats in job.ask("stats")] == [(0, False)] * 2
+    job.ask("change_rate", "auto")
+    in_turns(job, 10)
+    assert all(stats["sent"] > 0 and stats["rho"] > 0 for stats in job.ask("stats"))
+
+
+@pytest.mark.parametrize("wire_dtype", [None, torch.bfloat16, torch.int8])
+def test_timing_a_message_changes_neither_the_weights_nor_the_estimate(wire_dtype):
+    flat = FlatParameters(torch.nn.Linear(40, 40))
+    before = flat.vector.clone()
+    directory = JobDirectory.create(1, 1)
+    transport = SharedMemory(directory, 0, VectorSpec(flat.dimension, slots=1, wire_dtype=wire_dtype))
+    copier = WeightCopier(flat, seed=0)
+    try:
+        assert time_a_message(transport, copier) > 0
+    finally:
+        transport.close()
+        directory.remove()
+    assert torch.equal(flat.vector, before)
+    assert copier.consensus_error(workers=2) is None

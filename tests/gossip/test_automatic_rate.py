@@ -1,0 +1,173 @@
+"""`rho: auto` with real queues and given times: the rule, the agreement, the link, and the limit on memory."""
+
+import math
+import random
+
+import pytest
+from support.in_process import InProcess, Meeting
+
+from gosgd.gossip.methods.gosgd_options import GoSGDConfig
+from gosgd.gossip.queue.automatic_rate import AutomaticRate, Limit, best_rho
+from gosgd.gossip.queue.cost_meter import CostMeter
+from gosgd.gossip.queue.link_pacer import LinkPacer
+from gosgd.gossip.queue.mass import TOTAL
+from gosgd.gossip.queue.protocol import MessageQueue
+
+MESSAGE_BYTES = 1000
+
+
+class OnHost(InProcess):
+    """Member of a job in which `hosts` gives the host of each rank."""
+
+    hosts = ()
+    transfer_s = None
+
+    def same_host(self, one, other):
+        return self.hosts[one.rank] == self.hosts[other.rank]
+
+    def link_throughput(self):
+        return self.transfer_s and MESSAGE_BYTES / self.transfer_s
+
+
+class Worker:
+    def __init__(self, meeting, rank, hosts, slots=4, **options):
+        self.transport = OnHost(meeting, rank, 1, slots=slots)
+        self.transport.hosts = hosts
+        self.queue = MessageQueue(self.transport, TOTAL // len(hosts), lambda *_: None, lambda *_: None, **options)
+        self.transport.status.become_active()
+        self.transport.appear()
+        self.pacer = LinkPacer(self.queue, MESSAGE_BYTES, 1, random.Random(rank))
+        self.automatic = AutomaticRate(self.queue, self.pacer, highest=64)
+        self.now = 0.0
+
+    def steps(self, count, step_s, message_s):
+        """Make steps with one sent and one merged message each."""
+        for _ in range(count):
+            self.queue.counters.sent += 1
+            self.queue.counters.received += 1
+            self.automatic.meter.add_exchange(message_s)
+            self.now += step_s + message_s
+            self.automatic.end_step(self.now)
+
+    def peer(self, rank):
+        return next(peer for peer in self.queue.peers if peer.member.rank == rank)
+
+
+def job(hosts, **options):
+    meeting = Meeting(len(hosts))
+    workers = [Worker(meeting, rank, hosts, **options) for rank in range(len(hosts))]
+    for worker in workers:
+        worker.queue.discover()
+    return workers
+
+
+def train(workers, step_times, message_s, steps=24):
+    for _ in range(steps // 4):
+        for worker, step_s in zip(workers, step_times, strict=True):
+            worker.steps(4, step_s, message_s)
+
+
+@pytest.mark.parametrize("cost", [0.001, 0.02, 0.5, 10.0])
+def test_the_rate_minimises_steps_times_duration_of_a_step(cost):
+    rates = [10 ** (exponent / 100) for exponent in range(-300, 300)]
+    best = min(rates, key=lambda rho: (1 + 0.1 / rho) * (1 + rho * cost))
+    assert best_rho([1.0], [cost]) == pytest.approx(best, rel=0.02)
+
+
+def test_workers_of_different_speed_choose_the_same_rate():
+    workers = job([0] * 4)
+    train(workers, [0.01, 0.01, 0.02, 0.05], message_s=0.002)
+    step_s = 4 / (100 + 100 + 50 + 20)
+    assert [worker.automatic.rho for worker in workers] == pytest.approx([math.sqrt(0.1 * step_s / 0.002)] * 4)
+    assert workers[0].automatic.rate.describe() == (
+        "rho auto: 0.86 messages per step, limited by the cost of a message; a step takes 14.8 ms, a message costs 2 ms"
+    )
+
+
+def test_cheap_messages_go_to_every_peer():
+    workers = job([0] * 4)
+    train(workers, [1.0] * 4, message_s=0.001)
+    assert workers[0].automatic.rho == 3
+    assert workers[0].automatic.rate.limit is Limit.PEERS
+
+
+def test_the_rate_follows_a_lasting_change_and_ignores_a_pause():
+    workers = job([0] * 4)
+    train(workers, [0.01] * 4, message_s=0.004)
+    assert workers[0].automatic.rho == pytest.approx(0.5)
+    workers[0].steps(1, step_s=60.0, message_s=0.004)
+    workers[0].steps(1, step_s=0.01, message_s=3.0)
+    train(workers, [0.01] * 4, message_s=0.004, steps=4)
+    assert workers[0].automatic.rho == pytest.approx(0.5)
+    train(workers, [0.16] * 4, message_s=0.004)
+    assert workers[0].automatic.rho == pytest.approx(2.0)
+
+
+def test_the_measured_cost_of_a_device_counts_if_the_training_thread_only_requests_copies():
+    meter = CostMeter()
+    meter.least_message_s = 0.05
+    for step in range(1, 9):
+        meter.add_exchange(1e-5)
+        meter.end_step(now=0.1 * step, transfers=2 * step)
+    assert meter.message_s == 0.05
+
+
+def test_a_slow_link_limits_the_messages_to_other_hosts_only():
+    workers = job([0, 0, 1, 1])
+    for worker in workers:
+        worker.transport.transfer_s = 3.0
+    train(workers, [1.0] * 4, message_s=0.001)
+    first = workers[0]
+    # Four pairs share the link in each direction, and 1.5 messages are under way.
+    assert first.pacer.interval_s(first.peer(2)) == pytest.approx(8.0)
+    assert first.automatic.rate[:3] == (pytest.approx(1.25), pytest.approx(0.25), Limit.LINK)
+    sent = {1: 0, 2: 0, 3: 0}
+    for now in range(800):
+        for rank in sent:
+            if first.pacer.allows(first.peer(rank), now):
+                first.pacer.sent(first.peer(rank), now)
+                sent[rank] += 1
+    assert sent == {1: 800, 2: pytest.approx(100, abs=1), 3: pytest.approx(100, abs=1)}
+
+
+def test_both_workers_of_a_pair_use_the_same_interval_and_a_slow_host_slows_only_its_own_pairs():
+    workers = job([0, 1, 2])
+    for worker, transfer_s in zip(workers, (0.3, 0.3, 30.0), strict=True):
+        worker.transport.transfer_s = transfer_s
+    train(workers, [1.0] * 3, message_s=0.001)
+    intervals = {
+        (one, other): workers[one].pacer.interval_s(workers[one].peer(other))
+        for one in range(3)
+        for other in range(3)
+        if one != other
+    }
+    slow, fast = pytest.approx(40.0), pytest.approx(0.4)
+    assert intervals == {(0, 1): fast, (1, 0): fast, (0, 2): slow, (2, 0): slow, (1, 2): slow, (2, 1): slow}
+
+
+def test_the_rate_is_not_shown_before_the_link_has_been_measured():
+    workers = job([0, 1])
+    train(workers, [1.0] * 2, message_s=0.001)
+    assert not workers[0].automatic.settled
+    workers[0].transport.transfer_s = 4.0
+    train(workers, [1.0] * 2, message_s=0.001, steps=4)
+    assert workers[0].automatic.settled
+    assert "(0.25 to other hosts), limited by the link between the hosts" in workers[0].automatic.rate.describe()
+
+
+def test_with_a_limit_on_slots_only_those_of_a_stopped_peer_are_replaced():
+    sender, *_ = job([0] * 3, slots=1, slot_limit=1, patience=10)
+    assert sender.queue.push(sender.peer(1), 1000, step=1)
+    assert not sender.queue.push(sender.peer(2), 1000, step=11)
+    assert sender.transport.slots() == 1
+    assert not sender.queue.push(sender.peer(2), 1000, step=12)
+    assert sender.queue.push(sender.peer(2), 1000, step=13)
+    assert sender.transport.slots() == 2
+
+
+@pytest.mark.parametrize("dimension", [100_000_000, 7_000_000_000])
+def test_messages_of_a_large_model_take_one_copy_of_the_weights_on_one_host_and_on_several(dimension):
+    options = GoSGDConfig(rho="auto")
+    assert options.copies(dimension) == 1
+    slots, buffers = options.slots_between_hosts(dimension), options.receive_buffers(dimension, workers=64)
+    assert slots + buffers == options.blocks_of(dimension)
