@@ -17,7 +17,7 @@ from gosgd.launch.argument_parser import add_value
 def add_arguments(parser: ArgumentParser) -> None:
     names = "gosgd, gosgd_uniform, gosgd_adaptive, easgd_async, pairwise or package.module:Class"
     add_value(parser, "--methods", "gosgd,persyn", "NAMES", f"exchange methods such as {names}")
-    add_value(parser, "--rhos", "0.01,0.1,0.4", "RATES", "exchanges of a worker per step")
+    add_value(parser, "--rhos", "0.01,0.1,0.4", "RATES", "exchanges of a worker per step, or auto")
     add_value(parser, "--workers", 8, "M", "number of workers")
     add_value(parser, "--dim", 1000, "D", "weights of a worker")
     add_value(parser, "--steps", 1000, "N", "rounds, or single ticks")

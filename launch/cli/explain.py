@@ -59,6 +59,7 @@ def run(given: Namespace) -> int:
         "vector_bytes": memory.get("weights"),
         "memory": memory,
         "processes": job.train.shard,
+        "assumption": exchange.assumption(),
         "event": event,
         "exchange": matrix.tolist(),
         "spectral_gap": spectral_gap(matrix),
@@ -106,6 +107,7 @@ def describe(figures: dict[str, Any], unknown: str) -> str:
     lines = [
         f"{figures['name']}: {figures['workers']} workers, {vector}",
         *_memory_lines(figures["memory"], figures["processes"]),
+        *([figures["assumption"]] if figures["assumption"] else []),
         "",
         f"K of {figures['event']}",
         *format_matrix(figures["exchange"]),

@@ -14,6 +14,7 @@ from gosgd.gossip.communication_matrices import Average, Schedule, WithPeer, mes
 from gosgd.gossip.methods import METHODS
 from gosgd.gossip.methods.method_comparison import Variant, variants
 from gosgd.gossip.methods.method_config import MethodConfig
+from gosgd.gossip.queue.automatic_rate import AUTO, FIRST_RHO
 from gosgd.gossip.supervision import Supervision
 
 
@@ -68,7 +69,7 @@ def cases(given: argparse.Namespace) -> list[Case]:
         UserError: one of them is wrong.
     """
     names = _words(given.methods, "--methods", "gosgd,persyn")
-    rates = [_rate(word) for word in _words(given.rhos, "--rhos", "0.01,0.1,0.4")]
+    rates = {word: _rate(word) for word in _words(given.rhos, "--rhos", "0.01,0.1,0.4")}
     known = {**variants(), "pairwise": Variant(None, PairwiseConfig, {})}
     found = []
     for name in names:
@@ -79,9 +80,10 @@ def cases(given: argparse.Namespace) -> list[Case]:
             )
         variant = known[name] if name in known else Variant(name, METHODS.get(name).Options, {})
         given_alpha = {"alpha": given.alpha} if "alpha" in variant.config.model_fields else {}
-        for rho in rates if variant.config.at_rate(1.0) else [None]:
+        for word, rho in rates.items() if variant.config.at_rate(1.0) else [("", None)]:
+            automatic = variant.config.automatic() if word == AUTO else {}
             try:
-                config = variant.at(rho or 0.0, **given_alpha)
+                config = variant.at(rho or 0.0, **given_alpha, **automatic)
             except ZeroDivisionError:
                 raise UserError(
                     f"got --rhos {rho:g} for a method with a period of round(1/rho) steps, expected above 0"
@@ -103,10 +105,13 @@ def _words(text: str, option: str, example: str) -> list[str]:
 
 
 def _rate(word: str) -> float:
+    """Return the rate in a word of `--rhos`. For `auto` it is the rate with which such a job begins."""
+    if word == AUTO:
+        return FIRST_RHO
     try:
         rate = float(word)
     except ValueError:
         rate = math.nan
     if not 0 <= rate <= 1:
-        raise UserError(f"--rhos: got {word}, expected numbers from 0 to 1 such as 0.01,0.1,0.4")
+        raise UserError(f"--rhos: got {word}, expected numbers from 0 to 1 such as 0.01,0.1,0.4, or auto")
     return rate

@@ -9,6 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gosgd.gossip.analysis.simulator import Settings
+from gosgd.gossip.queue.automatic_rate import AUTO
 from gosgd.launch.consensus.cases import Case
 from gosgd.launch.output import table
 
@@ -57,6 +58,7 @@ def _run(curve: Curve, settings: Settings, repeats: int) -> dict[str, Any]:
     return {
         "method": curve.case.method,
         "rho": curve.case.rho,
+        "assumption": curve.case.config.assumption(),
         "workers": settings.workers,
         "dim": settings.dimension,
         "clock": settings.clock,
@@ -76,6 +78,12 @@ def _run(curve: Curve, settings: Settings, repeats: int) -> dict[str, Any]:
     }
 
 
+def _rate_of(case: Case) -> str:
+    if case.config.assumption():
+        return AUTO
+    return "" if case.rho is None else f"{case.rho:g}"
+
+
 def report(curves: list[Curve], live: list[Curve], settings: Settings) -> str:
     """The table that the command prints; levels are divided by dimension and variance."""
     scale = settings.dimension * settings.variance
@@ -87,7 +95,7 @@ def report(curves: list[Curve], live: list[Curve], settings: Settings) -> str:
         rows.append(
             [
                 curve.case.method,
-                "" if curve.case.rho is None else f"{curve.case.rho:g}",
+                _rate_of(curve.case),
                 f"{curve.case.messages:.4g}",
                 f"{curve.level / scale:.4g}",
                 "" if curve.level_sem is None else f"{curve.level_sem / scale:.2g}",
@@ -111,6 +119,7 @@ def report(curves: list[Curve], live: list[Curve], settings: Settings) -> str:
         " error; theory: the same mean of the exact expectation (-: unknown); messages: vectors sent per worker and"
         " step; workers: effective number, 1 / sum of the squared shares in the consensus model",
     ]
+    lines += sorted({curve.case.config.assumption() for curve in curves} - {""})
     if live:
         lines.append(f"live: one run of {settings.workers} processes that step together with random gradients")
     notes = {curve.case.method: curve.case.config.live_difference for curve in live}

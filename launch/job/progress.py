@@ -61,7 +61,8 @@ class Progress:
         self._metrics = plan.directory.metrics
         self._read = self._metrics.stat().st_size if self._metrics.exists() else 0
         self._newest = ""
-        self._setup = plan.directory.read_environment().get("setup", "")  # known already when this launcher joins a job
+        self._shown = set(plan.directory.read_environment())  # a launcher that joins a job does not repeat them
+        self._last_read = 0.0
         self._stop = threading.Event()
         self._thread: threading.Thread | None = None
 
@@ -76,20 +77,23 @@ class Progress:
 
     def update(self) -> None:
         """Redraw if the display is older than its period."""
-        if not self._setup:
-            self._show_setup()
         now = time.monotonic()
+        if now - self._last_read >= _PERIOD_S:
+            self._show_news()
         if now - self._last_drawn >= (_LINE_PERIOD_S if self._bar is None else _PERIOD_S):
             self._last_drawn = now
             with contextlib.suppress(OSError):  # the terminal may have been closed
                 self._draw(now)
 
-    def _show_setup(self) -> None:
-        """Show the devices of the workers once, if this host has accelerators."""
+    def _show_news(self) -> None:
+        """Show what the workers have added to `env.json`: their devices, if they have accelerators, and their rate."""
+        self._last_read = time.monotonic()
         known = self._plan.directory.read_environment()
-        self._setup = known.get("setup", "")
-        if known.get("devices") or known.get("unusable_devices"):
-            self.say(self._setup)
+        has_accelerators = known.get("devices") or known.get("unusable_devices")
+        for key in ("setup", "rate") if has_accelerators else ("rate",):
+            if known.get(key) and key not in self._shown:
+                self._shown.add(key)
+                self.say(known[key])
 
     def _position(self) -> int:
         completed = self._plan.supervision.completed_steps(self._view, self._workers, self._plan.workers)
@@ -144,6 +148,7 @@ class Progress:
         self._stop.set()
         if self._thread is not None:
             self._thread.join()
+        self._show_news()
         if self._bar is None:
             return
         with contextlib.suppress(OSError):

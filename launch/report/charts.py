@@ -49,6 +49,7 @@ def pictures(runs: Sequence[RunData]) -> Iterator[tuple[str, bytes]]:
         "training": _training,
         "consensus-error": _consensus_error,
         "mass": _mass,
+        "rate": _rate,
         "staleness": _staleness,
         "pace": _pace,
         "faults": _faults,
@@ -117,6 +118,16 @@ def _mass(runs: Sequence[RunData]) -> Figure:
             lines = [line for line in run.evaluations if _value(line, key)]
             if lines:
                 axis.plot(run.seconds(lines), [_value(line, key) for line in lines], style, label=label)
+        _legend_beside(axis)
+    return figure
+
+
+def _rate(runs: Sequence[RunData]) -> Figure:
+    figure, panels = _panel_for_each([run for run in runs if _has(run, "exchange.rho")], "messages per step")
+    for axis, run in panels:
+        _plot_workers(axis, run, "exchange.rho")
+        _plot_workers(axis, run, "exchange.rho_between_hosts", alpha=0.3, label=None)
+        axis.set_ylim(0, 1.1 * axis.get_ylim()[1])
         _legend_beside(axis)
     return figure
 

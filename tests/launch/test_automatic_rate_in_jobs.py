@@ -1,0 +1,47 @@
+"""`exchange.rho: auto` in the commands. Which rate a job chooses depends on the machine; its bounds do not."""
+
+import json
+import re
+
+import pytest
+from support.commands import main
+from support.run_files import lines
+
+from gosgd.launch.report.charts import pictures
+from gosgd.launch.report.run_reader import read_all
+
+LINE = r"rho auto: \S+ messages per step, limited by the (cost of a message|number of peers); a step takes \S+ m?s"
+
+
+@pytest.mark.parametrize("shard", [1, 2])
+def test_a_job_says_once_what_limits_its_rate_and_records_the_rate(job, capsys, shard):
+    (job / "slowly").touch()  # no worker makes all steps before another has made its first
+    given = ["exchange.rho=auto", "train.steps=80", "train.stop=each", "run.log_every=10", f"train.shard={shard}"]
+    assert main(["train", "own.yaml", *given, "run.dir=run"]) == 0
+    assert len(re.findall(LINE, capsys.readouterr().err)) == 1
+    rates = [line["exchange"]["rho"] for rank in (0, 1) for line in lines(job / f"run/workers/{rank}/metrics.jsonl")]
+    assert all(0 < rho <= 1 for rho in rates)
+    assert json.loads((job / "run/final/summary.json").read_text())["mass_total"] == 1
+    if shard == 1:
+        assert "rate" in dict(pictures(read_all([job / "run"])))
+
+
+def test_explain_says_which_rate_it_assumes(job, capsys):
+    assert main(["explain", "small.yaml", "exchange.rho=auto", "--workers", "2", "--json"]) == 0
+    figures = json.loads(capsys.readouterr().out)
+    assert figures["this"]["exchange"] == "method: gosgd, rho: auto"
+    assert figures["this"]["messages"] == 1
+    assert "the figures are for its first rate, 1" in figures["assumption"]
+
+
+def test_consensus_simulates_the_first_rate_and_measures_the_chosen_one(job, capsys):
+    sizes = ["--workers", "2", "--dim", "10", "--steps", "40", "--repeats", "2"]
+    assert main(["consensus", "--rhos", "auto", "--methods", "gosgd", "--real", *sizes]) == 0
+    out = capsys.readouterr().out
+    assert re.search(r"^gosgd +auto +1 ", out, re.MULTILINE)
+    assert "the figures are for its first rate, 1" in out
+
+
+def test_another_word_for_rho_is_refused_with_both_possibilities(job, capsys):
+    assert main(["validate", "small.yaml", "exchange.rho=automatic"]) == 2
+    assert "expected a number or 'auto'" in capsys.readouterr().err
