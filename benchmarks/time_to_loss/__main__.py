@@ -90,13 +90,13 @@ def _parser() -> Parser:
     add("--width", type=COUNT, default=64)
     add("--context", type=COUNT, default=32, help="bytes in a sequence")
     add("--batch", type=COUNT, default=8, help="sequences in a step of one worker")
-    add("--warmup", type=command_line.whole(0), default=15, help="steps of the warm-up")
+    add("--warmup", type=command_line.whole(0), default=12, help="steps of the warm-up")
     add("--test-tokens", type=COUNT, default=8192, help="held-out bytes")
-    add("--steps", type=command_line.whole(10), default=150, help="steps of DDP")
-    add("--step-ms", type=command_line.above_zero, default=80.0, help="duration to which a step is padded")
+    add("--steps", type=command_line.whole(10), default=120, help="steps of DDP")
+    add("--step-ms", type=command_line.above_zero, default=110.0, help="duration to which a step is padded")
 
-    add("--lrs", type=_numbers, default="0.001,0.002,0.004,0.008,0.016,0.032,0.064", help="learning rates")
-    add("--periods", type=command_line.wholes(1), default="2,8,16,32", help="of PeriodicModelAverager and DiLoCo")
+    add("--lrs", type=_numbers, default="0.002,0.004,0.008,0.016,0.032,0.064,0.128", help="learning rates")
+    add("--periods", type=command_line.wholes(1), default="2,8,20", help="of PeriodicModelAverager and DiLoCo")
     add("--rates", type=_rates, default="auto,0.5,1,3", help="rho on one host; the first is used for tuning")
     add("--link-rates", type=_rates, default="auto,0.25,0.5,1", help="rho on two hosts")
     add("--wire-dtype", default="int8", help="of gosgd on two hosts")
@@ -176,7 +176,8 @@ def main(arguments: list[str] | None = None) -> None:
     tables.show(rows)
     parameters = language_model.count_parameters(plan.task)
     sizes = {"parameters": parameters, "link_mbits_per_s": link_mbits_per_s(parameters, plan.step_ms)}
-    report.finish(given, machine, sizes | {"rows": rows, "final_losses": runs.final_losses(plan.task)})
+    text = None if given.text is None else "/".join(Path(given.text).parts[-2:])
+    report.finish(given, machine, {"text": text} | sizes | {"rows": rows, "final_losses": runs.final_losses(plan.task)})
     if given.plot is not None:
         plot.draw(rows, given.plot)
     if given.page:

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
-from torch.distributed import TCPStore  # type: ignore[attr-defined, unused-ignore]
+from torch.distributed import GradBucket, TCPStore  # type: ignore[attr-defined, unused-ignore]
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
 from torch.nn.parallel import DistributedDataParallel
@@ -71,7 +71,7 @@ def _ddp(trial: Trial, model: nn.Module, optimizer: Optimizer, padding: Padding)
         return allreduce_hook(group, bucket)
 
     # DDP checks the annotations of a hook, and does not accept strings.
-    reduce_after_padding.__annotations__ = {"bucket": dist.GradBucket, "return": torch.futures.Future[Tensor]}
+    reduce_after_padding.__annotations__ = {"bucket": GradBucket, "return": torch.futures.Future[Tensor]}
     with _process_group():
         module = DistributedDataParallel(model, gradient_as_bucket_view=True)
         module.register_comm_hook(None, reduce_after_padding)

@@ -20,7 +20,9 @@ _BYTES = 256
 
 def load_data(task: Task) -> NextTokenData:
     """Read the text. Its last tenth is held out."""
-    return text(TextConfig(path=task.text, context=task.context, batch_size=task.batch, test_tokens=task.test_tokens))
+    config = TextConfig(path=task.text, context=task.context, batch_size=task.batch, test_tokens=task.test_tokens)
+    data: NextTokenData = text(config)
+    return data
 
 
 def build_model(task: Task, seed: int) -> nn.Module:

@@ -108,7 +108,7 @@ def _setup(document: dict[str, Any]) -> Table:
     results = document["results"]
     targets = {run["seed"]: run["target"] for row in results["rows"] for run in row["runs"]}
     lines = [
-        ["text", given["text"] or "Python's standard library"],
+        ["text", results["text"] or "Python's standard library"],
         ["model", f"{given['layers']} layers, width {given['width']}, {results['parameters']:,} parameters"],
         ["batch of a worker", f"{given['batch']} sequences of {given['context']} bytes"],
         ["optimizer", f"{given['optimizer']}, {given['warmup']} steps of warm-up"],
@@ -128,4 +128,7 @@ def filled(page: str, document: dict[str, Any]) -> str:
     rows = document["results"]["rows"]
     made = {name: times(rows, name) for name in SCENARIOS}
     made |= {"setup": _setup(document), "settings": settings(rows)}
-    return report.filled(page, lambda name: report.grid(*made[name]))
+    parts = {name: report.grid(*table) for name, table in made.items()}
+    plot = document["settings"]["plot"]
+    parts["plot"] = f"![Held-out loss over time in each scenario](../benchmarks/results/{plot})" if plot else ""
+    return report.filled(page, parts.__getitem__)

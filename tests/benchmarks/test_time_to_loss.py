@@ -2,6 +2,7 @@
 
 import json
 import math
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -11,6 +12,7 @@ from torch.nn.utils import parameters_to_vector
 from benchmarks.time_to_loss import __main__ as benchmark
 from benchmarks.time_to_loss import language_model, snapshots, tables
 from benchmarks.time_to_loss.padding import Padding
+from benchmarks.time_to_loss.search import Search
 from benchmarks.time_to_loss.trial import KILLS, Outcome, Point, Task, Trial
 
 
@@ -68,6 +70,25 @@ def test_the_time_is_that_of_the_first_crossing_of_the_interpolated_curve():
     outcome = Outcome(curve, overruns=0, stretch=1, rho=None, kills=0)
     assert outcome.reaches(2.5) == Point(0.375, 15, 2.5)
     assert outcome.reaches(1.8) is None
+
+
+def falling_loss(trial):
+    """A run is best at a learning rate of 0.004, and gossip needs 1 + 1 / rho times the steps of DDP."""
+    worth = trial.steps / (1 + 1 / trial.options.get("rho", math.inf))
+    final = 4 - 0.3 * math.log(worth) + 0.01 * math.log(trial.lr / 0.004) ** 2
+    curve = [Point(mark, mark * trial.steps, final + 1 - mark) for mark in snapshots.MARKS]
+    return Outcome(curve, overruns=0, stretch=1, rho=None, kills=0)
+
+
+def test_the_search_finds_the_learning_rate_and_a_schedule_that_just_suffices():
+    plan = benchmark._plan(benchmark._parser().parse_args(["--steps", "100", "--rates", "0.1,1,2"]))
+    search = Search(plan, SimpleNamespace(outcome=falling_loss))
+    result = search.gossip(1.0, "equal", seed=1)
+    assert result.trial.lr == 0.004
+    assert result.reached and result.seconds == pytest.approx(200, rel=0.06)
+    hopeless = search.gossip(0.1, "equal", seed=0)
+    assert hopeless.reached is None and hopeless.trial.steps == 400
+    assert search.best_fixed_rate("equal") == 2
 
 
 def test_a_diverged_run_is_worse_than_every_other():
