@@ -93,7 +93,7 @@ def small_gpt(steps: int) -> tuple[nn.Module, Tensor]:
 
 def pretrained(name: str) -> tuple[nn.Module, Tensor]:
     """Load a language model of transformers, without dropout; returns it and the tokens of the manual."""
-    from transformers import AutoModelForCausalLM, AutoTokenizer
+    from transformers import AutoModelForCausalLM, AutoTokenizer  # type: ignore[attr-defined, unused-ignore]
 
     tokens = AutoTokenizer.from_pretrained(name)(_MANUAL, verbose=False)["input_ids"]
     return AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32).eval(), torch.tensor(tokens)

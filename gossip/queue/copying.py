@@ -140,7 +140,7 @@ class WeightCopier:
     def _pieces(self, vector: Tensor, theirs: Tensor) -> Iterable[tuple[Tensor, Tensor]]:
         """Both vectors, in pieces that fit into the scratch memory."""
         size = len(self._scratch)
-        return zip(vector.split(size), theirs.split(size), strict=True) if len(vector) else ()
+        return zip(torch.split(vector, size), torch.split(theirs, size), strict=True) if len(vector) else ()
 
     def _widened(self, piece: Tensor) -> Tensor:
         """A piece of a 16-bit message in the precision of the weights; valid until the next call.

@@ -84,6 +84,6 @@ class Int8Rounding:
     def _pieces(self, weights: Tensor, values: Tensor, scales: Tensor) -> Iterator[tuple[Tensor, ...]]:
         """Yield pieces of the three tensors, and scratch memory with the shape of the piece of the weights."""
         groups = self._groups
-        for pieces in zip(weights.split(groups), values.split(groups), scales.split(groups), strict=True):
+        for pieces in zip(*(torch.split(tensor, groups) for tensor in (weights, values, scales)), strict=True):
             length = pieces[0].shape[0]
             yield *pieces, self._scratch if length == groups else self._scratch[:length]
