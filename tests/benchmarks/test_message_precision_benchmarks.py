@@ -15,7 +15,7 @@ def test_writing_and_merging_are_timed_beside_a_plain_copy(tmp_path, capsys):
     assert "merge over copy" in capsys.readouterr().out
 
 
-def test_fine_tuning_runs_differ_by_the_rounding_alone(tmp_path, capsys):
+def test_fine_tuning_compares_the_wire_dtypes_on_the_same_batches(tmp_path, capsys):
     fine_tuning.main(["--quick", "--json", str(tmp_path / "out.json")])
     found = json.loads((tmp_path / "out.json").read_text())["results"]
     losses = {run["wire_dtype"]: run["loss"] for run in found["runs"]}
