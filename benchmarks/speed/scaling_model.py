@@ -86,7 +86,7 @@ def cost(config: MethodConfig, workers: int, size: float, step_s: float, net: Ne
     sent = messages(config.exchanges(workers), workers) * size
     if isinstance(config, GoSGDConfig):
         work = rates.gossip * sent
-        return Cost(config.rho, sent, work, 0.0, sent / net.bytes_per_s / (step_s + work))
+        return Cost(config.first_rho, sent, work, 0.0, sent / net.bytes_per_s / (step_s + work))
     period = getattr(config, "tau", None) or 1
     work = rates.collective * sent
     wait = all_reduce_s(size, workers, net) / period + slowest(workers, period) * step_s / period
