@@ -15,6 +15,7 @@ class EngineRow(NamedTuple):
         variant: engine within the module.
         package: `distribution==version` to install and the module to import; None if no installation is needed.
         needs_server: whether a server runs beside the workers.
+        pins: versions of further packages that the installation needs.
     """
 
     name: str
@@ -23,6 +24,7 @@ class EngineRow(NamedTuple):
     variant: str = ""
     package: tuple[str, str] | None = None
     needs_server: bool = False
+    pins: tuple[str, ...] = ()
 
     @property
     def is_own(self) -> bool:
@@ -44,6 +46,7 @@ ENGINES = [
         "torchft 0.2.0 LocalSGD 10",
         "torchft_local",
         package=("torchft==0.2.0", "torchft"),
+        pins=("opentelemetry-sdk==1.39.*",),  # later versions lack a class that torchft imports
         needs_server=True,
     ),
     EngineRow("hivemind", "hivemind 1.1.12, local updates", "hivemind_local", package=("hivemind==1.1.12", "hivemind")),

@@ -45,7 +45,7 @@ def prepare(row: EngineRow, folder: Path | None) -> Environment:
         return Environment(None, "not installed: give a folder for its environment with --environments DIR")
     place = (folder / row.name).absolute()
     python, note = place / "bin" / "python", place / _NOTE
-    wanted = [distribution, f"torch=={torch.__version__.partition('+')[0]}", f"numpy=={np.__version__}"]
+    wanted = [distribution, *row.pins, f"torch=={torch.__version__.partition('+')[0]}", f"numpy=={np.__version__}"]
     if not note.is_file() or json.loads(note.read_text())["wanted"] != wanted:
         report.progress(f"{row.name}: installing {' '.join(wanted)}")
         try:
