@@ -24,7 +24,7 @@ def main() -> None:
     model = nn.Sequential(nn.Linear(20, 64), nn.ReLU(), nn.Linear(64, 4)).to(accelerator.device)
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
 
-    with gosgd.attach(model, optimizer, rho=0.1) as exchange:
+    with gosgd.attach(model, optimizer, rho="auto") as exchange:
         model = accelerator.prepare_model(model, evaluation_mode=True)  # without DDP
         optimizer, loader = accelerator.prepare(optimizer, loader)  # each worker gets its share of the data
         for _ in range(3):

@@ -22,7 +22,7 @@ def main() -> None:
     model = nn.Sequential(nn.Linear(FEATURES, 64), nn.BatchNorm1d(64), nn.ReLU(), nn.Linear(64, CLASSES))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
 
-    with gosgd.attach(model, optimizer, rho=0.1) as exchange:
+    with gosgd.attach(model, optimizer, rho="auto") as exchange:
         generator = torch.Generator().manual_seed(100 + exchange.job.rank)  # each worker draws its own samples
         for _ in range(STEPS):
             x, y = clusters(BATCH, generator)

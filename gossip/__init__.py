@@ -58,7 +58,7 @@ def attach(
 ) -> Exchange:
     """Exchange weights after every `optimizer.step()`, and leave the job at the end of the block.
 
-        with gosgd.attach(model, optimizer, rho=0.1) as exchange:
+        with gosgd.attach(model, optimizer, rho="auto") as exchange:
             for inputs, targets in batches: ...  # an ordinary training loop
         if exchange.holds_consensus: ...  # true on one worker, whose model is the consensus of all
 

@@ -24,7 +24,7 @@ finally:
 class GossipCallback(IndependentTraining, Callback):
     """Lets the workers of a Lightning Trainer train independently and exchange their weights by gossip.
 
-        trainer = Trainer(devices=4, strategy="ddp", callbacks=[GossipCallback(rho=0.1)])
+        trainer = Trainer(devices=4, strategy="ddp", callbacks=[GossipCallback(rho="auto")])
 
     All other arguments are those for DDP. Inside `trainer.fit()` each worker trains its own model on its share of the
     data and saves checkpoints in its own folder. After `trainer.fit()` all workers have the consensus model, and

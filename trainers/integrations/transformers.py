@@ -30,7 +30,7 @@ def _set_processes(**values: Any) -> None:
 class GossipCallback(IndependentTraining, TrainerCallback, ExportableState):
     """Lets the workers of a `transformers.Trainer` train independently and exchange their weights by gossip.
 
-        trainer = Trainer(model, args, train_dataset=data, callbacks=[GossipCallback(rho=0.1)])
+        trainer = Trainer(model, args, train_dataset=data, callbacks=[GossipCallback(rho="auto")])
 
     Start the script with torchrun. Inside `trainer.train()` each worker trains its own model on its share of the data
     and saves checkpoints in its own folder. After `trainer.train()` all workers have the consensus model, and
