@@ -5,6 +5,6 @@ seed: 0
 data: {name: mnist, root: data, batch_size: 16}
 model: {name: cnn}
 optimizer: {name: sgd, lr: 0.1, weight_decay: 1e-4}
-exchange: {method: gosgd, rho: 0.1}
+exchange: {method: gosgd, rho: auto}
 train: {steps: 4000}
 run: {workers: 8, log_every: 100, eval_every: 1000, checkpoint_every: 1000}
