@@ -22,6 +22,7 @@ from torch.utils.data import Dataset
 from gosgd.configs import load
 from gosgd.gossip.flat_parameters import FlatParameters
 from gosgd.gossip.job import Job
+from gosgd.gossip.stopping import Stopping
 from gosgd.trainers.checkpoints.file_format import read, to_file
 from gosgd.trainers.checkpoints.model_state import load_local_state, local_state
 from gosgd.trainers.config import Run
@@ -369,7 +370,7 @@ def test_a_signal_during_the_last_evaluation_leaves_a_run_that_can_be_continued(
 
 def test_who_is_stopped_before_a_step_leaves_the_checkpoints_alone(source, monkeypatch):
     alone(source, "run", "train.steps=20")
-    monkeypatch.setattr(Worker, "_stop", lambda self: True)
+    monkeypatch.setattr(Stopping, "stops_before", lambda self, step: True)
     alone(source, "run", resume=True)
     assert last_steps(source.parent / "run", [0]) == [20]
 
