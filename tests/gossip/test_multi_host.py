@@ -21,7 +21,7 @@ from gosgd.gossip.membership.control_words import Lanes, Member, State
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.membership.published_weights import Publisher
 from gosgd.gossip.startup import agree_on_weights
-from gosgd.gossip.transports.remote import multi_host
+from gosgd.gossip.transports.remote import multi_host, network_thread
 from gosgd.gossip.transports.remote.connection import Connection
 from gosgd.gossip.transports.remote.nixl import LinkError
 from gosgd.gossip.transports.remote.remote_member import RemoteMember, RemoteWords
@@ -369,3 +369,8 @@ def test_a_host_that_returns_without_its_memory_changes_no_position_in_the_job(m
 def test_without_exchange_nobody_could_compute_the_consensus_of_several_hosts(one_of_two):
     with pytest.raises(ValueError, match="got exchange method none on several hosts, expected one host"):
         gosgd.build("none", nn.Linear(3, 1), job=one_of_two)
+
+
+def test_the_network_thread_makes_fewer_rounds_for_a_slow_link_than_for_a_fast_one():
+    unknown, fast, slow = (network_thread.pause_between_rounds(0.0, rate) for rate in (None, 1e9, 1e6))
+    assert unknown == fast < slow == network_thread.pause_between_rounds(quiet_s=60.0, throughput=1e9)

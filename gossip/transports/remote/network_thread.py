@@ -42,6 +42,8 @@ _UPDATE_COST_S = 0.002
 """Lower limit of that time per member of a large job."""
 _BUSY_S, _IDLE_S, _IDLE_FRACTION = 0.002, 0.01, 1 / 8
 """Pause between two rounds: the shortest, the longest, and the fraction of the time since the last message."""
+_BYTES_PER_ROUND = 32 << 10
+"""Bytes that may arrive between two rounds. Every round interrupts the training thread, so a slow link gets fewer."""
 _IMPORTANT = (control_words.STATE, control_words.FINISHED, control_words.PUBLISHED)
 """Words whose changes are sent at once, like announcements and acknowledgements."""
 _ERROR_S = 1.0
@@ -50,6 +52,17 @@ _FINAL_S = 1.0
 _AUDITORS = 8
 """Members that receive all last control words of a member that ends; the lowest of those that stay audits the mass."""
 _LAST = 1 << 63
+
+
+def pause_between_rounds(quiet_s: float, throughput: float | None) -> float:
+    """Return how long the thread sleeps after a round.
+
+    Args:
+        quiet_s: time since the last message, or 0 while a vector is being read.
+        throughput: bytes per second of recent reads, if there were any.
+    """
+    shortest = _BUSY_S if throughput is None else max(_BUSY_S, _BYTES_PER_ROUND / throughput)
+    return min(_IDLE_S, max(shortest, quiet_s * _IDLE_FRACTION))
 
 
 @cache
@@ -133,8 +146,8 @@ class NetworkThread(threading.Thread):
                     reported = repr(error)
                     _log.exception("worker %d: exchange with other hosts failed; it is tried again", self._me.rank)
             else:
-                quiet = time.monotonic() - self._active_at
-                pause = _BUSY_S if busy else min(_IDLE_S, max(_BUSY_S, quiet * _IDLE_FRACTION))
+                quiet = 0.0 if busy else time.monotonic() - self._active_at
+                pause = pause_between_rounds(quiet, self._fetcher.throughput)
         try:
             self._send_final_state()
         except Exception:
