@@ -28,11 +28,13 @@ class RestartPolicy:
         """Record the start of the process, in seconds of a monotonic clock."""
         self._started = now
 
-    def failed(self, now: float, step: int) -> float | None:
+    def failed(self, now: float, step: int, killed_in_training: bool = False) -> float | None:
         """Record a failure of the process.
 
         Args:
             step: of the job.
+            killed_in_training: whether a signal has ended a process that made steps. The delay is for causes that need
+                time to pass, such as a busy file system. This process had none, so it is restarted at once.
 
         Returns:
             Seconds until the restart: 0 at first, then 1, 2, 4, 8, 8 ...; None if no restart is left.
@@ -43,7 +45,9 @@ class RestartPolicy:
         self._failures += 1
         if self._failures > self._restarts:
             return None
-        return min(_LONGEST_S, 2.0 ** min(self._failures - 2, 10)) if self._failures > 1 else 0.0
+        if self._failures == 1 or killed_in_training:
+            return 0.0
+        return min(_LONGEST_S, 2.0 ** min(self._failures - 2, 10))
 
     @property
     def used(self) -> str:

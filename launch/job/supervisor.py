@@ -20,6 +20,7 @@ from gosgd.configs.atomic_files import append_line
 from gosgd.configs.errors import UserError
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.membership.job_view import JobView
+from gosgd.gossip.membership.member import Member
 from gosgd.gossip.supervision import Failure, JobCannotContinueError, Reaction
 from gosgd.launch.errors import DONE, INVALID_INPUT, UNSAVED, RunFailedError, last_message
 from gosgd.launch.job.exit_message import describe_exit, report_end, report_interrupted_start
@@ -91,6 +92,7 @@ class Supervisor:
         self._membership = JobMembership(plan) if membership is None else membership
         self._interruption = Interruption()
         self._not_restarted: list[WorkerProcess] = []
+        self._failed_members: set[Member] = set()
         self._unsaved: list[str] = []
         self._refused = False
 
@@ -303,7 +305,7 @@ class Supervisor:
         """Schedule the restart of one process, unless it has failed too often."""
         process = failure.process
         now = time.monotonic()
-        delay = process.restart_policy.failed(now, self._progress.step())
+        delay = process.restart_policy.failed(now, self._progress.step(), self._was_killed_in_training(failure))
         if delay is None and failure.code == INVALID_INPUT and self._is_dispensable(process):
             self._give_up(process)
             return
@@ -316,6 +318,15 @@ class Supervisor:
             if process.fallback is not None:
                 text += f", {process.fallback.description}"
         self._progress.say(text)
+
+    def _was_killed_in_training(self, failure: _Exit) -> bool:
+        """Return whether a signal has ended a worker's process after it had made steps. Call it once for a failure."""
+        rank = failure.process.rank
+        member = None if rank is None else self._view.newest(rank)
+        if member is None or member in self._failed_members:  # this process has not joined the job
+            return False
+        self._failed_members.add(member)
+        return failure.code < 0 and self._view.status(member).steps_made > 0
 
     def _no_restart_left(self) -> str:
         return f"no restart is left ({self.plan.setting('restarts')} = {self.plan.limits.restarts})"

@@ -34,9 +34,9 @@ def main(arguments):
             optimizer.zero_grad()
             model(torch.ones(4)).square().sum().backward()
             optimizer.step()
-            if exchange.me == (1, 0):
+            if exchange.me in ((1, 0), (1, 1)):
                 os.kill(os.getpid(), signal.SIGKILL)
-            if exchange.me == (1, 1):
+            if exchange.me == (1, 2):
                 (folder / "returned").touch()
             time.sleep(0.001)
     if exchange.holds_consensus:
@@ -57,7 +57,7 @@ class ScriptJob:
     directory: RunDirectory
     fault: str
     supervision = GoSGD.supervision("gosgd", GoSGD.Options())
-    limits = Limits(max_workers=2, restarts=1, grace_s=10.0, threads=1)
+    limits = Limits(max_workers=2, restarts=2, grace_s=10.0, threads=1)
     workers, steps, samples, parameters, accelerators = 2, 1000, 1, 5, False
 
     def setting(self, name):
@@ -80,14 +80,17 @@ def supervise(folder: Path, fault: str, monkeypatch) -> int:
         return Supervisor(ScriptJob(RunDirectory(folder / "run"), fault), fork_server).run()
 
 
-def test_a_killed_worker_of_a_script_is_restarted_and_the_job_ends_with_a_result(job, monkeypatch):
+def test_a_killed_worker_of_a_script_is_restarted_at_once_and_the_job_ends_with_a_result(job, monkeypatch, capsys):
     assert supervise(job, "kill", monkeypatch) == 0
     events = [(event["event"], event["worker"]) for event in lines(job / "run/events.jsonl")]
-    assert events == [("failure", 1), ("restart", 1)]
+    assert events == [("failure", 1), ("restart", 1)] * 2
+    assert "worker 1 was killed by SIGKILL; restart 2 of 2\n" in capsys.readouterr().err
     assert json.loads((job / "run/final/summary.json").read_text())["steps"] > 0
 
 
 def test_a_failing_script_ends_the_job_in_the_terms_of_its_own_options(job, monkeypatch, capsys):
-    with pytest.raises(RunFailedError, match=r"no restart is left \(--restarts = 1\)"):
+    with pytest.raises(RunFailedError, match=r"no restart is left \(--restarts = 2\)"):
         supervise(job, "raise", monkeypatch)
-    assert "a defect of the script" in capsys.readouterr().err
+    said = capsys.readouterr().err
+    assert "a defect of the script" in said
+    assert "restart 2 of 2 in 1 s" in said
