@@ -31,7 +31,13 @@ class Worker:
     """Process that trains with one variant."""
 
     def __init__(
-        self, rank: int, workers: int, network: str, directory: JobDirectory, options: dict[str, Any] | None, rho: float
+        self,
+        rank: int,
+        workers: int,
+        network: str,
+        directory: JobDirectory,
+        options: dict[str, Any] | None,
+        rho: float | str,
     ) -> None:
         built = NETWORKS[network]
         model = built.build()
@@ -52,20 +58,28 @@ class Worker:
         status = dict(line.split(":", 1) for line in Path("/proc/self/status").read_text().splitlines())
         private = int(status["RssAnon"].split()[0]) * 1024
         shared = sum(file.stat().st_blocks * 512 for file in self._directory.iterdir()) / self._workers
-        figures = {"steps_s": taken, "exchanges_s": exchanges, "memory": (private + shared) / self._bytes}
+        figures: dict[str, Any] = {
+            "steps_s": taken,
+            "exchanges_s": exchanges,
+            "memory": (private + shared) / self._bytes,
+        }
         stats = {} if self._gossip is None else self._gossip.stats()
-        return {**figures, "shared": shared / self._bytes} | {name: stats.get(name) for name in ("sent", "skipped")}
+        figures["shared"] = shared / self._bytes
+        figures["rho"] = None if self._gossip is None else self._gossip.rho
+        return figures | {name: stats.get(name) for name in ("sent", "skipped")}
 
 
-def measure(network: str, workers: int, rho: float, rounds: int, steps: int) -> dict[str, Any]:
-    """Run all variants in turns; returns the figures of every worker and round by variant."""
-    found: dict[str, Any] = {variant: [] for variant in VARIANTS}
+def measure(
+    network: str, workers: int, rho: float | str, rounds: int, steps: int, variants: list[str]
+) -> dict[str, Any]:
+    """Run the variants in turns, and return the figures of every worker and round by variant."""
+    found: dict[str, Any] = {variant: [] for variant in variants}
     for turn in range(rounds):
-        for variant, options in VARIANTS.items():
+        for variant in variants:
             report.progress(f"{variant}: round {turn + 1} of {rounds}")
             with (
                 job_directories(1, workers) as (directory,),
-                WorkerPool(workers, Worker, workers, network, directory, options, rho) as pool,
+                WorkerPool(workers, Worker, workers, network, directory, VARIANTS[variant], rho) as pool,
             ):
                 pool.call("run", 2)  # gossip starts, and memory is touched for the first time
                 found[variant] += pool.call("run", steps)
@@ -84,8 +98,15 @@ def show(found: dict[str, Any]) -> None:
         sent, skipped = (sum(one[count] or 0 for one in workers) for count in ("sent", "skipped"))
         shared = spread(one["shared"] for one in workers)
         rows.append([variant, added.text(2), shared.text(2), times.text(2), f"{longest:.3f}", f"{sent}", f"{skipped}"])
+        rates = [one["rho"] for one in workers if one.get("rho") is not None]
+        rows[-1].append(f"{spread(rates).median:.2g}" if rates else "")
     header = ["variant", "memory added", "of it /dev/shm", "step over none", "longest exchange, s", "sent", "skipped"]
+    header.append("rho")
     print(report.table(header, rows))
+
+
+def _rate(text: str) -> float | str:
+    return text if text == "auto" else command_line.above_zero(text)
 
 
 def main(arguments: list[str] | None = None) -> None:
@@ -93,11 +114,13 @@ def main(arguments: list[str] | None = None) -> None:
     parser = command_line.parser("speed.memory", __doc__)
     parser.add_argument("--model", choices=NETWORKS, default="124m")
     parser.add_argument("--workers", type=command_line.whole(2), default=2)
-    parser.add_argument("--rho", type=command_line.above_zero, default=0.1)
+    parser.add_argument("--rho", type=_rate, default=0.1, help="a number, or auto")
+    parser.add_argument("--default-only", action="store_true", help="omit the variants with other options")
     parser.add_argument("--rounds", type=command_line.COUNT, default=3)
     parser.add_argument("--steps", type=command_line.COUNT, default=50)
     given, found = command_line.begin(parser, arguments, model="7m", rounds=1, steps=5)
-    results = measure(given.model, given.workers, given.rho, given.rounds, given.steps)
+    variants = ["no exchange", "gossip"] if given.default_only else list(VARIANTS)
+    results = measure(given.model, given.workers, given.rho, given.rounds, given.steps, variants)
     print(f"\n{given.model}, M = {given.workers} on {len(os.sched_getaffinity(0))} CPUs, rho = {given.rho}")
     show(results)
     report.finish(given, found, results)
