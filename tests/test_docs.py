@@ -198,6 +198,7 @@ def test_commands_of_benchmarks_have_options_that_there_are(monkeypatch):
         raise Understood(unknown)
 
     monkeypatch.setattr(argparse.ArgumentParser, "parse_args", parse_args)
+    monkeypatch.chdir(ROOT)  # benchmarks run in a checkout, and `place` may have left it
     found = {}
     for page in [*PAGES, *RESULTS]:
         for module, words in re.findall(r"python -m (benchmarks[\w.]*)([^`\n#]*)", page.read_text()):
