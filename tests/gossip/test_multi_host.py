@@ -283,6 +283,8 @@ def test_the_initial_weights_are_read_from_one_worker_of_another_host(monkeypatc
         assert arrived.wait(PATIENCE_S)
         assert weights.tolist() == [2.0] * D
         assert len(sizes) == 1
+        # The worker keeps asking until the weights have been renamed, which happens just after they have arrived.
+        reader.fetch_initial(lambda: pytest.fail("memory for the initial weights was allocated again"), arrived.set)
 
 
 def test_who_waited_for_the_weights_of_another_host_begins_with_its_own_when_nobody_comes(hosts):

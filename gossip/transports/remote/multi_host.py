@@ -73,6 +73,7 @@ class MultiHost(SharedMemory):
         self._hosts = hosts
         self._published: Tensor | None = None
         self._initial: Tensor | None = None
+        self._initial_requested = False
         self._registered: dict[str, int] = {}
         self._missing_steps = 0
         self._most_known_steps = 0
@@ -315,7 +316,8 @@ class MultiHost(SharedMemory):
             arrived: called by another thread when they are complete.
         """
         lower = (member for member in self.members() if member < self.me and self.same_host(member, self.me))
-        if self._fetcher.wanted is None and all(map(self.dead, lower)):
+        if not self._initial_requested and all(map(self.dead, lower)):
+            self._initial_requested = True
             self._fetcher.wanted = place(), arrived
 
     def close(self) -> None:
