@@ -1,28 +1,35 @@
-title: The recipe gpt on Tiny Shakespeare
-source: A GPT with 0.8M parameters, two workers, byte by byte
+title: The recipe gpt on two texts
+source: A GPT with 0.8M parameters, four workers, byte by byte
 claim: Held-out loss of the consensus model in nats per byte after 400 steps.
 shows: comparison
 measure: points
 better: low
-across: steps
+across: text
 control: fully_sync
 panels: [[step, test_loss], [seconds_recorded, test_loss]]
 job:
-  data: {name: text, path: tinyshakespeare/input.txt, context: 64, batch_size: 32}
+  data: {name: text, context: 64, batch_size: 16}
   model: {name: gpt, layers: 4, heads: 4, width: 128}
-  optimizer: {name: adamw, lr: 0.008, beta2: 0.95, weight_decay: 0.1, decay: weights, schedule: {name: cosine, warmup: 40, floor: 0.1}}
-  exchange: {method: gosgd, rho: 0.1}
+  optimizer: {name: muon, lr: 0.008, beta2: 0.95, weight_decay: 0.1, decay: weights, schedule: {name: cosine, warmup: 40, floor: 0.1}}
+  exchange: {method: gosgd, rho: auto}
   train: {steps: 400, clip: 1.0}
-  run: {workers: 2, log_every: 20, eval_every: 50, tensorboard: false}
+  run: {workers: 4, log_every: 20, eval_every: 50, eval_samples: 256, tensorboard: false}
 rows:
-  fully_sync: {exchange: {method: fully_sync}}
-  persyn: {exchange: {method: persyn, rho: 0.1}}
   gossip: {}
-  gossip_bfloat16: {exchange: {wire_dtype: bfloat16}}
+  fully_sync: {exchange: {method: fully_sync}}
+  fully_sync_adamw:
+    exchange: {method: fully_sync}
+    optimizer: {name: adamw, lr: 0.008, beta2: 0.95, weight_decay: 0.1, decay: weights, schedule: {name: cosine, warmup: 40, floor: 0.1}}
 arms:
-  "400": {}
+  Tiny Shakespeare: {data: {path: tinyshakespeare/input.txt}}
+  Python's standard library: {}
 scales:
-  smoke: {over: {data: {path: null, batch_size: 4}, train: {steps: 10}, optimizer: {schedule: {warmup: 2}}, run: {log_every: 5, eval_every: 5}}, rows: [fully_sync, gossip]}
-  cpu: {seeds: 3}
+  smoke: {over: {data: {path: null, batch_size: 4}, train: {steps: 10}, optimizer: {schedule: {warmup: 2}}, run: {workers: 2, log_every: 5, eval_every: 5}}, rows: [fully_sync, gossip], arms: [Tiny Shakespeare]}
+  cpu: {seeds: 1}
   paper: {seeds: 3}
-short: gossip and PerSyn are within 0.02 nats of `fully_sync`
+short: gossip is at most 0.04 nats behind `fully_sync` with Muon, and ahead of `fully_sync` with AdamW
+text: |
+  `gossip` is the recipe as it is, with Muon and `rho: auto`, which chose 2.5 and 2.7 messages per step at the start. All rows use the
+  recipe's learning rate, which was chosen for AdamW. With one seed, differences of 0.01 nats are not significant.
+
+  Tiny Shakespeare is read from `--data-root DIR`. Four workers share two cores, so the seconds are about the same for all methods.
