@@ -80,6 +80,16 @@ def times(rows: Sequence[Row], scenario: str) -> Table:
     return header, lines
 
 
+def headline(rows: Sequence[Row]) -> Table:
+    """Return the table of the README: the seconds of each engine in each scenario, for gosgd with `rho: auto`."""
+    names = [f"{ENGINES['gosgd']}, rho auto", *(name for engine, name in ENGINES.items() if engine != "gosgd")]
+    lines = []
+    for key, scenario in SCENARIOS.items():
+        seconds = {label(row): _seconds(row) for row in rows if row["scenario"] == key}
+        lines.append([scenario.title, *(seconds.get(name, "not run") for name in names)])
+    return ["four workers", *names], lines
+
+
 def settings(rows: Sequence[Row]) -> Table:
     """Return the settings that the search has chosen, and how well the padding has held."""
     header = ["scenario", "engine", "learning rate", "options", "steps of the schedules", "overruns", "stretch"]

@@ -93,37 +93,6 @@ def test_the_page_holds_the_tables_of_the_kept_figures():
     )
 
 
-def test_the_readme_quotes_the_kept_figures():
-    found = json.loads((ROOT / "benchmarks/results/other_libraries.json").read_text())["results"]["runs"]
-
-    def row(what, scenario, column, best, *, digits):
-        measure, _, _ = result_tables.SCALE[column]
-        runs = (result_tables.counted(scenario, found[scenario]["7m"][name]) for name in ("gosgd", best, "ddp"))
-        own, other, ddp = map(measure, runs)
-        cells = ["ends with an error" if one is None else f"{one.median:,.{digits}f}" for one in (own, other, ddp)]
-        cells[1] += f" ({engine_table.BY_NAME[best].described.split()[1 if best == 'averager' else 0]})"
-        return f"| {what} | {' | '.join(cells)} |"
-
-    for line in (
-        row("time of a step, relative to no exchange", result_tables.PLAIN, result_tables.STEP, "averager", digits=2),
-        row(
-            "samples per second with one worker slowed five times",
-            result_tables.SLOW,
-            result_tables.SAMPLES,
-            "averager",
-            digits=0,
-        ),
-        row(
-            "longest wait of the survivor after a kill, in seconds",
-            result_tables.KILLED,
-            result_tables.GAP,
-            "hivemind",
-            digits=2,
-        ),
-    ):
-        assert line in (ROOT / "README.md").read_text(), line
-
-
 def test_a_library_without_an_environment_is_skipped_with_the_reason(tmp_path):
     row = engine_table.BY_NAME["decent_dp"]
     assert "--environments" in environments.prepare(row, None).reason

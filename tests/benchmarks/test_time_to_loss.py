@@ -9,6 +9,7 @@ import torch
 from support.hosts import why_no_network
 from torch.nn.utils import parameters_to_vector
 
+from benchmarks.common import report
 from benchmarks.time_to_loss import __main__ as benchmark
 from benchmarks.time_to_loss import language_model, snapshots, tables
 from benchmarks.time_to_loss.padding import Padding
@@ -118,3 +119,10 @@ def test_a_mistake_is_told_before_any_run(words, why, tmp_path, monkeypatch, cap
         benchmark.main(words.split())
     assert ended.value.code == 2
     assert why in capsys.readouterr().err
+
+
+def test_the_page_and_the_readme_show_the_kept_figures():
+    root = tables.PAGE.parent.parent
+    document = json.loads((root / "benchmarks/results/time_to_loss.json").read_text())
+    assert tables.filled(tables.PAGE.read_text(), document) == tables.PAGE.read_text()
+    assert report.grid(*tables.headline(document["results"]["rows"])) in (root / "README.md").read_text()
