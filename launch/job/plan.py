@@ -14,7 +14,7 @@ from torch.nn.parameter import is_lazy
 from typing_extensions import Self
 
 from gosgd.configs import Loaded
-from gosgd.configs.errors import UserError
+from gosgd.configs.errors import UserError, one_line
 from gosgd.gossip.flat_parameters import FlatParameters
 from gosgd.gossip.membership import open_file_limit
 from gosgd.gossip.membership.job_directory import JobDirectory
@@ -23,6 +23,7 @@ from gosgd.gossip.methods import Exchange
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.supervision import Supervision
 from gosgd.launch.argument_parser import NOT_RESUMED
+from gosgd.launch.errors import say
 from gosgd.launch.job.job_spec import Command, Fallback, Limits
 from gosgd.launch.job.memory_check import (
     check_gpu_memory,
@@ -162,7 +163,8 @@ def make_plan(
 ) -> Plan:
     """Check a job by building the data, model and regularizers of its workers.
 
-    A job that resumes a run keeps its stored settings, except those that the user has set. These changes are printed.
+    A job that resumes a run keeps its stored settings, except those that the user has set. These changes are printed,
+    and so is what was read from the data files.
 
     Args:
         resume: `never`, `auto`, or the directory of an earlier run.
@@ -234,7 +236,16 @@ def make_plan(
     if going_on and not plan.is_finished() and (stored := stored_config(directory)):
         for change in changed_settings(stored, run):
             print(f"{directory.path}: {change}", file=sys.stderr)
+    _report_reading(data)
     return plan
+
+
+def _report_reading(data: datasets.Data) -> None:
+    """Print what was read from the user's files, and the warnings of the reader."""
+    if data.summary is not None:
+        say(f"data: {one_line(data.summary)}")
+    for warning in data.warnings:
+        say(f"warning: {one_line(warning)}")
 
 
 def _shared_memory_of(

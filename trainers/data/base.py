@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Annotated, Any, Literal, TypedDict
 
 import torch
@@ -216,6 +216,10 @@ class Data(ABC):
     """Task that trains on this data by default; None if the configuration must name one."""
     bytes_per_token: float | None = None
     """Mean length of a token in a text; None if unknown."""
+    summary: str | None = None
+    """One line that says what was read from the user's files and what was skipped; the launcher prints it once."""
+    warnings: Sequence[str] = ()
+    """Doubts about the user's files, one line each. Every worker reads the files, so readers do not log them."""
     _train: Any
     _test: Any
 

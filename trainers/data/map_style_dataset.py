@@ -55,6 +55,8 @@ class MapStyleData(Data):
         self._crops = Crops(shape, augment)
         super().__init__(self._crops.shape, raw.classes, batch_size=config.batch_size)
         self.task = default_task(train[:1])
+        self.summary = raw.summary
+        self.warnings = raw.warnings
         self._eval_batch_size, self._loader_workers = config.eval_batch_size, config.loader_workers
         self._labels = train.labels.numpy() if config.balanced and train.labels is not None else None
         train, test, self._scaling = normalized(train, test, config.normalize, raw.full_scale)

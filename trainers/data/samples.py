@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -162,9 +162,12 @@ class RawData:
 
     Args:
         full_scale: raw value of the brightest pixel.
+        summary, warnings: see `Data`.
     """
 
     train: Source
     test: Source
     classes: int
     full_scale: float = 255.0
+    summary: str | None = None
+    warnings: Sequence[str] = ()

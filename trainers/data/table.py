@@ -59,7 +59,8 @@ def table(config: TableConfig) -> RawData:
         train, test = stratified_split(y, max(1, round(config.test_fraction * rows)), config.split_seed)
     else:
         train, test = np.arange(rows), np.arange(rows, len(x))
-    return RawData(samples.subset(train), samples.subset(test), classes)
+    summary = f"{config.path}: {rows:,} rows, {x.shape[1]:,} features, {classes:,} classes"
+    return RawData(samples.subset(train), samples.subset(test), classes, summary=summary)
 
 
 def _read(config: TableConfig, name: str) -> Table:

@@ -1,0 +1,10 @@
+"""The launcher says what was read from the user's files."""
+
+from gosgd.launch.cli.main import main
+
+
+def test_the_launcher_says_once_what_was_read(job, capsys):
+    (job / "rows.csv").write_text("".join(f"{row},{row % 3},{row % 2}\n" for row in range(40)))
+    data = "data={name: table, path: rows.csv, batch_size: 4}"
+    assert main(["train", "small.yaml", data, "model={name: mlp}", "--dry-run"]) == 0
+    assert capsys.readouterr().err.count("gosgd: data: rows.csv: 40 rows, 2 features, 2 classes") == 1
