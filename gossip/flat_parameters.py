@@ -204,6 +204,12 @@ class FlatParameters:
         Raises:
             UserError: `.to()` or `load_state_dict(assign=True)` has replaced a tensor by an incompatible one.
         """
+        self._restore_views()
+        if self.dimension > self.parameter_size:  # cheaper than `len` of a tensor, a Python function
+            torch.where(self._buffers.isfinite(), self._buffers, self._finite_buffers, out=self._finite_buffers)
+            self._buffers.copy_(self._finite_buffers)
+
+    def _restore_views(self) -> None:
         try:  # fast for hundreds of tensors after every step
             moved = [store[key].data_ptr() for store, key in self._places] != self._pointers  # type: ignore[union-attr]
         except (KeyError, AttributeError):
@@ -211,9 +217,6 @@ class FlatParameters:
         for view in self._views if moved else ():
             if not view.intact():
                 _restore_view(view)
-        if self.dimension > self.parameter_size:  # cheaper than `len` of a tensor, a Python function
-            torch.where(self._buffers.isfinite(), self._buffers, self._finite_buffers, out=self._finite_buffers)
-            self._buffers.copy_(self._finite_buffers)
 
     def check_complete(self) -> None:
         """Check that the vector contains all parameters that are trained now.
@@ -249,9 +252,19 @@ class FlatParameters:
         finally:
             self._swap(vector)
 
-    def _swap(self, other: Tensor) -> None:
+    def load(self, vector: Tensor) -> None:
+        """Give the model the values of `vector` [D]."""
+        self._prepare_change()
+        self.vector.copy_(vector)
+        self.forget_gathered()
+
+    def _prepare_change(self) -> None:
+        self._restore_views()
         if self.vector.device.type != "cpu":
             torch.accelerator.synchronize(self.vector.device)  # a message may still be copied from the vector
+
+    def _swap(self, other: Tensor) -> None:
+        self._prepare_change()
         for mine, theirs in zip(torch.split(self.vector, _BLOCK), torch.split(other, _BLOCK), strict=True):
             kept = mine.clone()
             mine.copy_(theirs)

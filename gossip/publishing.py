@@ -40,7 +40,8 @@ class Publishing:
     def allocate(self) -> Publisher:
         """Allocate the shared memory for published weights at the first call, and return the access to it."""
         if self._publisher is None:
-            self._publisher = Publisher(self._transport)
+            with torch.inference_mode(False):  # later publications write to this memory outside of an evaluation
+                self._publisher = Publisher(self._transport)
         return self._publisher
 
     def publish(self, step: int, job_step: int, masses: Sequence[int]) -> None:
@@ -71,6 +72,22 @@ class Publishing:
             if weights is not None:
                 return weights
         return None
+
+    def mean(self, published: Callable[[int], list[Published]]) -> Tensor | None:
+        """Return the mean [D] by mass, like `consensus`, but without the time that the consensus error takes."""
+        spec = self._transport.spec
+        vector = torch.empty(spec.dimension, dtype=spec.dtype)
+        for block in range(spec.blocks):
+            for _ in range(_ATTEMPTS):
+                versions = published(block)
+                if not versions:
+                    continue
+                vector[spec.part(block)] = consensus_of(versions)
+                if all(one.intact() for one in versions):
+                    break
+            else:
+                return None
+        return vector
 
     def consensus(self, published: Callable[[int], list[Published]], central: Tensor | None) -> Consensus | None:
         """Compute w~ and the consensus error block by block, with one vector [D] for any number of workers.

@@ -130,6 +130,7 @@ class Worker:
                 directory.snapshots.rename(kept)
                 _log.warning("w~ of the earlier method is kept in %s; to continue from it, rename it to server", kept)
         exchange.report_to(lambda line: directory.add_to_environment(rate=line))  # the launcher shows it
+        exchange.publish_regularly(False)  # all workers publish for each evaluation
         if exchange.options.trace != "off":
             exchange.record(directory.traces, exchange.options.trace == "updates", lambda: self._position)
         return exchange

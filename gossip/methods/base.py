@@ -9,7 +9,7 @@ import contextlib
 import logging
 import sys
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -22,11 +22,12 @@ from torch.utils.hooks import RemovableHandle
 from gosgd.configs.component_registry import Registry
 from gosgd.configs.errors import UserError
 from gosgd.gossip.consensus import Consensus
+from gosgd.gossip.consensus_model import PublicationSchedule, RecentConsensus
 from gosgd.gossip.coordination import Coordination, GossipCoordination, RejoiningCoordination
 from gosgd.gossip.flat_parameters import FlatParameters
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_view import JobView
-from gosgd.gossip.membership.member import Finish, JobPhase, Member
+from gosgd.gossip.membership.member import Finish, JobPhase, Member, State
 from gosgd.gossip.membership.published_weights import Published, Publisher
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.publishing import Publishing
@@ -104,6 +105,8 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
     """Whether workers send each other messages without waiting, so that the job goes on if any of them dies."""
     shards: ClassVar[bool] = False
     """Whether the method exchanges models that FSDP2 shards over the ranks of a worker."""
+    averages_published: ClassVar[bool] = True
+    """Whether the consensus is the mean of published weights, rather than a central variable or any worker's model."""
     holds_consensus = False
     """Whether this worker's model is the consensus model. After `close` this is true on exactly one worker."""
     _masses: Sequence[int] = ()
@@ -137,6 +140,10 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         self.publishing = Publishing(self.transport, self.view, self.flat)
         self.tracer = Tracer(self.me, self.flat, self.job.workers)
         self.coordination = self._coordination()
+        self._reads_published = self.averages_published and (self.gossips or self.job.hosts is None)
+        self._publications = PublicationSchedule(self.job, self.flat.vector, self._reads_published)
+        self._recent = RecentConsensus(self.job, self.view, self.publishing)
+        self._consensus_ranks: list[int] | None = None  # set while the model has the consensus weights
         self._checks = WeightChecks(self.flat, self.me.rank)
 
         self.initial = self._initial_mass()
@@ -339,6 +346,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         """
         if self._closed:
             raise UserError("got a step after close(), expected none: this worker has left; build another exchange")
+        self._check_own_weights("a step")
         if self.steps == 0 and not self.status.started:
             self.start()
         self.flat.check()
@@ -348,6 +356,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         if self._done % CHECKED_EVERY == 0:
             self._checks.during_training(self.steps)
         self.tracer.update(self.steps)
+        self._publish_if_due()
 
     def answer(self) -> None:
         """Answer messages without a local step, in a long pause such as an evaluation. This changes the weights."""
@@ -363,6 +372,92 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
     def _record_center(self, center: Tensor) -> None:
         """Record the central variable with which a resumed job begins."""
         self.tracer.center(center, self.steps)
+
+    # ---- the consensus during training
+
+    @contextlib.contextmanager
+    def consensus_weights(self) -> Iterator[list[int]]:
+        """Give the model the consensus weights inside a `with` block, and its own ones again after it.
+
+            if exchange.evaluates():
+                with exchange.consensus_weights():
+                    validate(model)
+
+        The consensus is the central variable if the method has one. Otherwise it is the mean, by mass, of this worker's
+        weights and the newest ones that the others have published. No worker is waited for. Weights from before the
+        last fifth of the job's steps so far are left out, with a warning. In the block this worker exchanges nothing.
+
+        Yields:
+            The ranks of the workers whose published weights were averaged; none for a central variable.
+
+        Raises:
+            UserError: the block makes a step or closes the exchange, or the consensus is not available to this worker.
+        """
+        if self._consensus_ranks is not None:
+            yield self._consensus_ranks
+            return
+        vector, ranks = self._consensus_vector()
+        self._consensus_ranks = ranks
+        try:
+            with self.flat.replaced(self.flat.vector.clone() if vector is None else vector):
+                yield ranks
+        finally:
+            self._consensus_ranks = None
+
+    def _consensus_vector(self) -> tuple[Tensor | None, list[int]]:
+        """Return a copy of the consensus, or None if it is this worker's model, and the ranks that it averages."""
+        if self._left or self._closed:
+            if not self.holds_consensus:
+                raise UserError(
+                    "got consensus_weights() after close(), expected it during training; now the consensus is the model"
+                    " of the worker with `exchange.holds_consensus`"
+                )
+            return None, [self.me.rank]
+        if not self.status.started:
+            self.start()
+        if self.status.state == State.JOINING:
+            raise UserError("got consensus_weights() on a worker that has not received weights, expected it later")
+        self.flat.check()
+        central = self.central()
+        if central is not None:
+            return central.clone(), []
+        if self.has_server:
+            raise UserError("got consensus_weights() while the server cannot be reached, expected a running server")
+        if not self.averages_published or self.job.directory.capacity == 1:
+            return None, list(range(self.job.workers))
+        if not self._reads_published:
+            raise UserError(
+                f"got consensus_weights() for {self.options.method} on several hosts, expected one host or the method"
+                " gosgd; here all workers have to call publish() together, and worker 0 then consensus()"
+            )
+        self._publications.request()
+        self._publish()
+        return self._recent.compute(self.job_step)
+
+    def _check_own_weights(self, action: str) -> None:
+        if self._consensus_ranks is not None:
+            raise UserError(f"got {action} inside `with exchange.consensus_weights()`, expected it after the block")
+
+    def publish_regularly(self, on: bool = True) -> None:
+        """Choose whether this worker publishes its weights from time to time, for `consensus_weights` of the others.
+
+        By default it does under `gosgd run`, with up to 32 MiB of weights on a CPU, and after a worker of its host has
+        used `consensus_weights`; but no longer once the script calls `publish` itself.
+        """
+        self._publications.choose(on)
+
+    def _publish_if_due(self) -> None:
+        self._publications.after_step(lambda: self.job_step, self._publish)
+
+    def copy_weights(self) -> list[Tensor]:
+        """Return a copy of all exchanged weights as vectors, which have the same layout on all workers."""
+        self.flat.check()
+        return [self.flat.vector.clone()]
+
+    def load_weights(self, vectors: Sequence[Tensor]) -> None:
+        """Give the model the weights from `copy_weights` of any worker. This also works after `close`."""
+        (vector,) = vectors
+        self.flat.load(vector)
 
     # ---- end
 
@@ -394,6 +489,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         """Do the first half of `close`. After it, the last worker can still read what the others have published."""
         if self._left or self._closed:
             return self.holds_consensus
+        self._check_own_weights("close()")
         if not self.status.started:
             self.start()
         self._checks.warn_if_not_finite(self.steps)
@@ -517,7 +613,13 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
 
     def publish(self) -> None:
         """Publish a copy of the weights for the worker that evaluates."""
-        self.publishing.publish(self.steps, self.job_step, self._masses)
+        self._publications.leave_to_script()
+        self._publish()
+
+    def _publish(self) -> None:
+        # A joining worker has no weights yet, and inside `consensus_weights` the vector has those of others.
+        if self.status.state != State.JOINING and self._consensus_ranks is None:
+            self.publishing.publish(self.steps, self.job_step, self._masses)
 
     def published(self, block: int = 0) -> list[Published]:
         """Return the newest published version of a block, from each worker that is alive or has finished."""
@@ -527,7 +629,12 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         """Return whether all workers that train and are reachable have published since this step of the job."""
         if not self.rejoins and self.view.awaited_founders():
             return False  # workers without exchange do not wait for each other at the start
-        return self.view.all_published(job_step)
+        if self.gossips and self.job.hosts is not None:
+            self.published()  # requests the weights of other hosts
+        complete = self.view.all_published(job_step)
+        if complete:
+            self._recent.confirm(job_step)
+        return complete
 
     def consensus(self) -> Consensus | None:
         """Return w~ and the consensus error, or None if there are no published weights that can be read."""

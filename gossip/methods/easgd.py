@@ -96,6 +96,7 @@ class EASGD(Exchange):
 
     Options = EASGDConfig
     options: EASGDConfig
+    averages_published = False
     _moves = 0
 
     def __new__(cls, *arguments: Any, **options: Any) -> EASGD:

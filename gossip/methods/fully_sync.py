@@ -62,6 +62,7 @@ class FullySync(Collective):
 
     Options = FullySyncConfig
     options: FullySyncConfig
+    averages_published = False
     _wrapped = False
 
     def _coordination(self) -> Coordination:

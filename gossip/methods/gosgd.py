@@ -233,6 +233,7 @@ class GoSGD(Exchange):
             self._hooks.append(optimizer.register_step_pre_hook(self._merge_before_update))
 
     def _merge_before_update(self, *_: Any) -> None:
+        self._check_own_weights("a step")
         # The step of one of several optimizers may lie between a forward and a backward pass through others' weights.
         # A replay computes gradients at the weights after the recorded merges.
         alone = len(self._optimizers) == 1 and not self.tracer.on
@@ -269,6 +270,8 @@ class GoSGD(Exchange):
 
     def answer(self) -> None:
         """Merge messages and pass their mass on, so that a pause neither holds mass nor lets the weights become old."""
+        if self._consensus_ranks is not None:
+            return
         self._pushes.push_next(self.steps)
         joining_and_leaving.maintain(self.queue, self.steps)
         # After deaths the living hold less than `TOTAL`. A third is added for what is in messages, which nobody holds:
@@ -281,6 +284,7 @@ class GoSGD(Exchange):
         for peer in self._generator.sample(peers, len(peers)):
             if self.queue.masses[0] > average:  # the other blocks follow a push by some steps
                 self._pushes.push(peer, self.steps, copies=copies)
+        self._publish_if_due()
 
     def _record_message(self, do: str, message_id: MessageId, **fields: float) -> None:
         """Record a push or a merge. Without a trace, its name is not computed."""
@@ -339,11 +343,6 @@ class GoSGD(Exchange):
         self._loaded_job_step = state.get("job_step", 0)
         version, internal, gauss = state["generator"]
         self._generator.setstate((version, tuple(internal), gauss))
-
-    def publish(self) -> None:
-        """Publish a copy of the weights, unless this worker still waits for those of a peer."""
-        if self.status.state != State.JOINING:
-            super().publish()
 
     def leave(self, timeout_s: float = 60.0, stay: bool = True) -> bool:
         """Leave the job. A worker that has no weights, or has not started and must not stay, leaves at once."""

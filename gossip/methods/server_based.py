@@ -65,6 +65,7 @@ class ServerBased(Exchange):
 
     rejoins = True
     has_server = True
+    averages_published = False
     options: ServerBasedConfig
     client: CentralClient
     folder: Path | None = None

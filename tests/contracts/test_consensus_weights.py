@@ -1,0 +1,121 @@
+"""`consensus_weights`: the model has the consensus of all workers inside the block, and its own weights after it."""
+
+import logging
+import logging.handlers
+
+import numpy as np
+import pytest
+import torch
+from support.workers import Worker, batch, make_model
+
+import gosgd
+from gosgd.gossip import consensus_model
+
+
+class Evaluator(Worker):
+    def __init__(self, *arguments, **options):
+        super().__init__(*arguments, **options)
+        self.records = logging.handlers.BufferingHandler(100)
+        logging.getLogger("gosgd").addHandler(self.records)
+
+    def inside(self):
+        """The weights in the block, the ranks that they average, and the warnings so far."""
+        with torch.inference_mode(), self.exchange.consensus_weights() as ranks:
+            self.exchange.answer()
+            return self.vector(), ranks, [record.getMessage() for record in self.records.buffer]
+
+    def has_all(self, step):
+        return self.exchange.all_published(step)
+
+
+class Large(Evaluator):
+    """Worker under torchrun whose weights are not published before a request."""
+
+    def __init__(self, *arguments, **options):
+        consensus_model._LOOK_S = 0.0
+        super().__init__(*arguments, **options)
+        self.exchange._publications._on = False
+
+
+def in_turn(workers, rounds, lr=0.0):
+    for _ in range(rounds):
+        for worker in workers:
+            worker.ask("steps", 1, lr)
+
+
+@pytest.mark.parametrize(("method", "options"), [("gosgd", {"rho": 0, "blocks": 2}), ("none", {})])
+def test_one_worker_gets_the_mean_of_all_without_calls_of_the_others(team, method, options):
+    job = team(method, 3, options, worker=Evaluator, kind="batch_norm")
+    job.ask("start")
+    job.ask("perturb")
+    in_turn(job.workers, 1)
+    before = job.vectors()
+    inside, ranks, warnings = job.workers[0].ask("inside")
+    np.testing.assert_allclose(inside, before.mean(axis=0), atol=1e-6)
+    assert (ranks, warnings) == ([0, 1, 2], [])
+    assert np.array_equal(job.vectors(), before)
+    job.workers[0].ask("steps", 3, 0.1)
+
+
+def test_the_mean_is_weighted_by_mass_and_a_waiting_message_is_not_merged(team):
+    job = team("gosgd", 2, {"rho": 1}, worker=Evaluator)
+    job.ask("start")
+    job.ask("perturb")
+    job.workers[1].ask("steps", 1, 0.0)
+    job.workers[1].ask("publish")
+    before, masses = job.vectors(), job.ask("mass")
+    assert masses[0] > masses[1]
+    inside, _, _ = job.workers[0].ask("inside")
+    np.testing.assert_allclose(inside, np.average(before, axis=0, weights=np.array(masses, float)), atol=1e-6)
+    assert job.ask("mass") == masses
+    assert np.array_equal(job.vectors(), before)
+
+
+def test_old_weights_are_left_out_with_a_warning_unless_the_script_has_waited_for_them(team):
+    job = team("gosgd", 2, {"rho": 0}, worker=Evaluator)
+    job.ask("start")
+    job.ask("steps", 2, 0.1)
+    job.workers[0].ask("steps", 40, 0.1)
+    inside, ranks, warnings = job.workers[0].ask("inside")
+    assert np.array_equal(inside, job.workers[0].ask("vector"))
+    assert ranks == [0]
+    assert "no recent weights of workers [1]" in warnings[0]
+    job.workers[1].ask("publish")
+    job.workers[0].ask("steps", 40, 0.1)
+    assert job.workers[0].ask("has_all", 22)
+    assert job.workers[0].ask("inside")[1] == [0, 1]
+
+
+def test_the_first_use_makes_workers_with_large_weights_publish(team):
+    job = team("gosgd", 2, {"rho": 0}, worker=Large)
+    job.ask("start")
+    in_turn(job.workers, 2)
+    _, ranks, warnings = job.workers[0].ask("inside")
+    assert ranks == [0]
+    assert "publish_regularly" in warnings[0]
+    in_turn(job.workers, 30)
+    assert job.workers[0].ask("inside")[1] == [0, 1]
+
+
+@pytest.mark.parametrize(("method", "options"), [("easgd", {"tau": 2}), ("downpour", {"n_push": 2, "n_fetch": 4})])
+def test_the_consensus_of_a_method_with_a_central_variable_is_that_variable(team, method, options):
+    job = team(method, 1, options, worker=Evaluator)
+    job.ask("start")
+    (worker,) = job.workers
+    worker.ask("steps", 3, 0.1)
+    assert np.array_equal(worker.ask("inside")[0], worker.ask("central"))
+    assert not np.array_equal(worker.ask("vector"), worker.ask("central"))
+
+
+def test_a_step_inside_the_block_is_refused_and_the_weights_return():
+    model = make_model("mlp")
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    with gosgd.attach(model, optimizer) as exchange:
+        model(batch(0, 0)[0]).sum().backward()
+        (before,) = exchange.copy_weights()
+        with pytest.raises(ValueError, match="a step inside"), exchange.consensus_weights():
+            optimizer.step()
+        assert torch.equal(exchange.flat.vector, before)
+        optimizer.step()
+    exchange.load_weights([before])
+    assert torch.equal(model[0].weight, make_model("mlp")[0].weight)
