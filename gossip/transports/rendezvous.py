@@ -42,6 +42,9 @@ class Hosts:
         prefix: of the job's keys in the store.
         ranks: of the workers that started on each host.
         local_ranks: ranks of the workers that started on this host.
+        elastic: whether hosts join and leave while the job runs, each with a run directory of its own. Then every host
+            evaluates, and one worker of every host ends with the consensus model.
+        interface: the only network interface that carries weights; with None, UCX uses all interfaces.
     """
 
     store: Store
@@ -49,6 +52,8 @@ class Hosts:
     prefix: str
     ranks: Sequence[Sequence[int]]
     local_ranks: Sequence[int]
+    elastic: bool = False
+    interface: str | None = None
 
     def put(self, name: str, value: Any) -> None:
         """Write a value for the other hosts."""
