@@ -12,7 +12,6 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 import torch
-from numpy.lib.stride_tricks import sliding_window_view
 
 from gosgd.configs.errors import UserError
 from gosgd.configs.schema_base import Config, Field
@@ -118,7 +117,7 @@ class NextTokenData(Data):
 
     def _batch(self, tokens: Tokens, starts: npt.NDArray[np.int64]) -> Batch:
         """Inputs and targets, int64 [B, context], of the sequences that begin at `starts` [B]."""
-        found = sliding_window_view(tokens, self.shape[0] + 1)[starts]
+        found = tokens[starts[:, None] + np.arange(self.shape[0] + 1)]
         self._check(found)
         inputs, targets = (torch.from_numpy(part.astype(np.int64)) for part in (found[:, :-1], found[:, 1:]))
         if pinned_for(self.device):
