@@ -20,12 +20,12 @@ from packaging.requirements import Requirement
 
 from gosgd import __version__
 from gosgd.configs.installed_packages import installed_version
+from gosgd.configs.usable_memory import available_memory
 from gosgd.configs.usable_processors import usable_processors
 from gosgd.gossip.membership.job_directory import PREFIX, in_use, root
 from gosgd.gossip.membership.memory_fence import load as load_fence
 from gosgd.gossip.transports.remote.nixl import rdma
 from gosgd.launch.doctor import exchange_test
-from gosgd.launch.job.memory_check import available_memory
 from gosgd.launch.output import size
 
 _EXTRAS = ("scikit-learn", "matplotlib", "pillow", "scipy", "nixl")

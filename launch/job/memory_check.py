@@ -6,7 +6,7 @@ import math
 import os
 import subprocess
 import tempfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from pathlib import Path
 
 import torch
@@ -14,6 +14,7 @@ from torch import Tensor, nn
 
 from gosgd.configs.errors import UserError
 from gosgd.configs.patches import patch
+from gosgd.configs.usable_memory import available_memory
 from gosgd.gossip.central import central_variable
 from gosgd.gossip.flat_parameters import FlatParameters
 from gosgd.gossip.membership.job_directory import SHM_DIR, JobDirectory, no_room, remove_stale, root
@@ -28,7 +29,6 @@ _PAGE = 4096
 _DRIVER_S = 10.0
 _ON_GPU = ("weights", "frozen weights", "gradients", "optimizer")
 _ON_HOST = ("evaluation", "checkpoint", "messages of other hosts")
-_GROUPS, _OWN_GROUPS = Path("/sys/fs/cgroup"), Path("/proc/self/cgroup")
 
 
 def memory_per_worker(
@@ -91,26 +91,6 @@ def _keep_off_gpu(optimizer: torch.optim.Optimizer) -> None:
     if not hasattr(optimizer, check):
         check = "_cuda_graph_capture_health_check"  # its name in torch 2.10
     patch("torch", optimizer, **{check: lambda: None})
-
-
-def available_memory() -> int:
-    """Bytes of memory of this machine, or the limit of the container, SLURM job or service."""
-    physical = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    limits = [file.read_text().strip() for file in _limit_files() if file.is_file()]
-    return min([physical, *(int(limit) for limit in limits if limit.isdecimal())])
-
-
-def _limit_files() -> Iterator[Path]:
-    """Files with the memory limits of the control groups that this process is in, of version 2 and 1."""
-    try:
-        lines = _OWN_GROUPS.read_text().splitlines()
-    except OSError:
-        lines = ["0::/"]
-    for _, controllers, group in (line.split(":", 2) for line in lines):
-        if controllers in ("", "memory"):
-            base, name = (_GROUPS / "memory", "memory.limit_in_bytes") if controllers else (_GROUPS, "memory.max")
-            here = base / group.lstrip("/")  # not visible in some containers, unlike the base
-            yield from (folder / name for folder in (here, *here.parents) if folder.is_relative_to(base))
 
 
 def check_memory(components: dict[str, int], workers: int, on_gpu: bool = False, elsewhere: int = 0) -> None:

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from gosgd.configs import load
+from gosgd.configs import load, usable_memory
 from gosgd.gossip.analysis import expected_error
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.launch.cli.main import main
@@ -192,6 +192,6 @@ def test_the_memory_limit_of_a_container_a_slurm_job_or_a_service_is_found(tmp_p
     (tmp_path / "cgroup").write_text(groups + "\n")
     (tmp_path / file).parent.mkdir(parents=True, exist_ok=True)
     (tmp_path / file).write_text("1000000\n")
-    monkeypatch.setattr(memory_check, "_GROUPS", tmp_path)
-    monkeypatch.setattr(memory_check, "_OWN_GROUPS", tmp_path / "cgroup")
-    assert memory_check.available_memory() == 1_000_000
+    monkeypatch.setattr(usable_memory, "_GROUPS", tmp_path)
+    monkeypatch.setattr(usable_memory, "_OWN_GROUPS", tmp_path / "cgroup")
+    assert usable_memory.available_memory() == 1_000_000

@@ -1,0 +1,29 @@
+"""The memory that the processes of a job may use."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+_GROUPS, _OWN_GROUPS = Path("/sys/fs/cgroup"), Path("/proc/self/cgroup")
+
+
+def available_memory() -> int:
+    """Bytes of memory of this machine, or the limit of the container, SLURM job or service."""
+    physical = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    limits = [file.read_text().strip() for file in _limit_files() if file.is_file()]
+    return min([physical, *(int(limit) for limit in limits if limit.isdecimal())])
+
+
+def _limit_files() -> Iterator[Path]:
+    """Files with the memory limits of the control groups that this process is in, of version 2 and 1."""
+    try:
+        lines = _OWN_GROUPS.read_text().splitlines()
+    except OSError:
+        lines = ["0::/"]
+    for _, controllers, group in (line.split(":", 2) for line in lines):
+        if controllers in ("", "memory"):
+            base, name = (_GROUPS / "memory", "memory.limit_in_bytes") if controllers else (_GROUPS, "memory.max")
+            here = base / group.lstrip("/")  # not visible in some containers, unlike the base
+            yield from (folder / name for folder in (here, *here.parents) if folder.is_relative_to(base))
