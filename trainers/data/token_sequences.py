@@ -7,7 +7,7 @@ import mmap
 from collections.abc import Callable, Iterator
 from itertools import count
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 import numpy.typing as npt
@@ -28,6 +28,22 @@ MOST_BYTES_CHECKED = 2**30
 _MOST_SHUFFLED = 2**20
 # The shift between epochs, as a share of the context: multiples of the golden ratio are spread evenly.
 _SHIFT = (5**0.5 - 1) / 2
+
+
+class TokenArray(Protocol):
+    """Token ids [N] in a NumPy array, or in an object with this part of its interface."""
+
+    @property
+    def dtype(self) -> np.dtype[Any]: ...
+
+    @property
+    def nbytes(self) -> int: ...
+
+    def __len__(self) -> int: ...
+
+    def __getitem__(self, positions: npt.NDArray[np.int64], /) -> Tokens: ...
+
+    def max(self) -> Any: ...
 
 
 class NextTokenConfig(Config):
@@ -65,7 +81,7 @@ class NextTokenData(Data):
 
     task = "language_model"
 
-    def __init__(self, config: NextTokenConfig, train: Tokens, test: Tokens, vocab_size: int) -> None:
+    def __init__(self, config: NextTokenConfig, train: TokenArray, test: TokenArray, vocab_size: int) -> None:
         super().__init__((config.context,), vocab_size, batch_size=config.batch_size)
         self.bytes_per_token = 1.0 if train.dtype == np.uint8 else None
         self._train, self._test, self._test_tokens = train, test, config.test_tokens
@@ -106,7 +122,7 @@ class NextTokenData(Data):
             starts = sequences * context + int(epoch * _SHIFT % 1 * context)
             yield (epoch, position), self._batch(self._train, starts % (len(self._train) - context))
 
-    def _evaluation(self, tokens: Tokens, most: int | None = None) -> Iterator[Batch]:
+    def _evaluation(self, tokens: TokenArray, most: int | None = None) -> Iterator[Batch]:
         """At most `test_tokens` tokens in sequences at even distances, which do not overlap."""
         (context,) = self.shape
         sequences = max(1, min(len(tokens) - 1, self._test_tokens) // context)
@@ -115,7 +131,7 @@ class NextTokenData(Data):
         for at in range(0, sequences, self.batch_size):
             yield self._batch(tokens, starts[at : at + self.batch_size])
 
-    def _batch(self, tokens: Tokens, starts: npt.NDArray[np.int64]) -> Batch:
+    def _batch(self, tokens: TokenArray, starts: npt.NDArray[np.int64]) -> Batch:
         """Inputs and targets, int64 [B, context], of the sequences that begin at `starts` [B]."""
         found = tokens[starts[:, None] + np.arange(self.shape[0] + 1)]
         self._check(found)
@@ -124,7 +140,7 @@ class NextTokenData(Data):
             inputs, targets = inputs.pin_memory(), targets.pin_memory()
         return to_device((inputs, targets), self.device)
 
-    def _check(self, tokens: Tokens) -> None:
+    def _check(self, tokens: TokenArray) -> None:
         if (largest := tokens.max()) >= self.classes:
             raise UserError(f"got token id {largest}, expected ids below data.vocab_size = {self.classes}; raise it")
 
