@@ -1,33 +1,36 @@
-"""Files of token ids of any tokenizer, 16 or 32 bits each and without a header, as nanoGPT writes them."""
+"""Token ids of any tokenizer in one file or many, as nanoGPT, llm.c and `np.save` write them."""
 
 from __future__ import annotations
 
-from functools import partial
+import glob
+import os
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Literal
 
-import numpy as np
-
 from gosgd.configs.errors import UserError
 from gosgd.configs.schema_base import Field
+from gosgd.trainers.data import split_names
 from gosgd.trainers.data.base import DATA
-from gosgd.trainers.data.token_sequences import (
-    MOST_BYTES_CHECKED,
-    NextTokenConfig,
-    NextTokenData,
-    Tokens,
-    map_file,
-    read_parts,
-)
+from gosgd.trainers.data.folder_listing import list_folder, skipped_files
+from gosgd.trainers.data.summary_line import counted, listed, summary_line
+from gosgd.trainers.data.token_files import JoinedTokens, inspect_file
+from gosgd.trainers.data.token_sequences import MOST_BYTES_CHECKED, NextTokenConfig, NextTokenData
+
+_SUFFIXES = (".bin", ".npy")
 
 
 class TokensConfig(NextTokenConfig):
     """Options of token files, which are memory-mapped."""
 
     name: Literal["tokens"] = "tokens"
-    path: str = Field(min_length=1, description="file of token ids, such as train.bin of nanoGPT")
+    path: str = Field(
+        min_length=1,
+        description="file of token ids (.bin of nanoGPT or llm.c, or .npy), a folder of such files, or a pattern such"
+        " as `fineweb_train_*.bin`",
+    )
     dtype: Literal["uint16", "uint32"] | None = Field(
-        default=None, description="type of a token id; null: determined from the first ids"
+        default=None, description="type of a token id in files without a header; null: determined from the first ids"
     )
     vocab_size: int | None = Field(
         default=None, ge=1, description="number of token ids; null: the largest in the files + 1"
@@ -36,43 +39,111 @@ class TokensConfig(NextTokenConfig):
 
 @DATA.register(TokensConfig)
 def tokens(config: TokensConfig) -> NextTokenData:
-    """Map a token file into memory.
+    """Map token files into memory.
 
     Raises:
-        UserError: the file does not exist, has an incomplete token, or is too large to determine its vocabulary.
+        UserError: a file is missing, incomplete or of another format, or the files are too large to determine their
+            vocabulary.
     """
-    parts = read_parts(config, Path(config.path).expanduser(), partial(_read, config.dtype))
-    vocab_size = config.vocab_size
-    if vocab_size is None:
-        if max(part.nbytes for part in parts) > MOST_BYTES_CHECKED:
+    train_files, test_files, skipped = _select_files(config)
+    train = _join(train_files, config.dtype)
+    read = f"{config.path}: {_describe(train)}"
+    if test_files:
+        test = _join(test_files, config.dtype)
+        held_out = f"held out: {listed([path.name for path in test_files])} with {counted(len(test), 'token')}"
+    else:
+        train, test = train.split(len(train) - round(config.test_fraction * len(train)))
+        held_out = f"held out: the last {len(test):,}"
+    data = NextTokenData(config, train, test, vocab_size=config.vocab_size or _vocabulary(train, test))
+    data.summary = summary_line([read, held_out], skipped)
+    return data
+
+
+def _select_files(config: TokensConfig) -> tuple[list[Path], list[Path], list[str]]:
+    """Return the training files, the held-out files, which may be none, and descriptions of the skipped files."""
+    path = Path(config.path).expanduser()
+    files, skipped = _find(path)
+    train, validation, test = _by_name(files)
+    if config.test_path is not None:
+        held_out, also_skipped = _find(Path(config.test_path).expanduser())
+        _, named_validation, named_test = _by_name(held_out)
+        held_out = named_validation or named_test or held_out
+        skipped += also_skipped
+    else:
+        held_out = validation or test or _beside(path)
+    if len(files) > 1:  # a pattern such as *.bin also matches the held-out files
+        resolved = {file.resolve() for file in held_out}
+        train = [file for file in train if file.resolve() not in resolved] or train
+    if unused := sorted(set(files) - set(train) - set(held_out)):
+        skipped.append(f"{listed([file.name for file in unused])} (not for training)")
+    return train, held_out, skipped
+
+
+def _find(path: Path) -> tuple[list[Path], list[str]]:
+    """Return the files that a path or pattern names, and descriptions of the files of a folder that are skipped."""
+    if path.is_dir():
+        listing = list_folder(path, _SUFFIXES)
+        if not listing.files:
             raise UserError(
-                "data.vocab_size: got null for a file above 1 GiB, expected a number, such as 50257 for GPT-2"
+                f"found no .bin or .npy files in {path}; name other files with a pattern such as {path / '*.tokens'}"
             )
-        vocab_size = 1 + max(int(part.max(initial=0)) for part in parts)
-    return NextTokenData(config, *parts, vocab_size=vocab_size)
+        return listing.files, skipped_files(listing.others, listing.hidden)
+    if files := _matches(path):
+        return files, []
+    raise UserError(f"found no file {path} (in {Path.cwd()}), expected token ids such as train.bin of nanoGPT")
 
 
-def _read(dtype: str | None, path: Path) -> Tokens:
-    if not path.is_file():
-        raise UserError(f"found no file {path} (in {Path.cwd()}), expected token ids such as train.bin of nanoGPT")
-    size, wanted = path.stat().st_size, np.dtype(dtype or _detect(path))
-    if not size or size % wanted.itemsize:
-        raise UserError(
-            f"{path}: got {size:,} bytes, expected a multiple of {wanted.itemsize}: token ids of type {wanted}; for a"
-            " text use data.name=text"
-        )
-    return map_file(path, wanted)
+def _matches(pattern: Path) -> list[Path]:
+    if pattern.is_file():  # its name may contain brackets
+        return [pattern]
+    matches = map(Path, glob.glob(str(pattern), recursive=True))  # noqa: PTH207 (Path.glob refuses absolute patterns)
+    return sorted(path for path in matches if path.is_file())
 
 
-def _detect(path: Path) -> str:
-    """Type of the token ids: the upper half of 32-bit ids is zero or small.
+def _beside(path: Path) -> list[Path]:
+    """Return the files of the path or pattern that has `val` in place of `train` in its last part."""
+    beside = path.parent / path.name.replace("train", "val")
+    if beside == path:
+        return []
+    return list_folder(beside, _SUFFIXES).files if beside.is_dir() else _matches(beside)
 
-    Raises:
-        UserError: the ids have 64 bits, as NumPy's integers by default.
-    """
-    halves = np.fromfile(path, "<u2", 2**15)
-    lower, upper = (int(halves[start::2].max(initial=0)) for start in (0, 1))
-    size = path.stat().st_size
-    if lower and size % 8 == 0 and not halves.reshape(-1, 4)[:, 2:].any():
-        raise UserError(f"{path}: got token ids of 64 bits, expected 16 or 32: write them with .astype(np.uint32)")
-    return "uint32" if size % 4 == 0 and 1000 * upper < lower else "uint16"
+
+def _by_name(files: Sequence[Path]) -> tuple[list[Path], list[Path], list[Path]]:
+    """Divide files into those for training, validation and testing, by the words in which their paths differ."""
+    folder = os.path.commonpath(files)
+    words = [set(split_names.words(str(file.relative_to(folder)))) for file in files]
+    common = set.intersection(*words)
+    train, validation, test = [], [], []
+    for file, of_file in zip(files, words, strict=True):
+        own = of_file - common
+        if own.intersection(split_names.TRAINING):
+            train.append(file)
+        elif own.intersection(split_names.VALIDATION):
+            validation.append(file)
+        elif own.intersection(split_names.TEST):
+            test.append(file)
+        else:
+            train.append(file)
+    if not train:
+        return list(files), [], []
+    return train, validation, test
+
+
+def _join(paths: Sequence[Path], dtype: str | None) -> JoinedTokens:
+    files = [inspect_file(path, dtype) for path in paths]
+    headerless = {file.dtype: file.path for file in files if not file.offset}
+    if len(headerless) > 1:
+        found = " and ".join(f"{kind} in {path}" for kind, path in headerless.items())
+        raise UserError(f"got ids that look like {found}, expected one type; set data.dtype")
+    return JoinedTokens(files)
+
+
+def _describe(tokens: JoinedTokens) -> str:
+    formats = sorted({f"{file.format}, {file.dtype.name}" for file in tokens.files})
+    return f"{counted(len(tokens), 'token')} in {counted(len(tokens.files), 'file')} ({' and '.join(formats)})"
+
+
+def _vocabulary(train: JoinedTokens, test: JoinedTokens) -> int:
+    if max(train.nbytes, test.nbytes) > MOST_BYTES_CHECKED:
+        raise UserError("data.vocab_size: got null for a file above 1 GiB, expected a number, such as 50257 for GPT-2")
+    return 1 + max(train.max(), test.max())
