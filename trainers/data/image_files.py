@@ -1,8 +1,11 @@
-"""Search for image files in a folder, and reading of their pixels with Pillow."""
+"""Search for image files in a folder, and reading of their pixels with Pillow as a viewer shows them."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
+from typing import TYPE_CHECKING, Literal
 
 import numpy as np
 import numpy.typing as npt
@@ -10,36 +13,115 @@ import numpy.typing as npt
 from gosgd.configs.errors import UserError
 from gosgd.configs.installed_packages import install_command
 from gosgd.trainers.data.downloads import damaged
+from gosgd.trainers.data.folder_listing import list_folder
 
-SUFFIXES = (".bmp", ".gif", ".jpeg", ".jpg", ".pgm", ".png", ".ppm", ".tif", ".tiff", ".webp")
+if TYPE_CHECKING:
+    from PIL.Image import Image
+
+Background = Literal["white", "black"]
+
+SUFFIXES = (
+    *(".bmp", ".gif", ".png", ".tif", ".tiff", ".webp", ".avif"),
+    *(".jfif", ".jp2", ".jpe", ".jpeg", ".jpg"),
+    *(".pbm", ".pgm", ".pnm", ".ppm"),
+)
+# A drawing without a darker pixel than this would vanish on a white background.
+_NEARLY_WHITE = 224
 
 
 def image_files(folder: Path) -> list[Path]:
-    """Image files in a folder and its subfolders, sorted by name."""
-    return sorted(path for path in folder.rglob("*") if path.suffix.lower() in SUFFIXES)
+    """Return the image files in a folder and its subfolders, sorted by name and without hidden ones."""
+    return list_folder(folder, SUFFIXES).files
 
 
-def read_image(path: Path, mode: str, needed_by: str, size: int | None = None) -> npt.NDArray[np.uint8]:
-    """Read the pixels of an image, [H, W, 3] or [H, W].
+def read_image(
+    path: Path,
+    mode: str,
+    needed_by: str,
+    size: int | None = None,
+    *,
+    white: float | None = None,
+    background: Background | None = None,
+) -> npt.NDArray[np.uint8]:
+    """Read the pixels of an image, [H, W, 3] or [H, W], turned as its EXIF tag says.
 
     Args:
         mode: `RGB`, or `L` for grey.
         needed_by: feature that needs Pillow, for the error message if it is missing.
         size: side of the square to which the image is resized and cropped; None: keep the size.
+        white: value of white if the image has more than 8 bits; None: `usual_white` of its brightest pixel.
+        background: colour behind transparent pixels; None: white, unless all visible pixels are nearly white.
 
     Raises:
-        UserError: Pillow is missing or cannot read the file.
+        UserError: Pillow is missing or cannot read the file, or a pixel is outside 0 ... `white`.
     """
-    try:
+    with _opened(path, needed_by) as image:
         from PIL import Image, ImageOps
+
+        upright = ImageOps.exif_transpose(image)
+    if _is_deep(upright):
+        upright = Image.fromarray(_eight_bits(np.asarray(upright), white, path))
+    elif upright.mode in ("RGBA", "LA", "PA") or "transparency" in upright.info:
+        upright = _on_background(upright.convert("RGBA"), background)
+    try:
+        converted = upright.convert(mode)
+    except ValueError as error:
+        raise UserError(f"{path}: got an image in the colour space {upright.mode}; save it as RGB") from error
+    fitted = ImageOps.fit(converted, (size, size), Image.Resampling.BILINEAR) if size else converted
+    return np.array(fitted, dtype=np.uint8)
+
+
+def brightest_deep_pixel(paths: Iterable[Path], needed_by: str) -> float | None:
+    """Return the largest value in those images that have more than 8 bits; None if there are none."""
+    values = []
+    for path in paths:
+        with _opened(path, needed_by) as image:
+            if _is_deep(image):
+                values.append(float(np.asarray(image).max()))
+    return max(values, default=None)
+
+
+def usual_white(brightest: float) -> float:
+    """Return the smallest of the usual values of white, 1, 255 and 65,535, that is not below the brightest pixel."""
+    if brightest <= 1:
+        return 1.0
+    return 255.0 if brightest <= 255 else 65535.0
+
+
+@contextmanager
+def _opened(path: Path, needed_by: str) -> Iterator[Image]:
+    try:
+        from PIL import Image
     except ImportError as error:
         raise UserError(f"{needed_by} needs Pillow: {install_command('data')}") from error
     try:
         with Image.open(path) as image:
             if image.format == "EPS":  # whatever its name is: Pillow would run it with Ghostscript
                 raise UserError("it is a PostScript program")
-            converted = image.convert(mode)
-            fitted = ImageOps.fit(converted, (size, size), Image.Resampling.BILINEAR) if size else converted
-            return np.array(fitted, dtype=np.uint8)
+            yield image
     except Exception as error:  # a damaged image may raise anything
         raise damaged(path, f"cannot be read as an image ({str(error) or type(error).__name__})") from error
+
+
+def _is_deep(image: Image) -> bool:
+    """Return whether an image has more than 8 bits. Pillow itself reduces colour images, but clips grey ones."""
+    return image.mode.startswith(("I", "F"))
+
+
+def _eight_bits(pixels: npt.NDArray[np.generic], white: float | None, path: Path) -> npt.NDArray[np.uint8]:
+    values = pixels.astype(np.float64)
+    darkest, brightest = values.min(), values.max()
+    white = white or usual_white(brightest)
+    if not 0 <= darkest <= brightest <= white:
+        fix = "set data.white to the value of white" if darkest >= 0 else "save it with values from 0 upwards"
+        raise UserError(f"{path}: got pixels from {darkest:g} to {brightest:g}, expected 0 to {white:g}; {fix}")
+    return (values * 255 / white).astype(np.uint8)  # rounds down, as Pillow does
+
+
+def _on_background(image: Image, background: Background | None) -> Image:
+    from PIL import Image
+
+    if background is None:
+        visible = np.asarray(image.convert("L"))[np.asarray(image.getchannel("A")) > 0]
+        background = "black" if visible.size and visible.min() >= _NEARLY_WHITE else "white"
+    return Image.alpha_composite(Image.new("RGBA", image.size, background), image)
