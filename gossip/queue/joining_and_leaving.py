@@ -40,10 +40,11 @@ def bootstrap(queue: MessageQueue, step: int) -> None:
     """Send weights to joining workers that have no message yet. They do nothing until all blocks have arrived."""
     for peer in queue.peers:
         if peer.state() == State.JOINING and peer in queue.reachable():
-            for block, mass in enumerate(queue.masses):
-                if not queue.has_unread(peer, block):
-                    _, shares = split(mass)
-                    queue.push(peer, shares, step, block)
+            blocks = range(len(queue.masses))
+            for block in [*blocks[peer.next_block :], *blocks[: peer.next_block]]:
+                _, shares = split(queue.masses[block])
+                if not queue.has_unread(peer, block) and queue.push(peer, shares, step, block):
+                    peer.next_block = block + 1
 
 
 def weights_are_lost(queue: MessageQueue) -> bool:

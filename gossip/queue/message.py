@@ -69,6 +69,7 @@ class Peer:
         pending: the messages to it that it has not acknowledged, by block.
         valid: False after an invalid announcement; then it is neither read nor chosen.
         slot_lost: whether the slot of its last message was lost before its process had ended, as at a normal exit.
+        next_block: the block with which to continue if it is joining, so that every block gets a slot in turn.
     """
 
     member: Member
@@ -79,6 +80,7 @@ class Peer:
     pending: dict[int, PendingSend] = field(default_factory=dict)
     valid: bool = True
     slot_lost: bool = False
+    next_block: int = 0
 
     def state(self) -> int:
         """Return the peer's `State`."""

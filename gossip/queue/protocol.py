@@ -14,6 +14,7 @@ completion_queue.py). `mass` runs ahead of the control words then: it changes as
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
@@ -62,6 +63,8 @@ class MessageQueue:
         patience: a peer that leaves a message unread for more than this many steps is no longer chosen.
         slot_limit: number of slots above which none is added, except in place of those that stopped peers hold. With
             0 a slot is added whenever all are occupied.
+        approve: returns whether the weights that were written for a message may be sent. It is called once the copy is
+            complete. A message that it refuses is never announced, and its mass stays.
 
     Attributes:
         status: of this worker.
@@ -81,6 +84,7 @@ class MessageQueue:
     peers: list[Peer] = field(default_factory=list)
     checked_at: float = 0.0
     slot_limit: int = 0
+    approve: Callable[[MessageId], bool] | None = None
 
     def __post_init__(self) -> None:
         transport = self.transport
@@ -189,14 +193,14 @@ class MessageQueue:
     def has_unread(self, peer: Peer, block: int = 0) -> bool:
         """Return whether any worker's message to a peer seems to be unread. This is a hint that saves messages.
 
-        A joining peer needs one message with each block. For it, a message that has been read counts, too.
+        A new peer needs one message with each block. For it, a message that has been read counts, too.
         """
         senders = [self.transport.me, *(other.member for other in self.peers if other is not peer)]
         for sender in senders:
             announcement = self._lanes_of(sender).announcement(peer.member.rank, block)
             if not announcement.outstanding or announcement.generation != peer.member.generation:
                 continue
-            if peer.state() == State.JOINING:
+            if peer.state() == State.JOINING and not peer.status.steps_made:
                 return True
             # Acknowledgements between workers of different hosts are unknown here.
             known = self.transport.same_host(sender, peer.member)
@@ -217,7 +221,7 @@ class MessageQueue:
 
         Returns:
             False if the message was skipped and the mass kept: there are no shares to send, the peer has not read the
-            last message, or no slot that it can read is free.
+            last message, no slot that it can read is free, or the weights were not approved.
         """
         if shares <= 0:
             return False
@@ -244,8 +248,8 @@ class MessageQueue:
         copies[block] = message
         self._add_mass(block, -shares)
         self.counters.sent += counted
-        self._completions.add(event, partial(self._announce, message))
-        return True
+        self._completions.add(event, partial(self._announce, peer, message))
+        return block in peer.pending
 
     def _place(self, peer: Peer, step: int, block: int, copies: Copies, exact: bool) -> _Place | None:
         """Find the slot for a message. If all are occupied, the message is skipped, and a slot may be added."""
@@ -274,9 +278,17 @@ class MessageQueue:
         word = self.transport.slot_word(slot, exact, peer.member)
         return None if word is None else with_block(word, block)
 
-    def _announce(self, message: PendingSend) -> None:
+    def _announce(self, peer: Peer, message: PendingSend) -> None:
         _, receiver, sequence, block = message.id
         lane = self._lanes.of(receiver.rank, block)
+        if self.approve is not None and not self.approve(message.id):
+            # No control word knows of the message yet, and no later one is in its lane.
+            del peer.pending[block]
+            self._sequence[lane] -= 1
+            self._add_mass(block, message.shares)
+            if block == 0:
+                self.counters.sent -= 1
+            return
         self._sent[lane] += message.shares
         details = Details(message.shares, message.step, message.location)
         self._writer.announce(receiver, block, sequence, details, self._sent[lane])
