@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from gosgd.gossip import (
         EASGD,
         METHODS,
+        DivergedError,
         Downpour,
         Exchange,
         FullySync,
@@ -33,6 +34,7 @@ __version__ = "0.2.0"
 __all__ = [
     "EASGD",
     "METHODS",
+    "DivergedError",
     "Downpour",
     "Exchange",
     "FullySync",

@@ -24,11 +24,13 @@ from gosgd.gossip.methods import (
     NoExchange,
     PerSyn,
 )
+from gosgd.gossip.recovery import DivergedError
 from gosgd.gossip.sharded_replicas import forget_gathered
 
 __all__ = [
     "EASGD",
     "METHODS",
+    "DivergedError",
     "Downpour",
     "Exchange",
     "FullySync",

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import itertools
 import logging
 import sys
 from collections.abc import Iterator, Sequence
@@ -94,6 +95,7 @@ class FlatParameters:
         vector: [D], no gradient.
         dimension: D, gaps included.
         parameter_size: number of elements for parameters, gaps included; the buffers follow them.
+        parameter_starts: index of the first element of each parameter.
         fingerprint: 63-bit hash of names, shapes, dtype and layout: equal on two workers iff their vectors can be
             averaged.
 
@@ -123,6 +125,7 @@ class FlatParameters:
         sizes = [-(-one.room.numel() // align) * align for one in found]
         self.parameter_size = sum(sizes[: len(parameters)])
         self.dimension = sum(sizes)
+        self.parameter_starts = [0, *itertools.accumulate(sizes[: len(parameters) - 1])]
         pinned = parameters[0].sharded and first.is_pinned()  # otherwise FSDP2 with CPU offload would copy the weights
         self.vector = torch.zeros(self.dimension, dtype=first.dtype, device=first.device, pin_memory=pinned)
         parts = []
@@ -242,6 +245,11 @@ class FlatParameters:
         if self.vector[: self.parameter_size].sum(dtype=wide).isfinite():
             return None
         return next((view.name for view in self._views if not view.part.isfinite().all()), None)
+
+    def largest(self) -> tuple[str, float]:
+        """Return the name of the tensor with the largest absolute value, and that value. This waits for the device."""
+        sizes = {view.name: float(view.part.abs().max()) for view in self._views if view.part.numel()}
+        return max(sizes.items(), key=lambda item: item[1])
 
     @contextlib.contextmanager
     def replaced(self, vector: Tensor) -> Iterator[None]:

@@ -1,4 +1,4 @@
-"""Warnings about weights that have diverged or are not exchanged."""
+"""Warnings about weights that are not exchanged."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from gosgd.gossip.flat_parameters import FlatParameters
 _log = logging.getLogger("gosgd")
 
 CHECKED_EVERY = 100
-"""Steps between two checks. The search for weights that are not finite reads all of them."""
+"""Steps between two checks."""
 
 
 class WeightChecks:
@@ -24,25 +24,14 @@ class WeightChecks:
     def __init__(self, flat: FlatParameters, rank: int) -> None:
         self._flat = flat
         self._rank = rank
-        self._diverged = False
 
-    def during_training(self, step: int) -> None:
-        """Warn about weights that are not finite, and check that all trained parameters are exchanged.
+    def during_training(self) -> None:
+        """Check that all trained parameters are exchanged.
 
         Raises:
             UserError: a parameter is trained that was frozen or did not exist at the start.
         """
-        self.warn_if_not_finite(step)
         self._flat.check_complete()
-
-    def warn_if_not_finite(self, step: int) -> None:
-        """Warn once if a weight is not finite, because merges spread it to all workers."""
-        if self._diverged:
-            return
-        name = self._flat.nonfinite()
-        if name is not None:
-            self._diverged = True
-            _log.warning("worker %d: parameter %r is not finite at step %d", self._rank, name, step)
 
     def warn_about_no_steps(self) -> None:
         """Warn that a worker leaves a job of several workers without a step."""

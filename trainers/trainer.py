@@ -19,6 +19,7 @@ from gosgd.configs.stop_signals import handle_stop_signals
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.member import Member
 from gosgd.gossip.methods import METHODS
+from gosgd.gossip.recovery import DivergedError
 from gosgd.gossip.sharded_replicas import Shard
 from gosgd.trainers import data as datasets
 from gosgd.trainers import loggers, regularizer_setup, tasks
@@ -150,6 +151,9 @@ class Worker:
         """
         try:
             return self._work()
+        except DivergedError:
+            self._close_files(self.run.run.grace_s / 4)
+            raise
         finally:
             self._checkpoints.files.finish()
 
@@ -172,11 +176,17 @@ class Worker:
         else:
             self.exchange.abandon()
         self._stopping.close()
+        self._close_files(60.0 if complete and not self._interrupted else self.run.run.grace_s / 4)
+        return complete
+
+    def _close_files(self, timeout_s: float) -> None:
         self.local.batches.close()
-        timeout_s = 60.0 if complete and not self._interrupted else self.run.run.grace_s / 4
         self._metrics.close(timeout_s)
         self._evaluation.close(timeout_s)
-        return complete
+
+    def _has_good_weights(self) -> bool:
+        """Return whether the weights may be saved. A worker whose weights have diverged recovers first."""
+        return not self._shard.any(not self.exchange.check_weights())
 
     def _start(self) -> None:
         """Restore a checkpoint, join the job, and find this worker's place in the data."""
@@ -211,7 +221,7 @@ class Worker:
             self._write_metrics(steps)
         files.finish()
         (unsaved,) = self._shard.agree(steps not in (self._first_step, files.saved))
-        if unsaved and not failed:
+        if unsaved and not failed and self._has_good_weights():
             self._checkpoints.save(wait=True)
             self.unsaved = files.saved != steps
 
@@ -244,7 +254,7 @@ class Worker:
         if due(run.eval_every) and self._job_step < self.local.steps:  # the last worker evaluates the final model
             self._evaluation.begin(self._job_step - self._job_step % run.eval_every)
         self._evaluation.poll()
-        if due(run.checkpoint_every):
+        if due(run.checkpoint_every) and self._has_good_weights():
             self._coordination.checkpoint_is_due(self._job_step)
             self._checkpoints.save()
 
@@ -263,7 +273,7 @@ class Worker:
             missing, total = self._shard.sum(estimate is None, estimate or 0.0)
             stats["consensus_estimate"] = None if missing else total
         self._longest_exchange_s = 0.0
-        if not self._diverged and not math.isfinite(figures["loss"]):
+        if not self._diverged and not math.isfinite(figures["loss"]) and not stats.get("recoveries"):
             self._diverged = True
             _log.warning(
                 "the loss is %s at step %d: training has diverged; lower optimizer.lr or set train.clip",

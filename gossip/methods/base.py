@@ -24,6 +24,7 @@ from gosgd.configs.errors import UserError
 from gosgd.gossip.consensus import Consensus
 from gosgd.gossip.consensus_model import PublicationSchedule, RecentConsensus
 from gosgd.gossip.coordination import Coordination, GossipCoordination, RejoiningCoordination
+from gosgd.gossip.divergence import DivergenceWatch
 from gosgd.gossip.flat_parameters import FlatParameters
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_view import JobView
@@ -32,6 +33,7 @@ from gosgd.gossip.membership.published_weights import Published, Publisher
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.publishing import Publishing
 from gosgd.gossip.queue.mass import share_out
+from gosgd.gossip.recovery import DivergedError, Recovery, Replacement
 from gosgd.gossip.sharded_replicas import Shard, find_shard
 from gosgd.gossip.startup import check_models
 from gosgd.gossip.supervision import (
@@ -144,6 +146,8 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         self._publications = PublicationSchedule(self.job, self.flat.vector, self._reads_published)
         self._recent = RecentConsensus(self.job, self.view, self.publishing)
         self._consensus_ranks: list[int] | None = None  # set while the model has the consensus weights
+        self._watch = DivergenceWatch(self.flat, self.job.shard or Shard())
+        self._recovery = Recovery(self.job, self._watch, self._replace_weights if self.rejoins else None)
         self._checks = WeightChecks(self.flat, self.me.rank)
 
         self.initial = self._initial_mass()
@@ -237,7 +241,11 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         return model
 
     def overlap(self, optimizer: Optimizer) -> None:
-        """Copy messages during the next gradient computation. Then only `optimizer` may change the weights."""
+        """Copy messages during the next gradient computation. Then only `optimizer` may change the weights.
+
+        The state of the optimizer is reset if this worker recovers from weights that have diverged.
+        """
+        self._recovery.optimizers.add(optimizer)
 
     def step_after(self, optimizer: Optimizer) -> None:
         """Call `step()` after every step of `optimizer`, until this worker leaves the job."""
@@ -343,6 +351,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
 
         Raises:
             UserError: the exchange is closed, or the weights are no longer those in its vector.
+            DivergedError: see `check_weights`.
         """
         if self._closed:
             raise UserError("got a step after close(), expected none: this worker has left; build another exchange")
@@ -354,16 +363,44 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         self._done += 1
         self.status.set_steps(self.steps, self._done)
         if self._done % CHECKED_EVERY == 0:
-            self._checks.during_training(self.steps)
+            self._checks.during_training()
         self.tracer.update(self.steps)
+        if self._watch.after_step(self._done) or self._recovery.pending:
+            self.check_weights()
         self._publish_if_due()
+
+    def check_weights(self) -> bool:
+        """Make sure that the weights have not diverged, for example before they are saved. This waits for the device.
+
+        A worker whose weights are not finite, or have exploded, takes those of a peer or of the server, and resets the
+        state of its optimizers. `step` does the same without this call, but may notice it some steps later.
+
+        Returns:
+            Whether the weights are good. If not, the worker still waits for those of a peer; do not save them.
+
+        Raises:
+            DivergedError: no good weights exist, or this worker has diverged too often. It has left the job.
+        """
+        if self._consensus_ranks is not None:
+            return True
+        if self._left or self._closed or not self.status.started:
+            return self.flat.nonfinite() is None
+        try:
+            return self._recovery.run(self.steps)
+        except DivergedError:
+            self.abandon()
+            raise
+
+    def _replace_weights(self) -> Replacement:
+        """Replace weights that have diverged by those of the job. Methods whose workers rejoin implement this."""
+        return Replacement.IMPOSSIBLE
 
     def answer(self) -> None:
         """Answer messages without a local step, in a long pause such as an evaluation. This changes the weights."""
 
     def stats(self) -> dict[str, float | None]:
         """Return values for the metrics. Counts begin at the start."""
-        return {}
+        return {"recoveries": self._recovery.count} if self.rejoins else {}
 
     def _record_move(self, do: str, **fields: Any) -> None:
         """Record a move of the stacked state that has changed this worker's weights."""
@@ -415,9 +452,9 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
             return None, [self.me.rank]
         if not self.status.started:
             self.start()
-        if self.status.state == State.JOINING:
-            raise UserError("got consensus_weights() on a worker that has not received weights, expected it later")
         self.flat.check()
+        if not self.check_weights() or self.status.state == State.JOINING:
+            raise UserError("got consensus_weights() on a worker that has not received weights, expected it later")
         central = self.central()
         if central is not None:
             return central.clone(), []
@@ -492,7 +529,9 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         self._check_own_weights("close()")
         if not self.status.started:
             self.start()
-        self._checks.warn_if_not_finite(self.steps)
+        if not self.check_weights():
+            self.abandon()
+            return False
         if stay:
             if self.steps == 0 and self.job.workers > 1:  # after a resume there may have been nothing left to do
                 self._checks.warn_about_no_steps()
@@ -618,7 +657,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
 
     def _publish(self) -> None:
         # A joining worker has no weights yet, and inside `consensus_weights` the vector has those of others.
-        if self.status.state != State.JOINING and self._consensus_ranks is None:
+        if self.status.state != State.JOINING and self._consensus_ranks is None and self.check_weights():
             self.publishing.publish(self.steps, self.job_step, self._masses)
 
     def published(self, block: int = 0) -> list[Published]:

@@ -85,9 +85,14 @@ class Downpour(ServerBased):
         """Count the step; push and fetch if they are due."""
         self.count_step()
         self._unpushed = True
-        if self.steps % self.options.n_push == 0:
+        pushes = self.steps % self.options.n_push == 0
+        fetches = self.steps % self.options.n_fetch == 0
+        # A fetch would hide diverged weights in the accumulated updates.
+        if (pushes or fetches) and not self._may_send():
+            return
+        if pushes:
             self._push()
-        if self.steps % self.options.n_fetch == 0:
+        if fetches:
             self._fetch()
 
     def _push(self) -> None:

@@ -205,7 +205,14 @@ class EASGDAsync(EASGD, ServerBased):
 
     options: EASGDConfig
 
+    def _enter(self, steps: int, fresh: bool) -> None:
+        super()._enter(steps, fresh)
+        if self._order:  # in a recovery, the earlier copy may have diverged too
+            self._force_weights.copy_(self.flat.vector)
+
     def _elastic(self) -> None:
+        if not self._may_send():
+            return
         at = self.client.elastic(self._force_weights, self.alpha)
         if at is None:  # interrupted while the server was down: neither w_m nor w~ has changed
             return

@@ -12,15 +12,15 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Literal
-from weakref import WeakSet
 
 from torch import Event, Tensor
 from torch.optim import Optimizer
 
+from gosgd.gossip.divergence import Magnitude
 from gosgd.gossip.membership.member import JobPhase, Member, State
 from gosgd.gossip.methods.base import METHODS, Exchange, log
 from gosgd.gossip.methods.gosgd_options import WIRES, GoSGDConfig
-from gosgd.gossip.queue import joining_and_leaving
+from gosgd.gossip.queue import joining_and_leaving, weight_request
 from gosgd.gossip.queue.automatic_rate import AUTO, AutomaticRate
 from gosgd.gossip.queue.copying import WeightCopier
 from gosgd.gossip.queue.cost_meter import time_a_message
@@ -30,6 +30,7 @@ from gosgd.gossip.queue.message import Copies, MessageId
 from gosgd.gossip.queue.peer_selection import ADAPTIVE, UNIFORM, chooser
 from gosgd.gossip.queue.protocol import MessageQueue
 from gosgd.gossip.queue.push_policy import AdaptivePushes, ByteBudget, ProportionalPushes, PushPolicy, RandomPushes
+from gosgd.gossip.recovery import Replacement
 from gosgd.gossip.sharded_replicas import Shard
 from gosgd.gossip.startup import agree_on_weights, wait_for_founders
 from gosgd.gossip.trace import message
@@ -73,7 +74,13 @@ class GoSGD(Exchange):
         super().__init__(*arguments, **options)
         slot_limit = self.transport.spec.slots if self.options.saves_memory(self.flat.dimension) else 0
         self.queue = MessageQueue(
-            self.transport, self.initial, self._write, self._merge, self.options.patience, slot_limit=slot_limit
+            self.transport,
+            self.initial,
+            self._write,
+            self._merge,
+            self.options.patience,
+            slot_limit=slot_limit,
+            approve=self._approve,
         )
         self._masses = self.queue.masses
         spec = self.transport.spec
@@ -81,7 +88,11 @@ class GoSGD(Exchange):
         self._copier = WeightCopier(self.flat, self.seed, parts=parts, worker=self.me)
         self._generator = random.Random(repr((self.seed, *self.me)))
         self._bytes = spec.message_bytes()
-        self._optimizers: WeakSet[Optimizer] = WeakSet()
+        self._optimizers = self._recovery.optimizers
+        self._request = weight_request.WeightRequest(self.queue, self.flat)
+        self._parameter_blocks = [self.flat.vector[: self.flat.parameter_size][part] for part in parts]
+        self._newest_magnitudes: dict[int, Magnitude] = {}  # by block
+        self._magnitudes: dict[MessageId, Magnitude] = {}  # of messages that are not announced yet
         self._pushes = self._policy(ByteBudget(self.options.max_bandwidth, self._bytes))
         self._automatic: AutomaticRate | None = None
         self._rate_shown = False
@@ -228,7 +239,7 @@ class GoSGD(Exchange):
         mass in them, which lowers the learning rate of the consensus model.
         """
         if optimizer not in self._optimizers:
-            self._optimizers.add(optimizer)
+            super().overlap(optimizer)
             self._hooks.append(self._copier.overlap(optimizer))  # first: merges wait for the copies
             self._hooks.append(optimizer.register_step_pre_hook(self._merge_before_update))
 
@@ -247,6 +258,8 @@ class GoSGD(Exchange):
     def step(self) -> None:
         """Push if it is time for it, then merge the received messages."""
         self.count_step()
+        if self._recovery.pending:
+            return
         self._copier.limit_lead()
         began = time.perf_counter()
         self._pushes.push_next(self.steps)
@@ -254,6 +267,16 @@ class GoSGD(Exchange):
         joining_and_leaving.maintain(self.queue, self.steps)
         if self._automatic is not None:
             self._adapt_rate(self._automatic, began)
+
+    def _replace_weights(self) -> Replacement:
+        """Wait for the weights of a peer, like a worker that joins."""
+        # The processes of a sharded worker cannot make a step while some of them have bad weights.
+        patience_s = weight_request.PATIENCE_S if self.job.shard is None else math.inf
+        result = self._request.wait(self.steps, patience_s, self._interrupted)
+        if result is Replacement.IMPOSSIBLE and self.flat.nonfinite() is None:
+            self.status.begin_again()
+        self.flat.forget_gathered()
+        return result
 
     def _adapt_rate(self, automatic: AutomaticRate, exchange_began: float) -> None:
         """Measure this step, and follow the rate if it has been chosen anew. The first worker shows it once."""
@@ -270,7 +293,9 @@ class GoSGD(Exchange):
 
     def answer(self) -> None:
         """Merge messages and pass their mass on, so that a pause neither holds mass nor lets the weights become old."""
-        if self._consensus_ranks is not None:
+        if self._consensus_ranks is not None or self._recovery.pending:
+            return
+        if self._watch.suspects and not self.check_weights():
             return
         self._pushes.push_next(self.steps)
         joining_and_leaving.maintain(self.queue, self.steps)
@@ -293,16 +318,27 @@ class GoSGD(Exchange):
             self._record_move(do, message=message(message_id), part=[part.start, part.stop], **fields)
 
     def _write(self, slot: Tensor | None, message_id: MessageId) -> Event | None:
-        event = None if slot is None else self._copier.write(slot, message_id.block)
+        block = message_id.block
+        event = None
+        if slot is not None:
+            # The measurement comes first, so that a GPU has completed it when it has completed the copy.
+            self._newest_magnitudes[block] = Magnitude(self._parameter_blocks[block])
+            event = self._copier.write(slot, block)
+        self._magnitudes[message_id] = self._newest_magnitudes[block]
         self._record_message("push", message_id)
         return event
+
+    def _approve(self, message_id: MessageId) -> bool:
+        magnitude = self._magnitudes.pop(message_id)
+        # The weights were examined before the worker began to leave, and it has to hand over its mass.
+        return self.status.state == State.LEAVING or self._watch.approves(magnitude)
 
     def _merge(self, slot: Tensor, weight: float, step: int, message_id: MessageId) -> Event | None:
         event = self._copier.merge(slot, weight, self.steps, message_id.block)
         if message_id.block == 0:
             self._pushes.merged(weight, message_id.sender)
         self._record_message("merge", message_id, weight=weight)
-        if self.status.state == State.JOINING:
+        if self.status.state == State.JOINING and not self._done:
             self.steps = step
         self._copier.record_staleness(self.view.status(message_id.sender).step - step)
         return event
@@ -325,6 +361,7 @@ class GoSGD(Exchange):
             "consensus_estimate": self._copier.consensus_error(len(self.queue.peers) + 1),
             "mass_reissued": self.status.minted_mass / TOTAL,
             **self._rate_stats(),
+            **super().stats(),
         }
 
     def _rate_stats(self) -> dict[str, float | None]:
@@ -348,7 +385,7 @@ class GoSGD(Exchange):
         """Leave the job. A worker that has no weights, or has not started and must not stay, leaves at once."""
         if not self.status.started and not stay and self.transport.capacity > 1:
             self._weights_ready()
-        elif self.status.state != State.JOINING:
+        elif self.status.state != State.JOINING or self._recovery.pending:
             return super().leave(timeout_s, stay)
         self.abandon()
         return False

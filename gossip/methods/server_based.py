@@ -20,6 +20,7 @@ from gosgd.gossip.central.server import Server
 from gosgd.gossip.central.server_process import RESTARTS, ServerProcess
 from gosgd.gossip.methods.base import Exchange
 from gosgd.gossip.methods.method_config import MethodConfig
+from gosgd.gossip.recovery import Replacement
 from gosgd.gossip.supervision import ServerSupervision, Supervision
 from gosgd.gossip.transports.base import Transport
 from gosgd.gossip.transports.shared_memory import SharedMemory
@@ -128,6 +129,20 @@ class ServerBased(Exchange):
         if fresh:
             self.flat.vector.copy_(self.client.buffer)
 
+    def _replace_weights(self) -> Replacement:
+        """Continue with w~, like a restarted worker."""
+        at = self.client.fetch() if self._joined else None
+        if at is None:  # interrupted while the server was down
+            return Replacement.PENDING
+        self._enter(self.steps, fresh=True)
+        self._record_move("fetch", at=at)
+        return Replacement.DONE if self.flat.nonfinite() is None else Replacement.IMPOSSIBLE
+
+    def _may_send(self) -> bool:
+        """Check the weights before a request, which waits for the device anyway. After a recovery it is omitted."""
+        recoveries = self._recovery.count
+        return self.check_weights() and self._recovery.count == recoveries
+
     def _start_server(self) -> Callable[[], bool]:
         """Start the server if this worker is responsible for it. The result tells whether it may still run."""
         job = self.job
@@ -164,6 +179,7 @@ class ServerBased(Exchange):
             "requests": count,
             "answer_ms": 1e3 * self.client.waited_s / count if count else None,
             "center_version": self.client.version,
+            **super().stats(),
         }
 
     def state_dict(self) -> dict[str, Any]:
@@ -184,7 +200,7 @@ class ServerBased(Exchange):
     def publish(self) -> None:
         """Publish the weights for evaluation, also on the server's host, without waiting for an answer."""
         super().publish()
-        if self._remote and self._joined:
+        if self._remote and self._joined and not self._recovery.pending:
             self.client.publish(self.flat.vector, self.steps, self.job_step)
 
     def evaluates(self) -> bool:

@@ -93,13 +93,3 @@ def test_a_statistic_that_overflows_on_one_worker_spreads_to_none(team, name):
     job.workers[1].ask("overflow", math.inf)
     job.ask("steps", 1, 0.0)
     assert np.isfinite(job.last(job.ask("close")).ask("vector")).all()
-
-
-def test_a_weight_that_is_not_finite_is_reported_once_by_name(team):
-    job = team("gosgd", 2, {"rho": 0.0}, worker=Overflowing)
-    job.ask("start")
-    job.ask("steps", 1, math.nan)
-    job.ask("steps", 250, 0.0)
-    job.ask("close")
-    told = [[text for text in texts if "not finite" in text] for texts in job.ask("warnings")]
-    assert told == [[f"worker {rank}: parameter '0.weight' is not finite at step 100"] for rank in range(2)]

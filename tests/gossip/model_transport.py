@@ -255,6 +255,7 @@ class Scenario:
         dead: members that have died before the search begins.
         cut: whether members may be out of each other's reach, and again in it, at any moment.
         late: whether copies and merges are made by a device, some time after they were asked for.
+        steps_made: by each member that is not born later.
     """
 
     programs: dict[Member, Sequence[Operation]]
@@ -267,6 +268,7 @@ class Scenario:
     dead: frozenset[Member] = frozenset()
     cut: bool = False
     late: bool = False
+    steps_made: int = 0
 
     @property
     def capacity(self) -> int:
@@ -282,4 +284,5 @@ class Scenario:
 
     def initial(self, member: Member) -> dict[int, int]:
         state = State.JOINING if member in self.born_later else State.ACTIVE
-        return {control_words.INITIAL: self.genesis(member), control_words.STATE: int(state)}
+        steps = 0 if member in self.born_later else self.steps_made
+        return {control_words.INITIAL: self.genesis(member), control_words.STATE: int(state), control_words.DONE: steps}

@@ -7,7 +7,7 @@ from model_transport import Player, Scenario
 
 from gosgd.gossip.membership import control_words
 from gosgd.gossip.membership.control_words import Member, State
-from gosgd.gossip.queue import joining_and_leaving
+from gosgd.gossip.queue import joining_and_leaving, weight_request
 from gosgd.gossip.queue.mass import MINT, TOTAL
 from gosgd.gossip.queue.protocol import MessageQueue
 
@@ -153,6 +153,48 @@ def test_a_joiner_passes_on_what_it_was_fed_and_anybody_dies():
     programs = {A: [meet, feed, poll, remove_dead], B1: [*join(1)[:-1], push(0), remove_dead], B: []}
     options = {"dead": frozenset({B}), "born_later": frozenset({B1})}
     assert explore(programs, 2, crashes=2, mortal=frozenset({A, B1}), **options).ends > 10
+
+
+def refuse(message_id):
+    return False
+
+
+def spoil(player: Player):
+    player.queue.approve = refuse
+
+
+def heal(player: Player):
+    player.queue.approve = None
+
+
+def join_again(player: Player):
+    weight_request.join_again(player.queue)
+
+
+def finish(player: Player):
+    player.queue.finish()
+
+
+@pytest.mark.parametrize("late", [False, True])
+def test_a_message_that_is_not_approved_leaves_no_trace_in_its_lane(late):
+    mine = [meet, spoil, push(1), poll, finish, heal, push(1), finish]
+    theirs = [meet, push(0), poll, finish]
+    assert explore({A: mine, B: theirs}, 2, crashes=1, late=late).ends > 10
+
+
+def test_a_member_that_joins_again_keeps_its_mass_and_is_fed_although_it_has_read_earlier_messages():
+    def state(player: Player):
+        return "active" if player.queue.status.state == State.ACTIVE else "joining"
+
+    def feed_unless_unread(player: Player):
+        (peer,) = player.queue.peers
+        owed = peer.state() == State.JOINING and player.queue.has_read(peer)
+        sent = player.queue.counters.sent
+        feed(player)
+        assert player.queue.counters.sent > sent or not owed or peer.state() == State.ACTIVE
+
+    programs = {A: [meet, push(1), feed_unless_unread, poll], B: [meet, poll, push(0), join_again, poll, state]}
+    assert {("active",), ("joining",)} <= explore(programs, 2, crashes=1, steps_made=1).outcomes
 
 
 def test_when_everybody_leaves_exactly_one_member_ends_with_everything():

@@ -16,6 +16,7 @@ from torch import nn
 
 from gosgd.configs import load
 from gosgd.gossip.job import Job
+from gosgd.gossip.recovery import DivergedError
 from gosgd.trainers.config import Run
 from gosgd.trainers.data.base import Batches
 from gosgd.trainers.data.sample_order import Reader
@@ -89,14 +90,14 @@ def test_a_clock_that_is_set_back_does_not_change_the_throughput(tmp_path, monke
     assert max(line["samples_per_second"] for line in metrics) < 1e9
 
 
-def test_a_run_that_diverges_says_so_once_in_words_that_json_has(tmp_path, caplog):
-    directory = train(tmp_path / "run", "optimizer.lr=1e30")
-    assert caplog.text.count("training has diverged; lower optimizer.lr or set train.clip") == 1
-    files = [directory.metrics, directory.summary, directory.path / "workers" / "0" / "metrics.jsonl"]
-    assert not any(word in path.read_text() for word in ("NaN", "Infinity") for path in files)
-    summary = json.loads(directory.summary.read_text())
-    assert (summary["diverged"], summary["loss"], summary["interrupted"]) == (True, None, False)
-    assert [line["test_loss"] for line in lines(directory.metrics)] == [None, None]
+def test_a_run_that_diverges_ends_with_an_error_and_keeps_its_last_good_checkpoint(tmp_path):
+    directory = train(tmp_path / "run", "train.steps=10")
+    good = {path: path.read_bytes() for path in directory.checkpoints.rglob("step-*")}
+    with pytest.raises(DivergedError, match=r"is not finite at step 11, and no other worker has finite weights"):
+        train(
+            tmp_path / "run", "optimizer.lr=1e38", "optimizer.weight_decay=1e38", "run.checkpoint_every=1", resume=True
+        )
+    assert good == {path: path.read_bytes() for path in directory.checkpoints.rglob("step-*")}
 
 
 def test_workers_with_steps_of_their_own_are_evaluated_together_and_in_order(tmp_path):

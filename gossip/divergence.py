@@ -1,0 +1,136 @@
+"""Detection of weights that have diverged: they are not finite, or so large that a merge would ruin another worker."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from operator import itemgetter
+from typing import NamedTuple
+
+import torch
+from torch import Event, Tensor
+
+from gosgd.gossip.flat_parameters import FlatParameters
+from gosgd.gossip.sharded_replicas import Shard
+
+MEASURED_EVERY = 10
+"""Local steps between two measurements of all parameters."""
+GROWTH = 1000.0
+"""Weights have exploded if their root mean square is this many times that of the last measurement, or of 1 if more."""
+
+_FAST_ON_CPU = (torch.float32, torch.float64)
+
+
+class Magnitude:
+    """Root mean square of a vector, which is NaN or infinite if an element is. A GPU computes it later, in its order.
+
+    Args:
+        vector: [n].
+    """
+
+    def __init__(self, vector: Tensor) -> None:
+        self._length = max(1, vector.numel())
+        self._event: Event | None = None
+        self._squared = vector.is_cpu and vector.dtype in _FAST_ON_CPU
+        if self._squared:
+            self._result = torch.dot(vector, vector)  # several times as fast as the norm
+            return
+        self._result = torch.linalg.vector_norm(vector).to("cpu", non_blocking=True)
+        if not vector.is_cpu:
+            self._event = Event(vector.device)
+            self._event.record(torch.accelerator.current_stream(vector.device))
+
+    def read(self) -> float:
+        """Return the value. This waits if the device has not computed it yet."""
+        if self._event is not None:
+            self._event.synchronize()
+        result = float(self._result)
+        return math.sqrt(result / self._length) if self._squared else result / math.sqrt(self._length)
+
+
+class Finding(NamedTuple):
+    """Weights that have diverged.
+
+    Attributes:
+        text: names the parameter and what is wrong with it.
+        finite: whether all parameters are still finite.
+    """
+
+    text: str
+    finite: bool
+
+
+class DivergenceWatch:
+    """Watches the parameters of one worker, without making a GPU wait.
+
+    All parameters are measured every few steps. On a GPU the result is read at the next measurement, when it is long
+    complete. On a CPU one element of each tensor is read after every step, too, which finds a NaN gradient at once.
+
+    Args:
+        flat: the weights.
+        shard: of this process. The processes of a sharded worker must react after the same step.
+
+    Attributes:
+        suspects: whether a measurement was too large, so that `examine` has to be called.
+    """
+
+    def __init__(self, flat: FlatParameters, shard: Shard) -> None:
+        self._flat = flat
+        self._shard = shard
+        self._parameters = flat.vector[: flat.parameter_size]
+        self._limit = math.inf  # the first step may move the weights by any distance
+        self._pending: Magnitude | None = None
+        self._sample = self._sampler() if shard.count == 1 else None
+        self._root_of_size = math.sqrt(flat.parameter_size)
+        self.suspects = False
+
+    def _sampler(self) -> Callable[[], float] | None:
+        """Return a function for the norm of the first elements of all parameters, which needs no call of torch."""
+        if not (self._parameters.is_cpu and self._parameters.dtype in _FAST_ON_CPU):
+            return None
+        values = self._parameters.numpy().data
+        first_elements = itemgetter(0, *self._flat.parameter_starts)
+        return lambda: math.hypot(*first_elements(values))
+
+    def after_step(self, steps_made: int) -> bool:
+        """Look at the weights after a local step, and return whether `examine` has to be called."""
+        if steps_made == 1 or steps_made % MEASURED_EVERY == 0:
+            self._measure()
+            return self._shard.any(self.suspects)
+        if self._sample is not None and not self._sample() < self._limit * self._root_of_size:
+            self.suspects = True
+        return self.suspects and self._shard.count == 1
+
+    def _measure(self) -> None:
+        magnitude: Magnitude | None = Magnitude(self._parameters)
+        if not self._parameters.is_cpu:
+            magnitude, self._pending = self._pending, magnitude
+        if magnitude is not None and self.approves(magnitude):
+            self._set_limit(magnitude.read())
+
+    def _set_limit(self, size: float) -> None:
+        self._limit = GROWTH * max(1.0, size)
+
+    def approves(self, magnitude: Magnitude) -> bool:
+        """Return whether weights of this magnitude may be given to others."""
+        good = magnitude.read() < self._limit
+        self.suspects |= not good
+        return good
+
+    def examine(self) -> Finding | None:
+        """Return what is wrong with the present parameters, if anything. This waits for the device."""
+        self.suspects = False
+        self._pending = None
+        if Magnitude(self._parameters).read() < self._limit:
+            return None
+        name = self._flat.nonfinite()
+        if name is not None:
+            return Finding(f"parameter {name!r} is not finite", finite=False)
+        if math.isinf(self._limit):
+            return None
+        name, largest = self._flat.largest()
+        return Finding(f"parameter {name!r} has exploded to {largest:.3g}", finite=True)
+
+    def accept(self) -> None:
+        """Regard the present size of the parameters, which are finite, as normal."""
+        self._set_limit(Magnitude(self._parameters).read())

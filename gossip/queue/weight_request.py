@@ -1,0 +1,69 @@
+"""Replacement of a gossip worker's weights by those of a peer: the worker joins the job again, and keeps its mass."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+
+from torch import Tensor
+
+from gosgd.gossip.flat_parameters import FlatParameters
+from gosgd.gossip.membership import control_words
+from gosgd.gossip.membership.member import State
+from gosgd.gossip.queue import joining_and_leaving
+from gosgd.gossip.queue.protocol import MessageQueue
+from gosgd.gossip.recovery import Replacement
+
+PATIENCE_S = 10.0
+"""Time after which the worker returns to its script without weights, because the peers may be waiting for it there."""
+_ALL_LOST_S = 1.0
+"""Time for which all peers must be without weights. One of them may just be receiving some."""
+
+
+def join_again(queue: MessageQueue) -> None:
+    """Make an active worker a joining one that lacks all blocks. This is the only transition to an earlier state."""
+    queue.finish()
+    status = queue.status
+    assert status.state == State.ACTIVE
+    status._missing_blocks = set(range(queue.transport.blocks))
+    status._words[control_words.STATE] = State.JOINING
+
+
+class WeightRequest:
+    """Asks the peers for weights and waits for them.
+
+    Args:
+        queue: of this worker.
+        flat: its weights.
+    """
+
+    def __init__(self, queue: MessageQueue, flat: FlatParameters) -> None:
+        self._queue = queue
+        self._flat = flat
+        self._received: Tensor | None = None
+
+    def wait(self, step: int, patience_s: float, interrupted: Callable[[], bool]) -> Replacement:
+        """Wait until all blocks of the weights have arrived, or no peer has any. A later call continues the wait."""
+        queue = self._queue
+        if not queue.status.steps_made:  # the peers would take it for a new worker, which has had its message
+            return Replacement.IMPOSSIBLE
+        if queue.status.state == State.ACTIVE:
+            join_again(queue)
+        elif self._received is not None:  # the steps since the last call were computed with bad weights
+            self._flat.load(self._received)
+            self._received = None
+        began = time.monotonic()
+        others_had_weights = began
+        while True:
+            joining_and_leaving.maintain(queue, step)
+            if queue.status.state == State.ACTIVE:
+                return Replacement.DONE
+            now = time.monotonic()
+            if not joining_and_leaving.weights_are_lost(queue):
+                others_had_weights = now
+            elif not queue.peers or now - others_had_weights > _ALL_LOST_S:
+                return Replacement.IMPOSSIBLE
+            if interrupted() or others_had_weights - began > patience_s:
+                self._received = self._flat.vector.to("cpu", copy=True)
+                return Replacement.PENDING
+            time.sleep(0.001)

@@ -1,0 +1,179 @@
+"""A worker whose weights diverge spoils no other: it takes the job's weights, or the job ends with an error."""
+
+import logging
+import logging.handlers
+import math
+
+import numpy as np
+import pytest
+import torch
+from support.workers import Worker, batch, make_model
+from torch import nn
+
+import gosgd
+from gosgd.gossip.queue import weight_request
+from gosgd.gossip.recovery import reported_divergence
+
+
+class Unstable(Worker):
+    """Worker with Adam whose gradients or weights a test can spoil."""
+
+    def __init__(self, *arguments, **options):
+        weight_request._ALL_LOST_S = 0.2
+        super().__init__(*arguments, **options)
+        self.optimizer = torch.optim.Adam(self.model.parameters(), 0.01)
+        self.exchange.overlap(self.optimizer)
+        self.records = logging.handlers.BufferingHandler(100)
+        logging.getLogger("gosgd").addHandler(self.records)
+
+    def train(self, bad_gradient=False):
+        """Make a step, and return the text of the error if the training has diverged."""
+        x, y = batch(self.rank, self.exchange.steps)
+        self.optimizer.zero_grad()
+        nn.functional.cross_entropy(self.wrapped(x), y).backward()
+        if bad_gradient:
+            self.model[2].weight.grad.fill_(math.nan)
+        self.optimizer.step()
+        try:
+            self.exchange.step()
+        except gosgd.DivergedError as error:
+            return str(error)
+        return None
+
+    def spoil(self, value):
+        """Change one weight, which is not among those that are read after every step."""
+        self.model[2].weight.data[1, 1] = value
+
+    def set_patience(self, seconds):
+        weight_request.PATIENCE_S = seconds
+
+    def warnings(self):
+        return [record.getMessage() for record in self.records.buffer]
+
+    def optimizer_is_new(self):
+        return not self.optimizer.state
+
+
+def started(team, method, workers, options):
+    job = team(method, workers, options, worker=Unstable)
+    job.ask("start")
+    for _ in range(3):
+        job.ask("train")
+    return job
+
+
+def served(worker, peer, *call):
+    """Call a method of a worker while a peer answers messages."""
+    worker.begin(*call)
+    while not worker.answered():
+        peer.ask("answer_messages")
+    return worker.answer()
+
+
+@pytest.mark.parametrize("options", [{"rho": 0}, {"rho": 1, "blocks": 8, "slots": 2, "wire_dtype": "int8"}])
+def test_a_worker_with_a_bad_gradient_continues_with_the_weights_of_a_peer(team, options):
+    job = started(team, "gosgd", 2, options)
+    good, bad = job.workers
+    assert served(bad, good, "train", True) is None
+    assert bad.ask("warnings")[0] == "worker 1: parameter '2.weight' is not finite at step 4"
+    assert bad.ask("optimizer_is_new")
+    assert [stats["recoveries"] for stats in job.ask("stats")] == [0, 1]
+    if options["rho"] == 0:
+        assert np.array_equal(*job.vectors())
+    job.ask("train")
+    assert np.isfinite(job.vectors()).all()
+    ledger = job.audit()
+    assert ledger.balanced and ledger.lost == 0
+    assert np.isfinite(job.last(job.ask("close")).ask("vector")).all()
+
+
+@pytest.mark.parametrize(("value", "says"), [(math.inf, "is not finite"), (1e12, "has exploded to 1e+12")])
+def test_a_single_bad_weight_is_neither_sent_nor_published(team, value, says):
+    job = started(team, "gosgd", 2, {"rho": 1, "peers": "uniform"})
+    good, bad = job.workers
+    for worker in (good, bad, good):
+        worker.ask("maintain")
+    bad.ask("publish")
+    sent = bad.ask("stats")["sent"]
+    bad.ask("spoil", value)
+    bad.ask("drift", np.zeros((1, len(bad.ask("vector"))), np.float32))
+    assert bad.ask("stats")["sent"] == sent
+    assert job.audit().balanced
+    served(bad, good, "publish")
+    assert f"parameter '2.weight' {says}" in bad.ask("warnings")[0]
+    assert abs(job.vectors()).max() < 10
+    assert all(abs(weights).max() < 10 for _, _, weights in good.ask("published"))
+
+
+def test_a_worker_returns_to_its_script_while_its_peer_does_not_answer(team):
+    """The peer may wait for it in a collective operation of the script."""
+    job = started(team, "gosgd", 2, {"rho": 0, "blocks": 4, "slots": 2})
+    good, bad = job.workers
+    bad.ask("set_patience", 0.0)
+    assert bad.ask("train", True) is None
+    for _ in range(20):
+        if not bad.ask("stats")["recoveries"]:
+            good.ask("train")
+            bad.ask("train")
+    assert bad.ask("stats")["recoveries"] == 1
+    assert np.isfinite(job.vectors()).all()
+
+
+def test_the_fourth_divergence_of_a_worker_is_an_error(team):
+    job = started(team, "gosgd", 2, {"rho": 0.5})
+    good, bad = job.workers
+    *recovered, error = [served(bad, good, "train", True) for _ in range(4)]
+    assert recovered == [None] * 3
+    assert "not finite at step 7, and it has already recovered 3 times since step 4" in error
+    assert reported_divergence(job.directory) == error
+    assert np.isfinite(good.ask("vector")).all()
+
+
+@pytest.mark.parametrize("method", ["gosgd", "fully_sync"])
+def test_all_workers_end_with_an_error_if_all_have_diverged(team, method):
+    job = started(team, method, 2, {})
+    for rank, error in enumerate(job.ask("train", True)):
+        assert error.startswith(f"training has diverged: worker {rank}: parameter '2.weight' is not finite at step 4")
+
+
+@pytest.mark.parametrize(
+    ("method", "options"),
+    [("easgd", {"mode": "async", "tau": 2, "order": "before_gradient"}), ("downpour", {"n_push": 5, "n_fetch": 4})],
+)
+def test_the_central_variable_stays_finite_and_replaces_the_weights(team, method, options):
+    (worker,) = started(team, method, 1, options).workers
+    worker.ask("spoil", math.nan)
+    worker.ask("drift", np.zeros((1, len(worker.ask("vector"))), np.float32))
+    assert np.array_equal(worker.ask("vector"), worker.ask("central"))
+    assert [worker.ask("train") for _ in range(4)] == [None] * 4
+    assert np.isfinite(worker.ask("central")).all()
+    assert worker.ask("stats")["recoveries"] == 1
+
+
+def test_a_single_worker_keeps_large_weights_and_does_not_close_with_infinite_ones():
+    model = make_model("mlp")
+    exchange = gosgd.build("gosgd", model)
+    exchange.step()
+    model[0].bias.data.fill_(1e9)
+    exchange.step()
+    assert exchange.check_weights()
+    assert model[0].bias[0] == 1e9
+    model[0].bias.data[1] = math.inf
+    with pytest.raises(gosgd.DivergedError, match=r"'0\.bias' is not finite at step 2, and no other worker"):
+        exchange.close()
+
+
+@pytest.mark.parametrize("fused", [False, True])
+def test_a_step_that_loss_scaling_skips_is_no_divergence(fused, caplog):
+    model = make_model("mlp")
+    optimizer = torch.optim.Adam(model.parameters(), fused=fused)
+    scaler = torch.amp.GradScaler("cpu")
+    with gosgd.attach(model, optimizer) as exchange:
+        for factor in (1.0, math.inf, 1.0):
+            optimizer.zero_grad()
+            scaler.scale(factor * model(batch(0, 0)[0]).sum()).backward()
+            scaler.step(optimizer)
+            scaler.update()
+        assert exchange.stats()["recoveries"] == 0
+    assert optimizer.state[model[0].bias]["step"] == 2
+    assert not caplog.records
