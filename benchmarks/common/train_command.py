@@ -67,13 +67,15 @@ class Training:
         return self._process.poll() is not None
 
     def summary(self) -> dict[str, Any]:
-        """Wait for the end and return the summary of the run.
+        """Wait for the end and return the summary of the run. If it has diverged, its results are NaN.
 
         Raises:
             RuntimeError: the command failed; the message contains the end of its output.
         """
         if code := self._process.wait():
             said = "\n".join(self._log.read_text(errors="replace").splitlines()[-_LAST_LINES:])
+            if "gosgd: training has diverged" in said:
+                return dict.fromkeys((*_MEASURED, "accuracy", "steps", "seconds"), math.nan) | {"diverged": True}
             raise RuntimeError(f"{' '.join(self._command)} ended with exit code {code}:\n{said}")
         return _numbers(json.loads(RunDirectory(self.folder).summary.read_text()))
 

@@ -21,6 +21,7 @@ from gosgd.configs.errors import UserError
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.membership.job_view import JobView
 from gosgd.gossip.membership.member import Member
+from gosgd.gossip.recovery import reported_divergence
 from gosgd.gossip.supervision import Failure, JobCannotContinueError, Reaction
 from gosgd.launch.errors import DONE, INVALID_INPUT, UNSAVED, RunFailedError, last_message
 from gosgd.launch.job.exit_message import describe_exit, report_end, report_interrupted_start
@@ -236,6 +237,8 @@ class Supervisor:
             cause = {"signal": -code} if code < 0 else {"exit_code": code}
             self._log_event("failure", process, **cause)
         self._check_refusals(failures)
+        if divergence := reported_divergence(self._job):  # a restart would diverge again
+            raise RunFailedError(divergence)
         first = min(failures, key=_order_of_causes)
         servers = [one for one in failures if one.process.rank is None]
         situation = Failure(

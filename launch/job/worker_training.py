@@ -24,6 +24,7 @@ from gosgd.configs.user_code_location import is_mistake, message
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_view import JobView
 from gosgd.gossip.queue.joining_and_leaving import JobOverError
+from gosgd.gossip.recovery import DivergedError
 from gosgd.launch.argument_parser import NOT_RESUMED
 from gosgd.launch.errors import DONE, FAILED, INVALID_INPUT, UNSAVED, convert_path_errors, say
 from gosgd.launch.job.config_agreement import check_proposal, propose_plan
@@ -76,6 +77,9 @@ def _train(
             completed = worker.work()
     except JobOverError as error:
         logging.getLogger("gosgd").info("%s", error)
+    except DivergedError as error:
+        say(str(error))
+        return FAILED, False
     except Exception as error:
         trained = worker is not None and worker.exchange.status.steps_made > 0
         if trained or not is_mistake(error):
