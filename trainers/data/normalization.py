@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -14,6 +15,7 @@ from gosgd.trainers.data.samples import DatasetSource, Source, TensorSource
 
 # Number of samples for mean and standard deviation if samples are read one by one; sufficient for two digits.
 _SAMPLES_FOR_MOMENTS = 2000
+_CELLS_AT_ONCE = 2**14
 
 
 @dataclass
@@ -64,7 +66,7 @@ def normalized(
 ) -> tuple[Source, Source, Scaling]:
     """Normalize samples; returns training samples, test samples, and the scaling to apply to each batch.
 
-    8-bit images are scaled for each batch. Tables of floating-point numbers are normalized at once, in float64.
+    8-bit images are scaled for each batch. Tables of floating-point numbers are normalized here, in float64.
 
     Raises:
         UserError: `symmetric` for samples other than 8-bit images.
@@ -87,5 +89,22 @@ def normalized(
         shape = (-1, *[1] * (x.dim() - 2))
         return train, test, Scaling((1 / std).float().view(shape), (-mean / std).float().view(shape))
     assert isinstance(train, TensorSource) and isinstance(test, TensorSource) and x.dim() == 2, x.shape
-    train, test = (TensorSource(((half.x.double() - mean) / std).float(), half.labels) for half in (train, test))
+    train, test = (TensorSource(_standardized(half.x, mean, std), half.labels) for half in (train, test))
     return train, test, Scaling()
+
+
+def _standardized(x: Tensor, mean: Tensor, std: Tensor) -> Tensor:
+    """Return (x - mean) / std as float32 [N, F]. It is computed in blocks, so that a large table is not copied.
+
+    Raises:
+        UserError: there is not enough memory for the result.
+    """
+    try:
+        result = torch.from_numpy(np.empty(x.shape, np.float32))  # torch has no exception of its own for this case
+    except MemoryError as error:
+        raise UserError(f"the table does not fit into memory ({error}); use fewer rows or columns") from error
+    rows = max(1, _CELLS_AT_ONCE // x.shape[1])
+    for start in range(0, len(x), rows):
+        block = slice(start, start + rows)
+        result[block] = (x[block].double() - mean) / std
+    return result
