@@ -7,4 +7,6 @@ def test_the_launcher_says_once_what_was_read(job, capsys):
     (job / "rows.csv").write_text("".join(f"{row},{row % 3},{row % 2}\n" for row in range(40)))
     data = "data={name: table, path: rows.csv, batch_size: 4}"
     assert main(["train", "small.yaml", data, "model={name: mlp}", "--dry-run"]) == 0
-    assert capsys.readouterr().err.count("gosgd: data: rows.csv: 40 rows, 2 features, 2 classes") == 1
+    summary, warning = capsys.readouterr().err.splitlines()
+    assert summary == "gosgd: data: rows.csv (no header): 40 rows, 2 features, 2 classes in column 2 (0, 1)"
+    assert warning.startswith("gosgd: warning: rows.csv: column 0 counts the rows")

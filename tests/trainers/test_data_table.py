@@ -55,7 +55,7 @@ def test_large_offsets_keep_their_digits(tmp_path):
         ("x,y\n1,a\n,b\n", {}, r"t\.csv:3: column 'x': got '', expected a finite number"),
         ("x,y\n1,a\nnan,b\n", {}, r"t\.csv:3: column 'x': got 'nan', expected a finite number"),
         ("x,y\n1,a\n1,2,b\n", {}, r"t\.csv:3: got 3 cells, expected 2 separated by ','"),
-        ("x;y\n1;a\n", {}, "has one column separated by ','"),
+        ("x:y\n1:a\n", {}, "has one column, .* set data.delimiter if the cells of '1:a'"),
         ("x,y\n1,a\n2,a\n", {}, "the target holds only 'a', expected at least two classes"),
         ("x,y\n1,0.5\n2,1\n", {}, "the target holds 0.5, expected classes"),
         (
@@ -65,8 +65,8 @@ def test_large_offsets_keep_their_digits(tmp_path):
         ),
         ("1,a\n2,b\n", {"target": "kind"}, "the file has no header; give its number"),
         ("1,a\n2,b\n", {"target": 2}, r"data.target 2, expected a column of -2 ... 1"),
-        ('x,y\n"1,a\n', {}, "cannot be read as a table of text"),
-        ("x,y\n1,\udcff\n", {}, "cannot be read as a table of text"),
+        ('x,y\n"1,a\n', {}, r"t\.csv:2: got 1 cell, expected 2 .* check the quotes"),
+        ("x,y\n1,\udcff\n", {"encoding": "utf-8"}, "cannot be read as utf-8 .* set data.encoding"),
     ],
 )
 def test_a_table_that_cannot_be_read_says_where(tmp_path, text, options, says):

@@ -1,0 +1,162 @@
+"""Tables as spreadsheets, pandas and R save them give the result of the clean file, or a message with the cause."""
+
+import gzip
+import io
+import sys
+import zipfile
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+import pytest
+from support.batches import same, sizes, whole
+from test_data_build import built
+
+from gosgd.configs.errors import UserError
+from gosgd.trainers.data.tables import csv_file, reading
+
+ROWS = [f"{row * 7 % 11 - 3}.25,{1000 + row * 37 % 101}.5,{row // 10}\n" for row in range(30)]
+BODY = "".join(ROWS)
+CLEAN = "a,b,label\n" + BODY
+TEXT_BODY = BODY.replace(",0\n", ",ant\n").replace(",1\n", ",bee\n").replace(",2\n", ",cat\n")
+GERMAN = CLEAN.replace(",", ";").replace(".", ",")
+FRAME = pd.read_csv(io.StringIO(CLEAN))
+
+
+@pytest.fixture(autouse=True)
+def in_empty_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def saved(content, name="t.csv"):
+    Path(name).write_bytes(content if isinstance(content, bytes) else content.encode())
+    return name
+
+
+def read(content, name="t.csv", **options):
+    return built(name="table", path=saved(content, name), normalize=False, **options)
+
+
+def batches(data):
+    return [*data.train_eval_batches(), *data.test_batches()]
+
+
+SAME = {
+    "semicolon": (GERMAN, {}, "(separated by ';', decimal comma): 30 rows, 2 features, 3 classes in column 'label'"),
+    "semicolon without header": (GERMAN.partition("\n")[2], {}, "no header"),
+    "thousands": (GERMAN.replace(";10", ";1.0").replace(";11", ";1.1"), {}, "decimal comma"),
+    "tab": (CLEAN.replace(",", "\t"), {}, r"separated by '\t'"),
+    "space": (CLEAN.replace(",", " "), {}, "separated by ' '"),
+    "other delimiter": (CLEAN.replace(",", "§"), {"delimiter": "§"}, "30 rows"),
+    "cp1252": (("Größe" + CLEAN[1:]).encode("cp1252"), {}, "read as cp1252; data.encoding"),
+    "cp1251": (CLEAN.replace("label", "вид").encode("cp1251"), {"encoding": "cp1251", "target": "вид"}, "'вид'"),
+    "utf-16": (CLEAN.encode("utf-16"), {}, "utf-16"),
+    "utf-16 without mark": (CLEAN.encode("utf-16-le"), {}, "utf-16-le"),
+    "carriage returns": (CLEAN.replace("\n", "\r"), {}, "30 rows"),
+    "title": ("Results, all\nRows,30\n\n" + CLEAN, {}, "skipped: 3 lines above the table"),
+    "given title": ("1,2,3\n" + CLEAN, {"skip_rows": 1}, "1 line above the table"),
+    "units": ("a,b,label\ncm,kg,\n" + BODY, {}, "t.csv:2: skipped the row cm, kg"),
+    "line of spaces": (CLEAN.replace(ROWS[1], "   \n" + ROWS[1]), {}, "skipped: 1 empty row"),
+    "separator rows": (CLEAN + ",,\n,,\n", {}, "skipped: 2 empty rows"),
+    "trailing separator": (CLEAN.replace("\n", ",\n"), {}, "column 3 (empty)"),
+    "trailing separator in the rows": ("a,b,label\n" + BODY.replace("\n", ",\n"), {}, "column 3 (empty)"),
+    "index of pandas": (FRAME.to_csv(), {}, "column 0 (an index; see data.index)"),
+    "named index": (FRAME.to_csv(index_label="ID"), {}, "column 'ID' (an index"),
+    "index of R": (FRAME.to_csv(index_label=False), {}, "column 0 (an index"),
+    "index without header": (FRAME.to_csv(header=False), {"index": True}, "column 0 (an index"),
+    "ignored column": (FRAME.assign(note="x,\ny").to_csv(), {"target": "Label", "ignore": ["note"]}, "(data.ignore)"),
+    "numbered header": ("0,1,2\n" + BODY, {}, "taken for the header; if that is wrong, set data.header=false"),
+    "years": ("2019,2020,label\n" + BODY, {"target": "label"}, "30 rows"),
+    "years above text": ("2019,2020,label\n" + TEXT_BODY, {}, "30 rows"),
+    "years and a kind": ("2019,2020,kind\n" + TEXT_BODY, {}, "data.header"),
+    "given header": ("9,4,1\n" + BODY, {"header": True}, "30 rows"),
+    "parquet": (FRAME.set_axis(range(60, 0, -2)).to_parquet(index=True), {}, "'__index_level_0__' (an index"),
+    "gzip": (gzip.compress(CLEAN.encode()), {"name": "t.csv.gz"}, "30 rows"),
+}
+
+
+@pytest.mark.parametrize("kind", SAME)
+def test_a_table_as_users_save_it_gives_the_batches_of_the_clean_file(kind, monkeypatch):
+    expected = batches(read(CLEAN))
+    monkeypatch.setattr(csv_file, "_CHARACTERS_IN_BLOCK", 200)
+    monkeypatch.setattr(csv_file, "_CHARACTERS_PER_COLUMN", 1)
+    content, options, says = SAME[kind]
+    data = read(content, **options)
+    assert same(batches(data), expected)
+    assert says in "\n".join([data.summary, *data.warnings])
+
+
+def test_a_clean_table_gets_no_warning():
+    data = read(CLEAN)
+    assert data.summary == "t.csv: 30 rows, 2 features, 3 classes in column 'label' (0, 1, 2)"
+    assert sizes(data) == (24, 6) and not data.warnings
+
+
+def test_the_columns_of_the_test_file_are_matched_by_name():
+    reordered = FRAME[["label", "b", "a"]].rename(columns=str.upper).assign(more=1).to_csv(index=False)
+    data = read(CLEAN, test_path=saved(reordered, "test.csv"))
+    assert same(data.test_batches(), data.train_eval_batches())
+    assert whole(data.test_batches())[0].tolist() == FRAME[["a", "b"]].to_numpy().tolist()
+    with pytest.raises(UserError, match=r"test\.csv: has the columns b, c, label, expected one called 'a' as in t"):
+        read(CLEAN, test_path=saved("b,c,label\n" + BODY, "test.csv"))
+    assert "matched by position" in read(CLEAN, test_path=saved("c,d,label\n" + BODY, "test.csv")).warnings[0]
+
+
+@pytest.mark.parametrize(
+    ("content", "says"),
+    [
+        (TEXT_BODY + "1,2,ANT\n", "the classes 'ANT' and 'ant' differ only in case"),
+        (TEXT_BODY + "1,2,?\n", "'?' is taken for a class"),
+        (TEXT_BODY + "90,31000,Total\n", "the class 'Total' has only one row"),
+        ("label,pixel0,pixel1\n" + BODY, "last column, 'pixel1', but another one is called 'label'"),
+        (FRAME.to_csv(header=False), "column 0 counts the rows"),
+        ("a,b\n" + "".join(f"0.5,{row * row}\n" for row in range(15)), "got 15 classes in 15 rows"),
+        ("a;b\n1.234;x\n2.345;y\n3;x\n4;y\n", "read with a decimal point; data.decimal"),
+    ],
+)
+def test_a_doubtful_table_gets_a_warning(content, says):
+    (warning,) = read(content).warnings
+    assert says in warning
+
+
+@pytest.mark.parametrize(
+    ("content", "says"),
+    [
+        (CLEAN + "\n1,2,\n", r"t\.csv:33: column 'label': got an empty cell, expected a class"),
+        (CLEAN + BODY * 40 + "1,2\n", r"t\.csv:1232: got 2 cells, expected 3"),
+        (GERMAN + "0.5;1;1\n", r"t\.csv:32: column 'a': got '0\.5', .* data\.decimal"),
+        ("a;b\n1,234;x\n2,345;y\n", "'2,345' can have .* set data.decimal"),
+        ("a,label\n1,5,x\n7,5,y\n", r"t\.csv:2: got 3 cells, expected 2"),
+        ("a,b,label\n?,?,ant\n" + TEXT_BODY, r"t\.csv:2: column 'a': got '\?'"),
+        (TEXT_BODY + '1,2,"ant\n3,4,bee\n', r"t\.csv:31: .* close its quote"),
+        ("kind,a,b\nx,1,2\ny,3,4\n", "column 'kind': got 'x', .* data.target .* data.ignore"),
+        (FRAME.to_parquet()[:-20], "cannot be read as Parquet"),
+        (FRAME.assign(a=np.nan).to_parquet(), "row 1: column 'a'"),
+        (b"PK\x03\x04", "got a ZIP archive, expected CSV"),
+    ],
+    ids=range(11),
+)
+def test_an_ambiguous_or_damaged_table_is_refused_with_the_cause(content, says):
+    with pytest.raises(UserError, match=says):
+        read(content)
+
+
+def test_a_table_that_does_not_fit_into_memory_is_refused(monkeypatch):
+    monkeypatch.setattr(reading, "available_memory", lambda: 100)
+    with pytest.raises(UserError, match=r"need 768 bytes of memory, expected at most the 100 .* data\.ignore"):
+        read(CLEAN)
+
+
+def test_an_array_that_cannot_be_allocated_is_refused():
+    header = io.BytesIO()
+    np.lib.format.write_array_header_1_0(header, {"descr": "<f8", "fortran_order": False, "shape": (2**50, 4)})
+    with zipfile.ZipFile("t.npz", "w") as archive:
+        archive.writestr("x.npy", header.getvalue())
+    with pytest.raises(UserError, match=r"t\.npz: the table does not fit into the memory"):
+        built(name="table", path="t.npz")
+
+
+def test_without_pyarrow_the_error_names_what_to_install(monkeypatch):
+    monkeypatch.setitem(sys.modules, "pyarrow", None)
+    with pytest.raises(UserError, match="pip install pyarrow"):
+        read(CLEAN)

@@ -1,0 +1,70 @@
+"""The interface that CSV, Parquet and .npz files have in common."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+import pyarrow as pa
+
+Row = list[str]
+"""The cells of a row as text, without surrounding spaces."""
+
+PREVIEW_ROWS = 1000
+PREVIEW_CELLS = 50_000
+
+
+def preview_rows(width: int) -> int:
+    """Return the number of rows from which the properties of a table with `width` columns are determined."""
+    return max(20, min(PREVIEW_ROWS, PREVIEW_CELLS // max(width, 1)))
+
+
+class TableFile(ABC):
+    """A file with a table, which is read in blocks of rows.
+
+    Attributes:
+        names: the names of the columns; None if the file has no header.
+        preview: the first rows of data; at least one.
+        most_rows: upper bound of the number of rows.
+        index_columns: the columns that the file itself marks as an index.
+        notes: unusual properties of the file, for `Data.summary`.
+        skipped: the parts of the file that are not data.
+        warnings: see `Data`.
+    """
+
+    names: list[str] | None
+    preview: list[Row]
+    most_rows: int
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.index_columns: list[int] = []
+        self.notes: list[str] = []
+        self.skipped: list[str] = []
+        self.warnings: list[str] = []
+
+    @property
+    def width(self) -> int:
+        """The number of columns."""
+        return len(self.preview[0])
+
+    def name(self, column: int) -> str:
+        """Return the name of a column in quotes, or its number if it has no name."""
+        return repr(self.names[column]) if self.names and self.names[column] else str(column)
+
+    def cells(self, column: int) -> list[str]:
+        """Return the cells of a column in the preview."""
+        return [row[column] for row in self.preview]
+
+    @abstractmethod
+    def blocks(self, columns: Sequence[int]) -> Iterator[list[pa.Array]]:
+        """Return the given columns of one block of rows after the other.
+
+        Raises:
+            UserError: the file is damaged.
+        """
+
+    def place(self, row: int) -> str:
+        """Return the place of a row of data, counted from 0, for a message."""
+        return f"{self.path}: row {row + 1:,}"

@@ -1,0 +1,117 @@
+"""Tables in Parquet and .npz files."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+from gosgd.configs.errors import UserError
+from gosgd.trainers.data.downloads import damaged
+from gosgd.trainers.data.tables.base import Row, TableFile, preview_rows
+
+_CELLS_IN_BLOCK = 2**15
+_BYTES_BUFFERED = 2**16
+
+
+def _rows_in_block(width: int) -> int:
+    return max(256, _CELLS_IN_BLOCK // width)
+
+
+def _as_text(columns: Sequence[pa.Array]) -> list[Row]:
+    rows = zip(*(column.to_pylist() for column in columns), strict=True)
+    return [["" if value is None else str(value).strip() for value in row] for row in rows]
+
+
+class ParquetFile(TableFile):
+    """A Parquet file.
+
+    Raises:
+        UserError: the file is damaged or has no rows.
+    """
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(path)
+        try:
+            with pq.ParquetFile(path) as file:
+                schema = file.schema_arrow
+                self.most_rows = file.metadata.num_rows
+        except (pa.ArrowInvalid, OSError) as error:
+            raise damaged(path, f"cannot be read as Parquet ({error})") from error
+        if not self.most_rows:
+            raise UserError(f"{path}: has no rows of data")
+        self.names = [name.strip() for name in schema.names]
+        self._width = len(schema.names)
+        index = (schema.pandas_metadata or {}).get("index_columns", [])
+        self.index_columns = [
+            column for column, name in enumerate(schema.names) if name in index or name.startswith("__index_level_")
+        ]
+        first = next(self.blocks(range(self._width)))
+        self.preview = _as_text([column[: preview_rows(self._width)] for column in first])
+
+    def blocks(self, columns: Sequence[int]) -> Iterator[list[pa.Array]]:
+        """Return the columns in the types of the file."""
+        try:
+            # Without a buffer size, a whole row group would be in memory.
+            with pq.ParquetFile(self.path, buffer_size=_BYTES_BUFFERED, pre_buffer=False) as file:
+                for batch in file.iter_batches(_rows_in_block(self._width), use_threads=False):
+                    yield [batch.column(column) for column in columns]
+        except (pa.ArrowInvalid, OSError) as error:
+            raise damaged(self.path, f"cannot be read as Parquet ({error})") from error
+
+
+class NpzFile(TableFile):
+    """The arrays `x` [N, F] and `y` [N] of an .npz file, as a table whose last column is `y`.
+
+    Raises:
+        UserError: the file is damaged, or lacks such arrays.
+    """
+
+    names = None
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(path)
+        self._x, self._y = _read_arrays(path)
+        self.most_rows = len(self._y)
+        width = self._x.shape[1] + 1
+        self.preview = _as_text([column[: preview_rows(width)] for column in next(self.blocks(range(width)))])
+
+    def name(self, column: int) -> str:
+        """Return `y`, or the number of a feature."""
+        return "'y'" if column == self._x.shape[1] else str(column)
+
+    def blocks(self, columns: Sequence[int]) -> Iterator[list[pa.Array]]:
+        """Return the features as float64."""
+        size = _rows_in_block(len(columns))
+        for start in range(0, len(self._y), size):
+            features = self._x[start : start + size].T.astype(np.float64, order="C")
+            arrays = [*map(pa.array, features), pa.array(self._y[start : start + size].astype(str))]
+            yield [arrays[column] for column in columns]
+
+
+def _read_arrays(path: Path) -> tuple[npt.NDArray[Any], npt.NDArray[Any]]:
+    try:
+        with path.open("rb") as file, np.load(file, allow_pickle=False) as held:
+            arrays = {name: held[name] for name in ("x", "y") if name in held}
+    except MemoryError:
+        raise
+    except Exception as error:  # a damaged file may raise anything
+        raise damaged(path, f"cannot be read as .npz ({error})") from error
+    if len(arrays) != 2:
+        raise UserError(f"{path}: has no array {'y' if 'x' in arrays else 'x'!r}, expected x [N, F] and y [N]")
+    x, y = arrays["x"], arrays["y"]
+    if x.ndim != 2 or x.shape[1] < 1 or y.shape != x.shape[:1] or not len(y) or x.dtype.kind not in "fiub":
+        raise UserError(
+            f"{path}: got x {x.dtype} {list(x.shape)} and y {list(y.shape)}, expected numbers x [N, F] and y [N]"
+        )
+    if len(wrong := np.argwhere(~np.isfinite(x))):
+        row, feature = wrong[0]
+        raise UserError(f"{path}: x[{row}, {feature}] is {x[row, feature]}, expected a finite number")
+    if y.dtype.kind == "S":
+        return x, np.char.decode(y, "latin-1")
+    return x, y.astype(np.int8) if y.dtype.kind == "b" else y

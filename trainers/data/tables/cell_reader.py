@@ -1,0 +1,142 @@
+"""Converts the cells of a table to features and classes, and says where a cell is neither."""
+
+from __future__ import annotations
+
+import numpy as np
+import numpy.typing as npt
+import pyarrow as pa
+
+from gosgd.configs.errors import UserError, clip
+from gosgd.trainers.data.tables.base import TableFile
+from gosgd.trainers.data.tables.columns import Columns
+from gosgd.trainers.data.tables.csv_file import CsvFile
+from gosgd.trainers.data.tables.numbers import Decimal, decimal_separator, is_number, number, to_numbers
+
+
+class CellReader:
+    """Converts the cells of one file.
+
+    Args:
+        decimal: the decimal separator of the configuration.
+        usual_decimal: the separator to use if the file's own cells do not show one.
+
+    Attributes:
+        rows: the number of rows that have been read.
+    """
+
+    def __init__(
+        self, file: TableFile, columns: Columns, decimal: Decimal | None, usual_decimal: Decimal | None = None
+    ) -> None:
+        self.file = file
+        self.columns = columns
+        self.decimal = decimal or self._find_decimal(usual_decimal)
+        self.rows = 0
+
+    def notes(self) -> str:
+        """Return the unusual properties of the file in parentheses; empty if it has none."""
+        notes = [*self.file.notes, "decimal comma"] if self.decimal == "comma" else self.file.notes
+        return f" ({', '.join(notes)})" if notes else ""
+
+    def read_into(self, x: npt.NDArray[np.float64], codes: npt.NDArray[np.int32], values: dict[str, int]) -> None:
+        """Read all rows into the first rows of two arrays.
+
+        Args:
+            x: for the features, [N, F].
+            codes: for the position of each row's target in `values`, [N].
+            values: the distinct values of the target with their positions; new ones are added.
+        """
+        features, empty = self.columns.features, self.columns.empty
+        for target, *others in self.file.blocks([self.columns.target, *features, *empty]):
+            block = slice(self.rows, self.rows + len(target))
+            x[block] = self._features(others[: len(features)])
+            codes[block] = self._codes(target, values)
+            for column, cells in zip(empty, others[len(features) :], strict=True):
+                self._check_empty(column, cells)
+            self.rows = block.stop
+
+    def _find_decimal(self, usual: Decimal | None) -> Decimal | None:
+        if not isinstance(self.file, CsvFile):
+            return None
+        decimal, ambiguous = decimal_separator(row[at] for row in self.file.preview for at in self.columns.features)
+        if decimal or usual or ambiguous is None:
+            return decimal or usual
+        question = f"{self.file.path}: {ambiguous!r} can have a decimal separator or one between thousands"
+        if "," in ambiguous:
+            raise UserError(f"{question}; set data.decimal to comma or point")
+        if self.file.delimiter == ";":  # spreadsheets choose it where the comma is the decimal separator
+            self.file.warnings.append(f"{question}, and was read with a decimal point; data.decimal decides")
+        return None
+
+    def _features(self, arrays: list[pa.Array]) -> npt.NDArray[np.float64]:
+        """Return the features of a block, [rows, F]."""
+        if isinstance(self.file, CsvFile):  # one call for all columns is much faster for wide tables
+            x = to_numbers(pa.concat_arrays(arrays), self.decimal).reshape(len(arrays), -1).T
+        else:
+            x = np.stack([self._typed(*pair) for pair in zip(self.columns.features, arrays, strict=True)], axis=1)
+        if not np.isfinite(x).all():
+            row, feature = np.argwhere(~np.isfinite(x))[0].tolist()
+            raise self._not_a_number(row, self.columns.features[feature], arrays[feature][row].as_py())
+        return x
+
+    def _typed(self, column: int, cells: pa.Array) -> npt.NDArray[np.float64]:
+        if pa.types.is_dictionary(cells.type):
+            cells = cells.dictionary_decode()
+        if cells.type in (pa.string(), pa.large_string()):
+            return to_numbers(cells, self.decimal)
+        try:
+            return np.asarray(cells.cast(pa.float64(), safe=False))
+        except (pa.ArrowInvalid, pa.ArrowNotImplementedError) as error:
+            raise UserError(
+                f"{self.file.path}: column {self.file.name(column)}: got {cells.type}, expected numbers; add it to"
+                " data.ignore"
+            ) from error
+
+    def _not_a_number(self, row: int, column: int, value: object) -> UserError:
+        cell = "" if value is None else str(value).strip()
+        fix = "correct the cell or remove its row"
+        if is_number(cell) and number(cell, self.decimal) is None:
+            fix = f"the decimal separator is taken to be a {self.decimal or 'point'}, and data.decimal sets it"
+        elif not any(self.file.cells(column)):
+            fix = "add the empty column to data.ignore"
+        elif not any(map(is_number, self.file.cells(column))):
+            fix = "name the column in data.target if it holds the classes, else in data.ignore"
+        elif self.rows + row == 0 and self.file.names is None:
+            fix = "correct the cell, or set data.header=true if this row names the columns"
+        return UserError(
+            f"{self.file.place(self.rows + row)}: column {self.file.name(column)}: got {clip(cell, 60)!r}, expected a"
+            f" finite number; {fix}"
+        )
+
+    def _codes(self, cells: pa.Array, values: dict[str, int]) -> npt.NDArray[np.int32]:
+        """Return the positions of a block's targets in `values`."""
+        column = self.file.name(self.columns.target)
+        try:
+            distinct = cells.cast(pa.string()).fill_null("").dictionary_encode()
+        except (pa.ArrowInvalid, pa.ArrowNotImplementedError) as error:
+            raise UserError(
+                f"{self.file.path}: column {column}: got {cells.type}, expected classes; data.target names their column"
+            ) from error
+        indices = np.asarray(distinct.indices)
+        codes = []
+        for index, cell in enumerate(distinct.dictionary.to_pylist()):
+            value = cell.rstrip("\0").strip()
+            if problem := self._problem_of_class(value):
+                row = self.rows + int(np.argmax(indices == index))
+                raise UserError(f"{self.file.place(row)}: column {column}: {problem}")
+            codes.append(values.setdefault(value, len(values)))
+        return np.take(np.array(codes, np.int32), indices)
+
+    def _problem_of_class(self, value: str) -> str | None:
+        if not value:
+            return "got an empty cell, expected a class; fill it in or remove its row, or set data.target"
+        if isinstance(self.file, CsvFile) and self.file.delimiter in value.partition("\n")[2]:
+            return "got a cell that contains the following rows, expected a class; close its quote"
+        return None
+
+    def _check_empty(self, column: int, cells: pa.Array) -> None:
+        for value in cells.unique().to_pylist():
+            if value is not None and str(value).strip():
+                row = self.rows + cells.index(value).as_py()
+                raise UserError(
+                    f"{self.file.place(row)}: column {column}: got {value!r}, expected no value, as in the first rows"
+                )

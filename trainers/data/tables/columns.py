@@ -1,0 +1,192 @@
+"""Decides which column of a table holds the classes, which ones are features, and which ones are skipped."""
+
+from __future__ import annotations
+
+import unicodedata
+from dataclasses import dataclass
+
+from gosgd.configs.errors import UserError, clip, suggestion
+from gosgd.trainers.data.summary_line import listed
+from gosgd.trainers.data.tables.base import TableFile
+from gosgd.trainers.data.tables.numbers import counts_rows, is_number, is_whole
+from gosgd.trainers.data.tables.options import TableConfig
+
+TARGET_NAMES = ("label", "labels", "class", "target")
+_INDEX_NAMES = ("id", "idx", "index", "level_0", "row", "row_id", "rowid")
+# In fewer rows, a feature may count them by chance.
+_ROWS_TO_COUNT = 10
+
+
+@dataclass
+class Columns:
+    """The numbers of the columns of a file by their use.
+
+    Attributes:
+        target: holds the classes.
+        features: in the order of the model's inputs.
+        empty: have no name and no value, because the lines end with a delimiter.
+    """
+
+    target: int
+    features: list[int]
+    empty: list[int]
+
+
+def folded(name: str) -> str:
+    """Return a name without the differences of letter case, of Unicode forms and of spaces."""
+    return " ".join(unicodedata.normalize("NFKC", name).casefold().split())
+
+
+def choose_columns(file: TableFile, config: TableConfig) -> Columns:
+    """Choose the columns of a file by the configuration, and add what is skipped or doubtful to the file's lists.
+
+    Raises:
+        UserError: a column of the configuration does not exist, or no feature is left.
+    """
+    empty = _empty_columns(file)
+    filled = [column for column in range(file.width) if column not in empty]
+    if len(filled) < 2:
+        raise UserError(
+            f"{file.path}: has one column, expected features and a target; set data.delimiter if the cells of"
+            f" {clip(file.preview[0][0], 40)!r} are separated by another character"
+        )
+    # pandas stores the index last in Parquet files, where the user does not see it.
+    visible = [column for column in filled if column not in file.index_columns]
+    target = _find(file, "data.target", config.target, visible)
+    ignored = [_find(file, "data.ignore", name, visible) for name in config.ignore]
+    index = [column for column in _index_columns(file, config.index) if column in filled]
+    index = [column for column in index if column != target and column not in ignored]
+    features = [column for column in filled if column not in {target, *ignored, *index}]
+    if not features:
+        raise UserError(
+            f"{file.path}: has no feature beside the target {file.name(target)}, expected one or more; see data.ignore"
+            " and data.index"
+        )
+    file.skipped += [f"column {file.name(column)} (an index; see data.index)" for column in index]
+    _note_skipped(file, ignored, "data.ignore")
+    _note_skipped(file, empty, "empty")
+    columns = Columns(target, features, empty)
+    _add_doubts(file, columns, config)
+    return columns
+
+
+def match_columns(file: TableFile, train: TableFile, of_train: Columns, config: TableConfig) -> Columns:
+    """Find the columns of the training file in the test file: by name if both have a header, else by position.
+
+    Raises:
+        UserError: a column is missing.
+    """
+    if file.names is None or train.names is None:
+        return _by_position(file, train, of_train, config)
+    used = [of_train.target, *of_train.features]
+    if file.names == train.names:  # these names may be empty or repeated
+        return Columns(of_train.target, of_train.features, _empty_columns(file))
+    matches = [_named(file, train.names[column]) for column in used]
+    found = [match[0] for match in matches if len(match) == 1]
+    if len(set(found)) == len(used):
+        empty = _empty_columns(file)
+        _note_skipped(file, sorted(set(range(file.width)) - {*found, *empty}), "not used in training")
+        return Columns(found[0], found[1:], empty)
+    missing = next((column for column, match in zip(used, matches, strict=True) if len(match) != 1), used[0])
+    has_moved = any(match and column not in match for column, match in zip(used, matches, strict=True))
+    if file.width != train.width or has_moved:
+        raise UserError(
+            f"{file.path}: has the columns {listed(file.names)}, expected one called {train.name(missing)} as in"
+            f" {train.path}{suggestion(train.names[missing], file.names)}"
+        )
+    file.warnings.append(
+        f"{file.path} has {file.name(missing)} where {train.path} has {train.name(missing)}, so the columns were"
+        " matched by position; give them the same names"
+    )
+    return Columns(of_train.target, of_train.features, _empty_columns(file))
+
+
+def _by_position(file: TableFile, train: TableFile, of_train: Columns, config: TableConfig) -> Columns:
+    if file.width == train.width and _empty_columns(file) == of_train.empty and type(file) is type(train):
+        return of_train
+    columns = choose_columns(file, config)
+    if len(columns.features) != len(of_train.features):
+        raise UserError(
+            f"{file.path} has {len(columns.features)} features, expected {len(of_train.features)} as in {train.path}"
+        )
+    return columns
+
+
+def _empty_columns(file: TableFile) -> list[int]:
+    unnamed = [column for column in range(file.width) if file.names is None or _is_unnamed(file.names[column])]
+    return [column for column in unnamed if not any(file.cells(column))]
+
+
+def _is_unnamed(name: str) -> bool:
+    return not name or name.startswith("Unnamed: ")  # pandas gives this name to a column without one
+
+
+def _named(file: TableFile, name: str) -> list[int]:
+    """Return the columns with exactly this name, or else those whose names differ only in case."""
+    names = file.names or []
+    if name in names:
+        return [column for column, other in enumerate(names) if other == name]
+    return [column for column, other in enumerate(names) if folded(other) == folded(name)]
+
+
+def _find(file: TableFile, key: str, wanted: str | int, visible: list[int]) -> int:
+    """Return the column that a key names. Negative numbers count from the last visible column."""
+    if isinstance(wanted, int):
+        if not -len(visible) <= wanted <= visible[-1]:
+            raise UserError(f"{file.path}: got {key} {wanted}, expected a column of {-len(visible)} ... {visible[-1]}")
+        return visible[wanted] if wanted < 0 else wanted
+    if file.names is None:
+        raise UserError(
+            f"{file.path}: got {key} {wanted!r}, but the file has no header; give its number, or set data.header=true"
+        )
+    if not (found := _named(file, wanted)):
+        known = clip(", ".join(file.names), 300)
+        raise UserError(
+            f"{file.path}: got {key} {wanted!r}, but the file has columns {known}{suggestion(wanted, file.names)}"
+        )
+    if len(found) > 1:
+        file.warnings.append(f"{file.path} has {len(found)} columns called {wanted!r}; {key} is the first of them")
+    return found[0]
+
+
+def _index_columns(file: TableFile, index: bool | None) -> list[int]:
+    """Return the columns that identify the rows. Each time pandas writes a table, it can add one at the left."""
+    if index is False:
+        return []
+    found = [0] if index else []
+    for column, name in enumerate(file.names or []):
+        cells = file.cells(column)
+        has_fractions = any(is_number(cell) and not is_whole(cell) for cell in cells)
+        identifies = folded(name) in _INDEX_NAMES and len(set(cells)) == len(cells)
+        if has_fractions or not (_is_unnamed(name) or identifies):
+            break
+        found.append(column)
+    return sorted({*found, *file.index_columns})
+
+
+def _note_skipped(file: TableFile, columns: list[int], reason: str) -> None:
+    if columns:
+        names = listed([file.name(column) for column in columns])
+        file.skipped.append(f"{'column' if len(columns) == 1 else 'columns'} {names} ({reason})")
+
+
+def likely_target(file: TableFile, columns: Columns) -> str | None:
+    """Return the name of a feature that is called like a target, unless the target itself is."""
+    if file.names is None or folded(file.names[columns.target]) in TARGET_NAMES:
+        return None
+    return next((file.names[column] for column in columns.features if folded(file.names[column]) in TARGET_NAMES), None)
+
+
+def _add_doubts(file: TableFile, columns: Columns, config: TableConfig) -> None:
+    if "target" not in config.model_fields_set and (other := likely_target(file, columns)):
+        file.warnings.append(
+            f"{file.path}: the classes are taken from the last column, {file.name(columns.target)}, but another one is"
+            f" called {other!r}; to use that, set data.target={other}"
+        )
+    if config.index is None and len(file.preview) >= _ROWS_TO_COUNT:
+        for column in columns.features:
+            if counts_rows(file.cells(column)):
+                file.warnings.append(
+                    f"{file.path}: column {file.name(column)} counts the rows and is used as a feature, which can"
+                    " reveal the class; add it to data.ignore, or keep it with data.index=false"
+                )

@@ -1,0 +1,198 @@
+"""CSV files. pyarrow reads the cells; Python's `csv` shows the first rows and finds lines for messages."""
+
+from __future__ import annotations
+
+import csv
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from itertools import islice
+from pathlib import Path
+from typing import TextIO
+
+import pyarrow as pa
+import pyarrow.csv as arrow_csv
+
+from gosgd.configs.errors import UserError, clip
+from gosgd.trainers.data.downloads import damaged
+from gosgd.trainers.data.summary_line import counted, listed
+from gosgd.trainers.data.tables.base import TableFile, preview_rows
+from gosgd.trainers.data.tables.csv_layout import Layout, Record, find_delimiter, find_layout
+from gosgd.trainers.data.tables.numbers import counts_rows, is_number
+from gosgd.trainers.data.tables.options import TableConfig
+from gosgd.trainers.data.tables.text_files import GUESSED_ENCODINGS, encoding_and_lines, open_text
+
+_ROWS_FOR_DELIMITER = 50
+_CHARACTERS_IN_BLOCK = 2**17
+_CHARACTERS_PER_COLUMN = 2**10
+# A line of these characters and delimiters is empty. They include the fence of Markdown and the end mark of DOS.
+_BLANK = ' \t\n\xa0"`\x1a\0'
+
+
+class CsvFile(TableFile):
+    """A table of text.
+
+    Args:
+        expected: the names that the columns are likely to have.
+
+    Attributes:
+        delimiter: the character between the columns.
+
+    Raises:
+        UserError: the file cannot be decoded, has no rows, or has rows of different widths.
+    """
+
+    def __init__(self, path: Path, config: TableConfig, expected: Sequence[str]) -> None:
+        super().__init__(path)
+        self._encoding, self.most_rows = encoding_and_lines(path, config.encoding)
+        self.delimiter = config.delimiter
+        if self.delimiter in '"\r\n':
+            raise UserError(f"got data.delimiter {self.delimiter!r}, expected a character such as ';'")
+        skip = config.skip_rows or 0
+        if self.delimiter == ",":
+            self.delimiter = find_delimiter(lambda one: self._first_records(one, skip, _ROWS_FOR_DELIMITER))
+        records = self._first_records(self.delimiter, skip, _ROWS_FOR_DELIMITER)
+        if not records:
+            raise UserError(f"{path}: has no rows of data")
+        rows = max(preview_rows(len(records[-1].cells)), _ROWS_FOR_DELIMITER)
+        records = self._first_records(self.delimiter, skip, rows)
+        layout = find_layout(records, config.header, config.skip_rows is None, config.target, expected)
+        if not layout.body:
+            raise UserError(f"{path}: has no rows of data")
+        self._lines_above = layout.body[0].line - 1
+        self.preview = [record.cells for record in layout.body]
+        self.names = self._names(layout)
+        width = len(self.names) if self.names else Counter(map(len, self.preview)).most_common(1)[0][0]
+        for record in layout.body:
+            self._check_width(record, width)
+        self._report(config, records, layout)
+
+    def blocks(self, columns: Sequence[int]) -> Iterator[list[pa.Array]]:
+        """Return the columns as text.
+
+        pyarrow's own streaming reader is not used: it reads far ahead, and its threads would call Python to decode the
+        text and to skip empty rows, which can abort the interpreter when it exits after an error.
+        """
+        names = [str(column) for column in range(self.width)]
+        wanted = [names[column] for column in columns]
+        # pyarrow takes only ASCII delimiters, so others are replaced by the unit separator.
+        delimiter = self.delimiter if self.delimiter.isascii() else "\x1f"
+        parsing = arrow_csv.ParseOptions(delimiter=delimiter, newlines_in_values=True)
+        converting = arrow_csv.ConvertOptions(column_types=dict.fromkeys(wanted, pa.string()), include_columns=wanted)
+        for text in self._texts():
+            encoded = text.replace(self.delimiter, delimiter).encode()
+            reading = arrow_csv.ReadOptions(use_threads=False, block_size=len(encoded) + 1, column_names=names)
+            try:
+                block = arrow_csv.read_csv(pa.py_buffer(encoded), reading, parsing, converting)
+            except pa.ArrowInvalid as error:
+                for record in self._records(self.delimiter, self._lines_above):
+                    self._check_width(record, self.width)
+                raise damaged(self.path, f"cannot be read as a table of text ({clip(str(error), 200)})") from error
+            for batch in block.to_batches():
+                yield batch.columns
+
+    def place(self, row: int) -> str:
+        """Return the file and the line. This reads the file again, so that reading it need not count lines."""
+        record = next(islice(self._records(self.delimiter, self._lines_above), row, None), None)
+        return super().place(row) if record is None else f"{self.path}:{record.line}"
+
+    def _texts(self) -> Iterator[str]:
+        """Return the rows of data in blocks, without empty rows."""
+        size = max(_CHARACTERS_IN_BLOCK, _CHARACTERS_PER_COLUMN * self.width)
+        blank = _BLANK + self.delimiter
+        empty_rows = 0
+        with self._open(self._lines_above) as file:
+            while lines := file.readlines(size):
+                in_quotes = "".join(lines).count('"') % 2
+                # A quoted cell may have several lines. A single quote, as in 5" for inches, must not join all rows.
+                for line in islice(file, size // 64 if in_quotes else 0):
+                    lines.append(line)
+                    if line.count('"') % 2:
+                        break
+                filled = [line for line in lines if line.strip(blank) or line.count('"') % 2]
+                empty_rows += len(lines) - len(filled)
+                if filled:
+                    yield "".join(filled)
+        if empty_rows:
+            self.skipped.append(counted(empty_rows, "empty row"))
+
+    def _open(self, skip: int) -> TextIO:
+        file = open_text(self.path, self._encoding)
+        for _ in islice(file, skip):
+            pass
+        return file
+
+    def _records(self, delimiter: str, skip: int) -> Iterator[Record]:
+        """Return the rows that are not empty, after the first `skip` lines."""
+        with self._open(skip) as file:
+            reader = csv.reader(file, delimiter=delimiter)
+            line = skip + 1
+            try:
+                for cells in reader:
+                    if "".join(cells).strip(_BLANK):
+                        yield Record(line, [cell.strip() for cell in cells])
+                    line = skip + reader.line_num + 1
+            except csv.Error as error:
+                if delimiter == self.delimiter:
+                    raise UserError(
+                        f"{self.path}:{line}: cannot be read as a row ({error}); check its quotes"
+                    ) from None
+
+    def _first_records(self, delimiter: str, skip: int, count: int) -> list[Record]:
+        return list(islice(self._records(delimiter, skip), count))
+
+    def _names(self, layout: Layout) -> list[str] | None:
+        """Return the names in the header, with an empty name for an index or empty column that it leaves out."""
+        if layout.header is None:
+            return None
+        names = [layout.header.cells[0].removeprefix("# "), *layout.header.cells[1:]]  # as np.savetxt writes it
+        while len(names) > self.width and not names[-1]:
+            names.pop()
+        if len(names) + 1 != self.width or any(len(row) != self.width for row in self.preview):
+            return names
+        if not any(self.cells(-1)):
+            return [*names, ""]
+        first = self.cells(0)
+        if counts_rows(first) or not any(map(is_number, first)):
+            return ["", *names]  # as R writes the names of the rows
+        return names
+
+    def _check_width(self, record: Record, width: int) -> None:
+        if len(record.cells) == width:
+            return
+        fix = "correct the line"
+        if any("\n" in cell or self.delimiter in cell for cell in record.cells):
+            fix = "check the quotes in this line"
+        elif record.line == self._lines_above + 1:
+            fix = "correct the line, or set data.delimiter, or data.skip_rows for lines above the table"
+        raise UserError(
+            f"{self.path}:{record.line}: got {counted(len(record.cells), 'cell')}, expected {width} separated by"
+            f" {self.delimiter!r}; {fix}"
+        )
+
+    def _report(self, config: TableConfig, records: list[Record], layout: Layout) -> None:
+        """Record what was decided about the file."""
+        if self.delimiter != ",":
+            self.notes.append(f"separated by {self.delimiter!r}")
+        if self._encoding != "utf-8":
+            self.notes.append(self._encoding)
+        if config.encoding is None and self._encoding in GUESSED_ENCODINGS:
+            self.warnings.append(
+                f"{self.path} is not UTF-8 and was read as {self._encoding}; data.encoding sets the encoding"
+            )
+        first = layout.header or layout.body[0]
+        if layout.header is None:
+            self.notes.append("no header")
+        if layout.doubtful:
+            taken, other = ("the header", "false") if layout.header else ("data", "true")
+            self.warnings.append(
+                f"{self.path}:{first.line}: the row {listed(first.cells)} was taken for {taken}; if that is wrong, set"
+                f" data.header={other}"
+            )
+        if config.skip_rows or first is not records[0]:
+            self.skipped.append(f"{counted(first.line - 1, 'line')} above the table")
+        for record in records:
+            if first.line < record.line <= self._lines_above:
+                self.warnings.append(
+                    f"{self.path}:{record.line}: skipped the row {listed(record.cells)} below the header, which has no"
+                    " numbers; if it is the header itself, set data.skip_rows"
+                )

@@ -1,0 +1,168 @@
+"""Finds the delimiter, the header and the first row of data in the first rows of a CSV file."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import NamedTuple
+
+from gosgd.trainers.data.tables.base import Row
+from gosgd.trainers.data.tables.columns import TARGET_NAMES, folded
+from gosgd.trainers.data.tables.numbers import is_number, is_whole
+
+# The comma comes last because it loses a tie: the cells of `0,5;a` are 0,5 and a, not 0 and 5;a.
+_DELIMITERS = (";", "\t", "|", ",")
+# Fewer rows than this say nothing about what is usual in a column.
+_ROWS_TO_COMPARE = 5
+
+
+class Record(NamedTuple):
+    """A row of a CSV file with the number of its first line, counted from 1."""
+
+    line: int
+    cells: Row
+
+
+@dataclass
+class Layout:
+    """The parts of the first rows of a CSV file.
+
+    Attributes:
+        header: the row with the names of the columns.
+        body: the rows of data.
+        doubtful: whether the first row could be a header as well as data.
+    """
+
+    header: Record | None
+    body: list[Record]
+    doubtful: bool = False
+
+
+def find_delimiter(records_with: Callable[[str], Sequence[Record]]) -> str:
+    """Return the delimiter that separates the most numbers, given a function that splits the first rows by one."""
+    scores = {delimiter: _score(records_with(delimiter)) for delimiter in _DELIMITERS}
+    best = max(scores, key=scores.__getitem__)
+    if scores[best] > (0, 0.0):
+        return best
+    return " " if _score(records_with(" ")) > (0, 0.0) else ","
+
+
+def _score(records: Sequence[Record]) -> tuple[int, float]:
+    """Return the number of rows that have the usual width and a number, and the share of numbers in their cells."""
+    rows = [record.cells for record in records if len(record.cells) > 1 and _numbers(record)]
+    if not rows:
+        return 0, 0.0
+    width, count = Counter(map(len, rows)).most_common(1)[0]
+    return count, sum(is_number(cell) for row in rows if len(row) == width for cell in row) / (count * width)
+
+
+def find_layout(
+    records: list[Record], header: bool | None, has_title: bool, target: str | int, expected: Sequence[str]
+) -> Layout:
+    """Divide the first rows of a file, which must not be empty; rows that belong to no part are titles or units.
+
+    Args:
+        header: whether the table has a header; None if unknown.
+        has_title: whether rows above the table are possible.
+        target: the column of the classes.
+        expected: the names that the columns are likely to have.
+    """
+    start = _first_with_numbers(records)
+    header_at = _row_of_names(records, start, target) if has_title else None
+    if header_at is not None:
+        records = records[header_at:]
+    elif has_title:
+        # A damaged row of data must cause an error, so only rows without numbers are skipped.
+        records = records[next((at for at in range(start) if _numbers(records[at])), start) :]
+    first, *others = records
+    doubtful = False
+    if header is None:
+        header, doubtful = _is_header(first.cells, [record.cells for record in others], target, expected)
+    if not header:
+        return Layout(None, records, doubtful)
+    while len(others) > 1 and _holds_units(others[0], others[1:]):
+        others = others[1:]
+    return Layout(first, others, doubtful)
+
+
+def _numbers(record: Record) -> int:
+    return sum(map(is_number, record.cells))
+
+
+def _first_with_numbers(records: Sequence[Record]) -> int:
+    """Return the position of the first row that has the usual width, and more than half of the usual numbers."""
+    shapes = [(len(record.cells), _numbers(record)) for record in records]
+    usual = Counter(shape for shape in shapes if shape[1]).most_common(1)
+    if not usual:
+        return 0
+    (usual_width, usual_numbers), _ = usual[0]
+    return next(at for at, (width, count) in enumerate(shapes) if width == usual_width and 2 * count > usual_numbers)
+
+
+def _row_of_names(records: Sequence[Record], start: int, target: str | int) -> int | None:
+    """Return the position of the row without numbers above `start` that is most likely the header."""
+    width = len(records[start].cells)
+    filled = sum(map(bool, records[start].cells))
+    ranks = {}
+    for at, record in enumerate(records[:start]):
+        names = set(record.cells) - {""}
+        fits = len(record.cells) == width and 2 * len(names) >= filled
+        # A header of the wrong width must cause an error, and must not be skipped as a title.
+        adjacent = at == start - 1 and len(names) > 1 and record.line == records[start].line - 1
+        if (fits or adjacent) and not _numbers(record):
+            ranks[at] = (target in names, fits, len(names))
+    return max(ranks, key=ranks.__getitem__, default=None)
+
+
+def _holds_units(record: Record, below: Sequence[Record]) -> bool:
+    """Return whether a row below the header has no number, and no class or other cell that recurs in its column."""
+    if _numbers(record) or not _numbers(below[-1]):
+        return False
+    return not any(
+        cell and cell == other for row in below for cell, other in zip(record.cells, row.cells, strict=False)
+    )
+
+
+def _is_header(first: Row, others: list[Row], target: str | int, expected: Sequence[str]) -> tuple[bool, bool]:
+    """Return whether the first row is a header, and whether that is doubtful. Columns may be named by numbers."""
+    if not any(map(is_number, first)):
+        return True, False
+    others = [row for row in others if len(row) == len(first)]
+    if isinstance(target, str):
+        return folded(target) in map(folded, first), False
+    while len(first) > 1 and not first[-1] and not any(row[len(first) - 1] for row in others):
+        first = first[:-1]
+    if not others or not -len(first) <= target < len(first):
+        return False, False
+    label = first[target]
+    labels = Counter(row[target % len(first)] for row in others)
+    is_text = bool(label) and not is_number(label)
+    if is_text and label in labels:
+        return False, False
+    if is_text and (all(map(is_number, labels)) or folded(label) in TARGET_NAMES):
+        return True, False
+    if sorted(first) == sorted(expected) or first == ["", *map(str, range(len(first) - 1))]:
+        return True, False
+    if len(others) < _ROWS_TO_COMPARE:
+        return False, False
+    odd_label = bool(label) and label not in labels and min(labels.values()) > 1
+    return _are_numbered_names(first, others, odd_label)
+
+
+def _are_numbered_names(first: Row, others: list[Row], odd_label: bool) -> tuple[bool, bool]:
+    """Decide on a row such as `0,1,2` or `2019,2020,kind`; see `_is_header` for the result.
+
+    Args:
+        odd_label: whether only this row has a class that occurs once.
+    """
+    columns = [column for column, cell in enumerate(first) if is_number(cell)]
+    whole = [int(first[column]) for column in columns if is_whole(first[column])]
+    steps = {second - first for first, second in pairwise(whole)}
+    ascending = len(whole) == len(columns) > 1 and min(steps) > 0
+    counting = ascending and steps == {1}
+    above_fractions = any(not any(is_whole(row[column]) for row in others) for column in columns)
+    if (ascending and odd_label) or (counting and above_fractions):
+        return True, True
+    return False, odd_label or counting

@@ -1,0 +1,95 @@
+"""Conversion of cells to numbers, with a decimal point or a decimal comma."""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from collections.abc import Iterable, Sequence
+from typing import Literal
+
+import numpy as np
+import numpy.typing as npt
+import pyarrow as pa
+import pyarrow.compute as pc
+
+Decimal = Literal["point", "comma"]
+
+_TRUTH_VALUES = {"true": 1.0, "false": 0.0}
+_MINUS_SIGN = "\N{MINUS SIGN}"
+# Numbers whose thousands are separated, such as 1,234.5 and 1.234,5.
+_GROUPED = {
+    "point": re.compile(r"[+-]?[1-9]\d{0,2}([,' ]\d{3})+(\.\d*)?"),
+    "comma": re.compile(r"[+-]?[1-9]\d{0,2}([.' ]\d{3})+(,\d*)?"),
+}
+
+
+def number(cell: str, decimal: Decimal | None) -> float | None:
+    """Return the value of a cell, or None if it is no number.
+
+    Args:
+        decimal: the decimal separator; None: a point, and no separators between thousands.
+    """
+    if not cell.isascii():
+        cell = unicodedata.normalize("NFKC", cell).replace(_MINUS_SIGN, "-")
+    if decimal is not None and (grouped := _GROUPED[decimal].fullmatch(cell)):
+        cell = cell.replace(grouped[1][0], "")
+    if decimal == "comma":
+        if "." in cell:
+            return None
+        cell = cell.replace(",", ".")
+    try:
+        return float(cell)
+    except ValueError:
+        return None
+
+
+def is_number(cell: str) -> bool:
+    """Return whether a cell is a number with either decimal separator."""
+    return any(number(cell, decimal) is not None for decimal in (None, "point", "comma"))
+
+
+def is_whole(cell: str) -> bool:
+    """Return whether a cell is a number that is written without a fraction."""
+    return cell.removeprefix("-").isdecimal()
+
+
+def counts_rows(cells: Sequence[str]) -> bool:
+    """Return whether the cells of a column are consecutive whole numbers."""
+    return all(map(is_whole, cells)) and all(int(cell) == int(cells[0]) + row for row, cell in enumerate(cells))
+
+
+def decimal_separator(cells: Iterable[str]) -> tuple[Decimal | None, str | None]:
+    """Return the decimal separator that most cells need, and a cell such as 1,234 that can be read in both ways."""
+    votes = 0
+    ambiguous = None
+    for cell in cells:
+        if cell.isdecimal():
+            continue
+        with_point, with_comma = number(cell, "point"), number(cell, "comma")
+        if with_point is None or with_comma is None:
+            votes += (with_point is not None) - (with_comma is not None)
+        elif with_point != with_comma and ("," in cell or ambiguous is None) and cell.lower() != "nan":
+            ambiguous = cell
+    if votes:
+        return ("point" if votes > 0 else "comma"), None
+    return None, ambiguous
+
+
+def to_numbers(cells: pa.Array, decimal: Decimal | None) -> npt.NDArray[np.float64]:
+    """Convert cells of text; those that are no number become NaN, and true and false become 1 and 0."""
+    cells = pc.utf8_trim_whitespace(cells)
+    plain = cells
+    if decimal == "comma":
+        # A point separates thousands here. Doubling it makes the cast fail, so that `number` decides.
+        plain = pc.replace_substring(pc.replace_substring(cells, ".", ".."), ",", ".")
+    try:
+        return np.asarray(plain.cast(pa.float64()))
+    except pa.ArrowInvalid:
+        distinct = cells.fill_null("").dictionary_encode()
+        values = np.array([_value(cell, decimal) for cell in distinct.dictionary.to_pylist()])
+        return np.asarray(values[np.asarray(distinct.indices)])
+
+
+def _value(cell: str, decimal: Decimal | None) -> float:
+    value = number(cell, decimal)
+    return _TRUTH_VALUES.get(cell.lower(), np.nan) if value is None else value

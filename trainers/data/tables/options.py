@@ -1,0 +1,51 @@
+"""Options of the data set `table`."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from gosgd.configs.schema_base import Field
+from gosgd.trainers.data.base import DataConfig
+
+
+class TableConfig(DataConfig):
+    """Options of a table."""
+
+    name: Literal["table"] = "table"
+    path: str = Field(min_length=1, description="CSV file, Parquet file, or .npz with arrays x [N, F] and y [N]")
+    test_path: str | None = Field(
+        default=None,
+        min_length=1,
+        description="file with the test rows, whose columns are matched by name; null: test_fraction of path",
+    )
+    target: str | int = Field(default=-1, description="column of the classes, by name or by number; -1 is the last")
+    ignore: list[str | int] = Field(default=[], description="columns that are not features, by name or by number")
+    index: bool | None = Field(
+        default=None,
+        description="whether the first column only identifies the rows, and is skipped; null: if it has no name, or one"
+        " such as `id`",
+    )
+    header: bool | None = Field(
+        default=None,
+        description="whether the first row of a CSV file names the columns; null: determined from its cells",
+    )
+    skip_rows: int | None = Field(
+        default=None, ge=0, description="lines above the table in a CSV file; null: determined from their cells"
+    )
+    delimiter: str = Field(
+        default=",",
+        min_length=1,
+        max_length=1,
+        description="character between the columns of a CSV file; with the default, semicolon, tab, vertical bar and"
+        " space are recognized too",
+    )
+    decimal: Literal["point", "comma"] | None = Field(
+        default=None, description="decimal separator; null: determined from the first rows"
+    )
+    encoding: str | None = Field(
+        default=None,
+        min_length=1,
+        description="encoding of a CSV file, such as cp1251; null: UTF-8, UTF-16 or UTF-32, else cp1252 with a warning",
+    )
+    test_fraction: float = Field(default=0.2, gt=0, lt=1, description="share of the rows of each class for testing")
+    split_seed: int = Field(default=0, ge=0, lt=2**32, description="determines the test rows")

@@ -1,0 +1,140 @@
+"""Reads the files of a table into one array of features and one of classes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+import numpy.typing as npt
+import pyarrow as pa
+
+from gosgd.configs.errors import UserError
+from gosgd.configs.usable_memory import available_memory
+from gosgd.trainers.data.file_formats import PARQUET, file_format
+from gosgd.trainers.data.summary_line import counted, listed, summary_line
+from gosgd.trainers.data.tables.base import TableFile
+from gosgd.trainers.data.tables.binary_files import NpzFile, ParquetFile
+from gosgd.trainers.data.tables.cell_reader import CellReader
+from gosgd.trainers.data.tables.classes import doubts_about_classes, number_classes
+from gosgd.trainers.data.tables.columns import choose_columns, likely_target, match_columns
+from gosgd.trainers.data.tables.csv_file import CsvFile
+from gosgd.trainers.data.tables.options import TableConfig
+from gosgd.trainers.data.tables.text_files import COMPRESSIONS
+
+# A feature is read as float64, and is normalized into float32.
+_BYTES_PER_CELL = 12
+
+
+@dataclass
+class Table:
+    """The rows of the training file, followed by those of the test file if there is one.
+
+    Attributes:
+        x: the features, [N, F].
+        y: the classes, [N].
+        first_rows: the number of rows of the training file.
+        summary, warnings: see `Data`.
+    """
+
+    x: npt.NDArray[np.float64]
+    y: npt.NDArray[np.int64]
+    classes: int
+    first_rows: int
+    summary: str
+    warnings: list[str]
+
+
+@contextmanager
+def _system_allocator() -> Iterator[None]:
+    """Let pyarrow use malloc. Its default allocator keeps tens of megabytes, which NumPy and torch cannot reuse."""
+    usual = pa.default_memory_pool()
+    pa.set_memory_pool(pa.system_memory_pool())
+    try:
+        yield
+    finally:
+        pa.set_memory_pool(usual)
+        pa.system_memory_pool().release_unused()
+
+
+@_system_allocator()
+def read_table(config: TableConfig) -> Table:
+    """Read `path` and `test_path`.
+
+    Raises:
+        UserError: a file is missing, damaged or ambiguous, a cell is not a number, or the table is too large.
+    """
+    readers = _readers(config)
+    train = readers[0]
+    x = _allocate(train.file.path, sum(reader.file.most_rows for reader in readers), len(train.columns.features))
+    codes = np.empty(len(x), np.int32)
+    values: dict[str, int] = {}
+    rows = 0
+    for reader in readers:
+        reader.read_into(x[rows:], codes[rows:], values)
+        rows += reader.rows
+    target = train.file.name(train.columns.target)
+    fix = f"that is column {target}, and data.target names another one"
+    if other := likely_target(train.file, train.columns):
+        fix += f", such as {other!r}"
+    class_of_value, names = number_classes(list(values), train.decimal, config.path, fix)
+    y = class_of_value[codes[:rows]]
+
+    features = counted(x.shape[1], "feature")
+    read = [
+        f"{config.path}{train.notes()}: {counted(train.rows, 'row')}, {features}, {len(names):,} classes in column"
+        f" {target} ({listed(names)})"
+    ]
+    skipped = list(train.file.skipped)
+    for test in readers[1:]:
+        read.append(f"held out: {counted(test.rows, 'row')} of {config.test_path}{test.notes()}")
+        skipped += [f"{part} in {test.file.path.name}" for part in test.file.skipped]
+    warnings = [warning for reader in readers for warning in reader.file.warnings]
+    warnings += doubts_about_classes(names, np.bincount(y), np.bincount(y[: train.rows], minlength=len(names)))
+    return Table(x[:rows], y, len(names), train.rows, summary_line(read, skipped), warnings)
+
+
+def _readers(config: TableConfig) -> list[CellReader]:
+    train = _open(config, "data.path", config.path, [])
+    columns = choose_columns(train, _options_for(train, config))
+    readers = [CellReader(train, columns, config.decimal)]
+    if config.test_path is not None:
+        test = _open(config, "data.test_path", config.test_path, train.names or [])
+        matched = match_columns(test, train, columns, _options_for(test, config))
+        readers.append(CellReader(test, matched, config.decimal, readers[0].decimal))
+    return readers
+
+
+def _options_for(file: TableFile, config: TableConfig) -> TableConfig:
+    """Return the configuration for one file: the classes of an .npz file are always its array `y`."""
+    return config.model_copy(update={"target": -1}) if isinstance(file, NpzFile) else config
+
+
+def _open(config: TableConfig, key: str, name: str, expected: list[str]) -> TableFile:
+    path = Path(name).expanduser()
+    if not path.is_file():
+        raise UserError(f"table: found no file {path} (in {Path.cwd()}); set {key} to a CSV, Parquet or .npz file")
+    found = file_format(path)
+    suffix = path.suffix.lower()
+    if suffix == ".npz":
+        return NpzFile(path)
+    if found == PARQUET or (found is None and suffix == ".parquet"):
+        return ParquetFile(path)
+    if found is not None and suffix not in COMPRESSIONS:
+        raise UserError(f"{path}: got {found}, expected CSV, Parquet or .npz; unpack it, or save the table as CSV")
+    if suffix in (".json", ".jsonl"):
+        raise UserError(f"{path}: got JSON, expected CSV, Parquet or .npz; save the table in one of these formats")
+    return CsvFile(path, config, expected)
+
+
+def _allocate(path: Path, rows: int, features: int) -> npt.NDArray[np.float64]:
+    # Linux grants more memory than it has, and kills the process when it is used.
+    needed, available = _BYTES_PER_CELL * rows * features, available_memory()
+    if needed > available:
+        raise UserError(
+            f"{path}: got {rows:,} rows of {features:,} features, which need {needed:,} bytes of memory, expected"
+            f" at most the {available:,} of this machine; use fewer rows, or fewer columns with data.ignore"
+        )
+    return np.empty((rows, features))
