@@ -133,6 +133,14 @@ class JobDirectory:
         """Return the path of one of a member's files."""
         return self.path / f"{member.rank}-{member.generation}.{kind}"
 
+    def replace_file(self, name: str, text: str, writer: Member) -> None:
+        """Write a file, so that readers see its old or its new text. Nothing is written after the end of the job."""
+        draft = self.file(writer, "draft")
+        with contextlib.suppress(FileNotFoundError):  # `write_atomically` would create the directory again
+            draft.touch(mode=0o600)
+            draft.write_text(text)
+            draft.replace(self.path / name)
+
     def host(self) -> str:
         """Identifier of this host's directory among those of other hosts with the same token."""
         return str(json.loads((self.path / "job.json").read_text())["host"])

@@ -1,0 +1,75 @@
+"""The history of a job counts every step once, in any order of merges, and does not grow."""
+
+import json
+
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from gosgd.gossip.membership import control_words
+from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.membership.job_history import JobHistory
+from gosgd.gossip.membership.member import Member
+from gosgd.gossip.membership.status import MemberStatus
+
+
+def with_steps(steps):
+    words = [0] * control_words.HEADER
+    words[control_words.DONE] = steps
+    return MemberStatus(words)
+
+
+hosts = st.integers(0, 2)
+events = st.lists(
+    st.one_of(
+        st.tuples(st.just("step"), st.integers(0, 1), hosts),
+        st.tuples(st.just("restart"), st.integers(0, 1), hosts),
+        st.tuples(st.just("merge"), hosts, hosts),
+    ),
+    max_size=60,
+)
+
+
+@settings(max_examples=60, deadline=None)
+@given(events)
+def test_no_step_is_counted_twice_and_no_count_falls(events):
+    histories = [JobHistory() for _ in range(3)]
+    told_of_all = JobHistory()
+    generations, steps, made = [0, 0], [0, 0], 0
+    for kind, one, host in events:
+        before = histories[host].steps
+        if kind == "merge":
+            histories[host].merge(json.loads(json.dumps(histories[one].to_record())))
+        else:
+            if kind == "restart":
+                generations[one] += 3
+                steps[one] = 0
+            steps[one] += 1
+            made += 1
+            histories[host].record(Member(one, generations[one]), with_steps(steps[one]))
+        told_of_all.merge(histories[host].to_record())
+        assert before <= histories[host].steps <= made
+        assert told_of_all.steps == made
+
+
+def test_a_thousand_members_of_a_rank_take_the_room_of_a_few():
+    history = JobHistory()
+    for generation in range(1000):
+        history.record(Member(0, generation), with_steps(7))
+    assert history.steps == 7000
+    assert len(json.dumps(history.to_record())) < 150
+    assert history.has_ended(Member(0, 998))
+    assert not history.has_ended(Member(0, 999))
+
+
+def test_members_of_a_host_save_one_history_and_none_after_the_end_of_the_job():
+    directory = JobDirectory.create(2, 2)
+    try:
+        for rank in range(2):
+            history = JobHistory()
+            history.record(Member(rank, 0), with_steps(5))
+            history.save(directory, Member(rank, 0))
+        assert JobHistory.read(directory).steps == 10
+    finally:
+        directory.remove()
+    history.save(directory, Member(1, 0))
+    assert not directory.path.exists()
