@@ -89,6 +89,7 @@ def wait_for_founders(
     """
     view = JobView(transport, transport.directory)
     while not interrupted():
+        transport.check_membership()
         check_models(transport)
         late = view.awaited_founders()
         if ready:

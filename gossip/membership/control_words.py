@@ -48,7 +48,6 @@ DIMENSION = 6  # elements of its weight vector
 FINGERPRINT = 7  # of its model
 PUBLISHING = 8  # number of blocks of weights whose publication has begun
 PUBLISHED = 9  # number of those that are complete
-KNOWN = 10  # steps of all workers that this member knows of, including lost ones; only in jobs on several hosts
 STEP_NS = 11  # with `rho: auto`, the duration of its local steps in nanoseconds
 MESSAGE_NS = 12  # likewise, the time that it spends on a message
 LINK_INTERVAL_NS = 13  # likewise, the time between two messages of a pair that the link of its host can carry

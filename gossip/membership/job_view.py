@@ -85,11 +85,11 @@ class JobView:
 
     def lost_steps(self) -> int:
         """Return the number of steps that no weights contain, because all workers died after them."""
-        return max((status.lost_steps for status in self._table.all_statuses()), default=0)
+        return self._table.lost_steps()
 
     def phase(self) -> int:
         """Return the `JobPhase` of a gossip job."""
-        return max((self.status(member).job_phase for member in self.all_members()), default=JobPhase.NOT_BEGUN)
+        return self._table.phase()
 
     def has_begun(self) -> bool:
         """Return whether a worker of a gossip job has begun to train."""

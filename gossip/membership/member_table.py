@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 
 from gosgd.gossip.membership.control_words import Words
-from gosgd.gossip.membership.member import Member
+from gosgd.gossip.membership.member import JobPhase, Member
 from gosgd.gossip.membership.status import MemberStatus
 
 
@@ -52,9 +52,17 @@ class MemberTable(ABC):
         """Return the newest member of every rank."""
         return [Member(rank, count - 1) for rank, count in enumerate(self.generations()) if count]
 
+    def members_of(self, rank: int, count: int) -> list[Member]:
+        """Return the members of a rank with a generation below `count`, oldest first.
+
+        In a job on several hosts these are only the newest ones: `JobHistory` has what matters of the others.
+        """
+        return [Member(rank, generation) for generation in range(count)]
+
     def all_members(self) -> list[Member]:
-        """Return all members so far, including those that have ended."""
-        return [Member(rank, number) for rank, count in enumerate(self.generations()) for number in range(count)]
+        """Return all members so far, including those that have ended; see `members_of`."""
+        counts = [*self.generations()]
+        return [member for rank, count in enumerate(counts) if count for member in self.members_of(rank, count)]
 
     def all_words(self) -> list[Words]:
         """Return the control words of all members so far."""
@@ -63,6 +71,14 @@ class MemberTable(ABC):
     def all_statuses(self) -> list[MemberStatus]:
         """Return the status of all members so far."""
         return [MemberStatus(words) for words in self.all_words()]
+
+    def lost_steps(self) -> int:
+        """Return the number of steps that no weights contain, because all workers died after them."""
+        return max((status.lost_steps for status in self.all_statuses()), default=0)
+
+    def phase(self) -> int:
+        """Return the `JobPhase` of a gossip job."""
+        return max((self.status_of(member).job_phase for member in self.all_members()), default=JobPhase.NOT_BEGUN)
 
     def total_steps(self, earlier: bool = False) -> int:
         """Return the local steps of all members so far, including those that have ended.

@@ -63,6 +63,7 @@ class JobMembers(MemberTable):
         self._fence = load_fence()
         self._seen = memoryview(bytes(control_words.WORD * self.capacity)).cast("Q")
         self._counts = [0] * self.capacity
+        self._of_rank: dict[int, list[Member]] = {}
         self._words: dict[Member, memoryview] = {}
         self._probes: dict[Member, Probe | None] = {}
 
@@ -90,15 +91,38 @@ class JobMembers(MemberTable):
 
     def _add(self, rank: int, count: int) -> None:
         """Add the new members of a rank. Each has created its lock file before it appeared on the board."""
-        if self.file(Member(rank, count - 1), "lock").exists():
-            before = self._counts[rank]
-            self._counts[rank] = count
-            for generation in range(max(0, before - 1), count - 1):
-                self._archive(Member(rank, generation))
-            for generation in range(before, count):
-                self.open(Member(rank, generation))
-        elif self.directory.path.is_dir():  # otherwise the job has ended
-            _log.warning("worker %d: ignored, because generation %d has no lock file", rank, count - 1)
+        newest = Member(rank, count - 1)
+        if not self.file(newest, "lock").exists():
+            if self.directory.path.is_dir():  # otherwise the job has ended
+                _log.warning("worker %d: ignored, because generation %d has no lock file", rank, newest.generation)
+            return
+        if newest.generation == 0:
+            older = []  # this saves hundreds of founders a look through the directory for each of the others
+        else:
+            older = [member for member in self.members_with_file(rank, "lock") if member < newest]
+        for member in {*self._of_rank.get(rank, ())} - {*older}:
+            self._forget(member)
+        self._counts[rank] = count
+        self._of_rank[rank] = [*older, newest]
+        for member in older:
+            self._archive(member)
+        for member in self._of_rank[rank]:
+            self.open(member)
+
+    def members_with_file(self, rank: int, kind: str) -> list[Member]:
+        """Return the members of a rank that have a file of this kind on this host, oldest first."""
+        numbers = [path.stem.partition("-")[2] for path in self.directory.path.glob(f"{rank}-*.{kind}")]
+        return sorted(Member(rank, int(number)) for number in numbers if number.isdecimal())
+
+    def members_of(self, rank: int, count: int) -> list[Member]:
+        """Return the members of a rank that have files on this host and a generation below `count`, oldest first."""
+        return [member for member in self._of_rank.get(rank, ()) if member.generation < count]
+
+    def _forget(self, member: Member) -> None:
+        """Drop an ended member whose files have been removed."""
+        self._archive(member)
+        del self._probes[member]
+        self._words.pop(member, None)
 
     def all_words(self) -> list[Words]:
         """Return the control words of all members so far. This is faster than `open` for each of them."""

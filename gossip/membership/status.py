@@ -115,11 +115,6 @@ class MemberStatus:
         return self._words[control_words.LOST]
 
     @property
-    def known_steps(self) -> int:
-        """The steps of all workers that the member knows of, including lost ones. It is 0 in a job on one host."""
-        return self._words[control_words.KNOWN]
-
-    @property
     def published_at(self) -> int:
         """The step of the job at which the member last published its weights."""
         return self._words[control_words.PUBLISHED_AT]
@@ -289,10 +284,6 @@ class OwnStatus(MemberStatus):
     def set_lost_steps(self, steps: int) -> None:
         """Set `lost_steps`."""
         self._words[control_words.LOST] = steps
-
-    def set_known_steps(self, steps: int) -> None:
-        """Set `known_steps`."""
-        self._words[control_words.KNOWN] = steps
 
     def set_published_at(self, job_step: int) -> None:
         """Set `published_at`, after the weights have been published."""

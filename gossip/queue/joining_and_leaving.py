@@ -33,6 +33,7 @@ def maintain(queue: MessageQueue, step: int) -> None:
     now = time.monotonic()
     if now - queue.checked_at > _CHECK_S:
         queue.checked_at = now
+        queue.transport.check_membership()
         queue.remove_dead()
 
 
@@ -48,8 +49,13 @@ def bootstrap(queue: MessageQueue, step: int) -> None:
 
 
 def weights_are_lost(queue: MessageQueue) -> bool:
-    """Return whether all other workers are reachable and joining, too. Then none has weights, and one must begin."""
-    return all(queue.transport.reachable(peer.member) and peer.state() == State.JOINING for peer in queue.peers)
+    """Return whether all other workers are reachable and joining, too. Then none has weights, and one must begin.
+
+    Workers that have been out of reach for long are ignored, because their host may never return.
+    """
+    if queue.transport.awaits_members():
+        return False
+    return all(queue.transport.reachable(peer.member) and peer.state() == State.JOINING for peer in queue.expected())
 
 
 def must_begin(queue: MessageQueue) -> bool:
@@ -58,7 +64,7 @@ def must_begin(queue: MessageQueue) -> bool:
     Two may begin if one has just appeared. This is harmless, because both continue from the same published weights.
     """
     own = _order_of_beginning(queue.transport.me, queue.status)
-    return all(own < _order_of_beginning(peer.member, peer.status) for peer in queue.peers)
+    return all(own < _order_of_beginning(peer.member, peer.status) for peer in queue.expected())
 
 
 def _order_of_beginning(member: Member, status: MemberStatus) -> tuple[bool, Member]:

@@ -30,6 +30,10 @@ class SlotLostError(LookupError):
     """A message was lost with the process that sent it."""
 
 
+class ReplacedError(RuntimeError):
+    """The job has given the rank of this member to a newer one, while this member could not be reached."""
+
+
 class Transport(MemberTable):
     """One member's access to the memory of a job.
 
@@ -60,6 +64,25 @@ class Transport(MemberTable):
     def appear(self) -> None:
         """Make this member visible to the others. Its control words must be complete."""
 
+    def check_membership(self) -> None:
+        """Check that this member is a part of the job.
+
+        Raises:
+            ReplacedError: its rank has a newer member.
+            UserError: it joins from a new host, and no member of another host answers.
+        """
+
+    def may_begin_with_own_weights(self) -> bool:
+        """Return whether this member may begin the job again with its own weights if nobody has any.
+
+        A member on a host that has joined later must not: the others may be out of its reach, and still train.
+        """
+        return True
+
+    def ended_predecessors(self) -> list[Member]:
+        """Return the earlier members of this rank whose slots this member has to free, because no peer may be here."""
+        return []
+
     @abstractmethod
     def close(self) -> None:
         """Release all mappings. This member's memory stays while its messages are unread."""
@@ -72,6 +95,14 @@ class Transport(MemberTable):
         Raises:
             UserError: the models differ.
         """
+
+    def readable(self, member: Member) -> bool:
+        """Return whether the messages that a member has announced to this one can be read now."""
+        return self.reachable(member)
+
+    def awaits_members(self) -> bool:
+        """Return whether members of other hosts are known to exist, and may still answer for the first time."""
+        return False
 
     def long_unreachable(self, member: Member) -> bool:
         """Return whether a member has been out of reach for so long that leaving members no longer wait for it."""

@@ -190,14 +190,13 @@ class SharedMemory(JobMembers, Transport):
         member has no weights yet: a job whose workers have all died continues from it.
         """
         if create:
-            self._remove_publications(member.predecessors())
+            self._remove_publications([one for one in self.members_with_file(member.rank, "published") if one < member])
         shape = self.spec.blocks + 1, self.spec.block_size
         path = self.file(member, "published")
         # An evaluation maps the file of every worker once for each block, and reads only this block.
         return map_tensor(path, math.prod(shape), self.spec.dtype, create, load=create).view(shape)
 
-    def _remove_publications(self, predecessors: list[Member]) -> None:
-        outdated = [one for one in predecessors if self.file(one, "published").exists()]
+    def _remove_publications(self, outdated: list[Member]) -> None:
         complete = [one for one in outdated if self.open(one)[control_words.PUBLISHED] >= self.spec.blocks]
         if complete and self.status.state < State.ACTIVE:
             outdated.remove(complete[-1])

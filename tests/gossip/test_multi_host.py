@@ -348,7 +348,6 @@ def test_a_host_that_returns_without_its_memory_changes_no_position_in_the_job(m
         assert (here.job_step, again.job_step) == (30, 30)
 
         # Then nobody is left who has met the first worker of the other host.
-        monkeypatch.setattr(multi_host, "_STILL_S", 0.05)
         for _ in range(10):
             here.step()
             again.step()
@@ -359,13 +358,7 @@ def test_a_host_that_returns_without_its_memory_changes_no_position_in_the_job(m
         last.load_state_dict(checkpoint)
         joining = pool.submit(last.start, 40, ended.is_set)
         until(lambda: again.answer() or joining.done())
-        made = 0
-        while min(last.job_step, again.job_step) <= 40 and made < 15:
-            last.step()
-            again.step()
-            made += 1
-            time.sleep(0.1)
-        assert 40 < again.job_step <= 40 + made
+        assert (last.job_step, again.job_step) == (40, 40)
 
 
 def test_without_exchange_nobody_could_compute_the_consensus_of_several_hosts(one_of_two):

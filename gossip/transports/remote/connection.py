@@ -16,6 +16,8 @@ _log = logging.getLogger("gosgd")
 
 _RETRY_S = (1.0, 3.0)
 """Random pause between two attempts to connect: simultaneous attempts of two members would reset each other."""
+_RETRY_FRACTION, _LONGEST_RETRY_S = 1 / 20, 20.0
+"""The pause grows by this fraction of the time for which the other member has been silent, up to this limit."""
 _FAILED_S = 60.0
 """Time after which an unfinished read over a failed connection is given up."""
 _PIECE = 8 << 20
@@ -59,10 +61,14 @@ class Connection:
         if not self.usable:
             self._retry_at = min(self._retry_at, self.changed_at + _RETRY_S[0])
 
-    def fail(self, now: float) -> None:
-        """Stop using the connection."""
+    def fail(self, now: float, silent_s: float = 0.0) -> None:
+        """Stop using the connection.
+
+        Args:
+            silent_s: time since the last message of the other member. A lost host is tried less and less often.
+        """
         self.usable, self.changed_at = False, now
-        self._retry_at = now + random.uniform(*_RETRY_S)
+        self._retry_at = now + random.uniform(*_RETRY_S) + min(_LONGEST_RETRY_S, _RETRY_FRACTION * silent_s)
 
     def close_when_idle(self, now: float) -> bool:
         """Close a connection that is no longer used, once no read is under way; returns whether there is none."""

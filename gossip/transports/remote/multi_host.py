@@ -6,6 +6,7 @@ A member is on this host if its lock file is in this host's job directory.
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections.abc import Callable, Sequence
 
@@ -13,16 +14,19 @@ import torch
 from torch import Tensor
 
 from gosgd.configs.errors import UserError
+from gosgd.gossip.membership import control_words
 from gosgd.gossip.membership.control_words import ON_GPU, SLOT_INDEX, Lanes, Words
 from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.membership.member import Member
-from gosgd.gossip.membership.members import JobMembers
+from gosgd.gossip.membership.job_history import JobHistory
+from gosgd.gossip.membership.member import Member, State
+from gosgd.gossip.transports.base import ReplacedError
 from gosgd.gossip.transports.cuda_driver import DriverError
 from gosgd.gossip.transports.cuda_ipc import CudaIpc
+from gosgd.gossip.transports.remote.local_host import LocalHost
 from gosgd.gossip.transports.remote.network_thread import ABSENCE_S, NetworkThread
 from gosgd.gossip.transports.remote.nixl import Agent, LinkError, check_installed, whole_pages
 from gosgd.gossip.transports.remote.registrar import Registrar
-from gosgd.gossip.transports.remote.remote_member import RemoteMember
+from gosgd.gossip.transports.remote.remote_member import RemoteMember, RemoteWords
 from gosgd.gossip.transports.remote.state_updates import Codec, MemberAddress
 from gosgd.gossip.transports.remote.weight_fetcher import WeightFetcher
 from gosgd.gossip.transports.rendezvous import Hosts
@@ -30,9 +34,10 @@ from gosgd.gossip.transports.shared_memory import SharedMemory
 from gosgd.gossip.transports.vector_layout import VectorSpec
 
 _log = logging.getLogger("gosgd")
-_STILL_S = 10.0
-"""Time after which steps that only other members know of are counted as steps of a lost host. It is longer than an
-update from another host takes, so that steps of living workers are not counted twice."""
+_JOIN_S = 20.0
+"""Time within which a member of another host must answer a member that joins from a new host."""
+_FOUNDED = "founded"
+"""File in the job directory of a host that has had a founder."""
 _UNREADABLE = (
     "got memory that other hosts cannot read ({}), expected permission to lock the memory of the slots; raise the"
     " limit (ulimit -l unlimited)"
@@ -67,7 +72,7 @@ class MultiHost(SharedMemory):
         self._agent: Agent | None = None
         self._network: NetworkThread | None = None
         self._registrar: Registrar | None = None
-        self._watcher = JobMembers(directory, spec.blocks)  # for the network thread: the class is not thread-safe
+        self._local_host: LocalHost | None = None
         super().__init__(directory, rank, spec, hosts.next_generation(rank), ipc)
         self.reaches_all = False
         self._hosts = hosts
@@ -75,19 +80,23 @@ class MultiHost(SharedMemory):
         self._initial: Tensor | None = None
         self._initial_requested = False
         self._registered: dict[str, int] = {}
-        self._missing_steps = 0
-        self._most_known_steps = 0
-        self._grew_at = 0.0
+        self._answered = False
         self._metadata = b""
         codec = Codec(hosts.key)
         words = self._words[self.me]
         self._header = torch.frombuffer(words, dtype=torch.int64)
+        if self.me.generation == 0 and rank < directory.founders:
+            directory.claim(_FOUNDED)
         try:
+            self._local_host = LocalHost(directory, self.me, spec.blocks)
+            self._history = self._local_host.history
             self._agent = Agent(f"{codec.tag.hex()}/{self.me.rank}.{self.me.generation}", ipc.device if ipc else None)
             self._buffers = self._allocate_buffers(self._agent, max(1, buffers or spec.slots))
             lanes = Lanes(self.capacity, spec.blocks)
             self._fetcher = WeightFetcher(self.me, self._agent, words, lanes, spec, self._buffers)
-            self._network = NetworkThread(codec, self._fetcher, self.address, self._ended_here)
+            self._network = NetworkThread(codec, self._fetcher, self.address, self._local_host)
+            for address in self._local_host.saved_addresses():
+                self.add_member(address)
         except LinkError as error:
             self.close()
             raise UserError(_UNREADABLE.format(error)) from error
@@ -170,63 +179,93 @@ class MultiHost(SharedMemory):
             self._metadata = b""
         return self._registered[name]
 
-    def _ended_here(self) -> dict[Member, Words]:
-        """Return the members of this host that have ended, if this member is the lowest one that can report them."""
-        ended = {}
-        for member in self._watcher.all_members():
-            if self._is_local(member):
-                if self._watcher.dead(member):
-                    ended[member] = self._watcher.open(member)
-                elif member < self.me:
-                    return {}
-        return ended
-
     def _is_local(self, member: Member) -> bool:
         return member == self.me or self.file(member, "lock").exists()
 
     def _remote(self, member: Member) -> RemoteMember | None:
         return None if self._network is None else self._network.members.get(member)
 
-    # ---- Transport
+    def _remotes(self) -> list[RemoteMember]:
+        return [] if self._network is None else [*self._network.members.values()]
+
+    # ---- this member
+
+    def check_membership(self) -> None:
+        """Check that this member is a part of the job.
+
+        Raises:
+            ReplacedError: its rank has a newer member.
+            UserError: it joins from a new host, and no member of another host answers.
+        """
+        if self._history.has_ended(self.me):
+            raise ReplacedError(
+                f"worker {self.me.rank} was out of reach for so long that the job has given its rank to another worker"
+            )
+        if self._answered:
+            return
+        remotes = self._remotes()
+        self._answered = any(one.serial for one in remotes) or self.status.state >= State.ACTIVE
+        waited = time.monotonic() - max((one.heard_at for one in remotes), default=math.inf)
+        if not self._answered and waited > _JOIN_S and not (self._history.steps or self.may_begin_with_own_weights()):
+            ranks = sorted(one.member.rank for one in remotes)
+            raise UserError(
+                f"got no answer from workers {ranks} within {_JOIN_S:.0f} s, expected hosts that can connect to each"
+                " other in both directions; use a tunnel such as WireGuard, or open the ports of UCX_TCP_PORT_RANGE"
+            )
+
+    def may_begin_with_own_weights(self) -> bool:
+        """Return whether this member may begin the job again with its own weights if nobody has any."""
+        return not self._hosts.elastic or (self.directory.path / _FOUNDED).exists()
+
+    def ended_predecessors(self) -> list[Member]:
+        """Return the earlier members of this rank on this host. No other member may be here to free their slots."""
+        return [member for member in self.members_with_file(self.me.rank, "lock") if member < self.me]
+
+    # ---- members of all hosts
 
     def generations(self) -> Sequence[int]:
-        """Return the number of members that each rank has had, on any host."""
+        """Return for each rank one more than the generation of its newest known member, on any host."""
         here = super().generations()
         return here if self._network is None else list(map(max, here, self._network.generations))
 
+    def members_of(self, rank: int, count: int) -> list[Member]:
+        """Return the newest members of a rank with a generation below `count`, on any host, oldest first."""
+        remote = [one.member for one in self._remotes() if one.member.rank == rank and one.serial and not one.forgotten]
+        return sorted(member for member in {*super().members_of(rank, count), *remote} if member.generation < count)
+
     def all_words(self) -> list[Words]:
-        """Return the control words of all members so far, those of other hosts as of their last update."""
-        remote = [] if self._network is None else [one.words for one in [*self._network.members.values()]]
-        return [*super().all_words(), *remote]
+        """Return the control words of the newest members, those of other hosts as of their last update."""
+        return [*super().all_words(), *(one.words for one in self._remotes())]
+
+    def _update_history(self) -> JobHistory:
+        """Add the present steps of this host to the history. The network thread adds those of other hosts."""
+        super().generations()
+        for members in self._of_rank.values():
+            for member in members:
+                self._history.record(member, self.status_of(member))
+        if self.me.rank not in self._of_rank or self._of_rank[self.me.rank][-1] != self.me:  # it has not appeared
+            self._history.record(self.me, self.status)
+        return self._history
 
     def total_steps(self, earlier: bool = False) -> int:
-        """Return the local steps of all members so far; see `MemberTable.total_steps`.
+        """Return the local steps of all members so far, also of lost hosts; see `MemberTable.total_steps`."""
+        history = self._update_history()
+        return history.contained_steps if earlier else history.steps
 
-        If a host has lost its memory, only members that had met its workers know their steps. They tell the others, who
-        add the difference once the number has stopped growing, because then nobody who knew the steps is left.
-        """
-        total = super().total_steps(earlier)
-        if not earlier:
-            return total
-        statuses = self.all_statuses()
-        lost = max(status.lost_steps for status in statuses)
-        seen = total + lost + self._missing_steps
-        known = max(seen, *(status.known_steps for status in statuses))
-        now = time.monotonic()
-        if known > self._most_known_steps:
-            self._most_known_steps = known
-            self._grew_at = now
-        elif known > seen and now - self._grew_at > _STILL_S:
-            self._missing_steps += known - seen
-        self.status.set_known_steps(known)
-        return known - lost
+    def lost_steps(self) -> int:
+        """Return the number of steps that no weights contain, because all workers died after them."""
+        return self._update_history().lost_steps
+
+    def phase(self) -> int:
+        """Return the `JobPhase` of the job."""
+        return self._update_history().phase
 
     def open(self, member: Member) -> Words:
         """Return a member's control words, as far as they are known here."""
         remote = self._remote(member)
-        if remote is None and self._network is not None and member not in self._words and not self._is_local(member):
-            remote = self._network.remote(member)
-        return super().open(member) if remote is None else remote.words
+        if remote is not None:
+            return remote.words
+        return super().open(member) if member in self._words or self._is_local(member) else RemoteWords()
 
     def slot_word(self, slot: int, exact: bool, receiver: Member) -> int | None:
         """Return the SLOT word for a message, or None if the host of the receiver cannot read this slot yet."""
@@ -245,7 +284,9 @@ class MultiHost(SharedMemory):
     def dead(self, member: Member) -> bool:
         """Return whether the member's process has ended. For another host, a member there must have reported it."""
         remote = self._remote(member)
-        return super().dead(member) if remote is None else remote.ended
+        if remote is not None:
+            return remote.ended
+        return super().dead(member) if member in self._probes or self._is_local(member) else True
 
     def reachable(self, member: Member) -> bool:
         """Return whether the member has sent messages lately, or has ended and its final state is known."""
@@ -255,6 +296,18 @@ class MultiHost(SharedMemory):
         gone = remote.acknowledgements_known and remote.status.gone
         return remote.reachable or remote.ended or gone
 
+    def readable(self, member: Member) -> bool:
+        """Return True: a message from another host is announced here only after it has arrived.
+
+        If it waited for the return of a lost host, it would occupy its buffer for good.
+        """
+        return self._remote(member) is not None or super().readable(member)
+
+    def awaits_members(self) -> bool:
+        """Return whether members of other hosts are known to exist, and may still answer for the first time."""
+        now = time.monotonic()
+        return any(not (one.serial or one.ended) and now - one.heard_at < ABSENCE_S for one in self._remotes())
+
     def long_unreachable(self, member: Member) -> bool:
         """Return whether a member has been out of reach for so long that leaving members no longer wait for it."""
         remote = self._remote(member)
@@ -263,7 +316,10 @@ class MultiHost(SharedMemory):
     def acknowledgements_known(self, member: Member) -> bool:
         """Return whether all acknowledgements of an ended member are known here."""
         remote = self._remote(member)
-        return self._is_local(member) if remote is None else remote.acknowledgements_known
+        if remote is not None:
+            return remote.acknowledgements_known
+        # A member whose rank has been given to another host may still be alive.
+        return self._is_local(member) and (self.status_of(member).gone or self.dead(member))
 
     def same_host(self, one: Member, other: Member) -> bool:
         """Return whether both members are on this host."""
@@ -271,8 +327,7 @@ class MultiHost(SharedMemory):
 
     def auditable(self) -> bool:
         """Return whether all control words are known here. Members of other hosts send all of them when they end."""
-        assert self._network is not None
-        return all(one.complete for one in [*self._network.members.values()] if one.serial or one.ended)
+        return all(one.complete for one in self._remotes() if one.serial or one.ended)
 
     def link_throughput(self) -> float | None:
         """Return the bytes per second at which recent messages from other hosts have arrived, or None without any."""
@@ -285,6 +340,23 @@ class MultiHost(SharedMemory):
             super().discard(member)
         else:
             remote.discarded = True
+        self._forget_before(member)
+
+    def _forget_before(self, member: Member) -> None:
+        """Drop the members that had a rank before an ended one, and the files that they have left on this host."""
+        for remote in self._remotes():
+            if remote.member.rank == member.rank and remote.member < member:
+                remote.forgotten = True
+        self._update_history()
+        here = self.members_with_file(member.rank, "lock")
+        for old in here:
+            if old >= member or any(self.directory.path.glob(f"{old.rank}-{old.generation}.*-*")):
+                continue  # slots remain while a worker has not read the message in one of them
+            if self.words[control_words.PUBLISHED] >= self.blocks:  # a restart needs the weights of one member
+                self.file(old, "published").unlink(missing_ok=True)
+            if old != here[-1] and not self.file(old, "published").exists():  # the board names the last one
+                for kind in ("draft", "words", "lock"):
+                    self.file(old, kind).unlink(missing_ok=True)
 
     def publication(self, member: Member, create: bool = False) -> Tensor:
         """Return the memory for the blocks that a member has published last. For another host it is a local copy.
@@ -328,5 +400,6 @@ class MultiHost(SharedMemory):
             self._network.stop()
         elif self._agent is not None:
             self._agent.close()
-        self._watcher.close()
+        if self._local_host is not None:
+            self._local_host.close()
         super().close()

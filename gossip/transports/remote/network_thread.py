@@ -7,7 +7,9 @@ to the training thread when its vector has arrived.
 
 from __future__ import annotations
 
+import contextlib
 import logging
+import random
 import threading
 import time
 from collections.abc import Callable
@@ -20,9 +22,10 @@ from gosgd.gossip.membership.control_words import Lanes, Words
 from gosgd.gossip.membership.member import Member, State
 from gosgd.gossip.membership.status import MemberStatus
 from gosgd.gossip.transports.remote.connection import Connection
+from gosgd.gossip.transports.remote.local_host import LocalHost
 from gosgd.gossip.transports.remote.nixl import LinkError
 from gosgd.gossip.transports.remote.remote_member import RemoteMember
-from gosgd.gossip.transports.remote.state_updates import Codec, MemberAddress, StateUpdate, words_for
+from gosgd.gossip.transports.remote.state_updates import Codec, HistoryUpdate, MemberAddress, StateUpdate, words_for
 from gosgd.gossip.transports.remote.weight_fetcher import WeightFetcher
 
 _log = logging.getLogger("gosgd")
@@ -48,6 +51,8 @@ _IMPORTANT = (control_words.STATE, control_words.FINISHED, control_words.PUBLISH
 """Words whose changes are sent at once, like announcements and acknowledgements."""
 _ERROR_S = 1.0
 _DEATHS_S = 0.25
+_HISTORY_S = 1.0
+"""Time after which the history of the job is saved again, and sent to one more member."""
 _FINAL_S = 1.0
 _AUDITORS = 8
 """Members that receive all last control words of a member that ends; the lowest of those that stay audits the mass."""
@@ -82,10 +87,10 @@ class NetworkThread(threading.Thread):
         codec: of the job's messages.
         fetcher: reads announced vectors; its agent is used only by this thread once it runs.
         address: returns the present address of this member.
-        ended: returns the last words of ended members of this host, if this member has to report them.
+        host: the members of this host, and the history of the job.
 
     Attributes:
-        members: of other hosts.
+        members: of other hosts; of those that have ended, only the newest ones of each rank.
         generations: per rank, one more than the generation of the newest member that has sent its state.
     """
 
@@ -94,13 +99,14 @@ class NetworkThread(threading.Thread):
         codec: Codec,
         fetcher: WeightFetcher,
         address: Callable[[], MemberAddress],
-        ended: Callable[[], dict[Member, Words]],
+        host: LocalHost,
     ) -> None:
         super().__init__(name="gosgd-network", daemon=True)
         self._codec = codec
         self._fetcher = fetcher
         self._current_address = address
-        self._ended = ended
+        self._host = host
+        self._history = host.history
         self._me = fetcher.me
         self._agent = fetcher.agent
         self._words = fetcher.words
@@ -113,18 +119,16 @@ class NetworkThread(threading.Thread):
         self._address: MemberAddress | None = None
         self._serial = 0
         self._reported: dict[Member, Words] = {}
-        self._active_at = self._checked_at = 0.0
+        self._replaced: dict[Member, tuple[Connection, float]] = {}
+        self._active_at = 0.0
+        self._checked_at = 0.0
+        self._shared_at = 0.0
 
     # ---- called by other threads
 
     def add_member(self, address: MemberAddress) -> None:
         """Add a member of another host."""
         self._new_addresses.append(address)
-
-    def remote(self, member: Member) -> RemoteMember:
-        """A member of another host. An unknown one has ended, because its rank has a newer member."""
-        found = self.members.get(member)
-        return found or self.members.setdefault(member, RemoteMember(member, Connection(self._agent), ended=True))
 
     def stop(self) -> None:
         """Send this member's last control words to the others, and end."""
@@ -150,6 +154,7 @@ class NetworkThread(threading.Thread):
                 pause = pause_between_rounds(quiet, self._fetcher.throughput)
         try:
             self._send_final_state()
+            self._host.save_history()
         except Exception:
             _log.exception("worker %d: its last state did not reach the other hosts", self._me.rank)
         self._agent.close()
@@ -162,6 +167,10 @@ class NetworkThread(threading.Thread):
         if now - self._checked_at > _DEATHS_S:
             self._checked_at = now
             self._report_deaths()
+            self._drop_ended(now)
+        if now - self._shared_at > _HISTORY_S:
+            self._shared_at = now
+            self._share_history()
         address = self._current_address()
         if self._address is None or replace(address, edition=self._address.edition) != self._address:
             self._address = replace(address, edition=self._address.edition + 1 if self._address else 1)
@@ -202,7 +211,7 @@ class NetworkThread(threading.Thread):
     def _mark_unreachable(self, remote: RemoteMember, reason: str) -> None:
         if remote.reachable:
             _log.warning("worker %d: worker %d is out of reach: %s", self._me.rank, remote.member.rank, reason)
-        elif not (remote.serial or self._warned) and time.monotonic() - remote.heard_at > _FIRST_ANSWER_S:
+        elif not (remote.serial or self._warned) and self._ignores_this_member(remote):
             self._warned = True
             _log.warning(
                 "worker %d: worker %d has started on another host, but does not answer: %s; expected a network of both"
@@ -213,9 +222,56 @@ class NetworkThread(threading.Thread):
             )
         remote.reachable = False
 
+    def _ignores_this_member(self, remote: RemoteMember) -> bool:
+        """Return whether a member that has never answered should have. One of a lost host makes no more steps."""
+        steps = self._history.steps_of(remote.member)
+        if remote.steps_at_first is None:
+            remote.steps_at_first = steps
+        alive = steps is None or steps != remote.steps_at_first
+        return alive and time.monotonic() - remote.heard_at > _FIRST_ANSWER_S
+
     def _disconnect(self, remote: RemoteMember, now: float, reason: str) -> None:
         self._mark_unreachable(remote, reason)
-        remote.connection.fail(now)
+        remote.connection.fail(now, silent_s=now - remote.heard_at)
+
+    # ---- members that have ended
+
+    def _drop_ended(self, now: float) -> None:
+        """Stop connecting to members that have ended, and drop those to which nothing refers any more."""
+        for member, remote in [*self.members.items()]:
+            replaced = self.generations[member.rank] > member.generation + 1
+            # While it can be reached, its last acknowledgements may still arrive.
+            if not remote.ended and self._history.has_ended(member) and (replaced or not remote.reachable):
+                remote.ended = True
+                remote.connection.fail(now)
+            if remote.ended and (remote.forgotten or not remote.serial) and not remote.connection.name:
+                del self.members[member]
+        for member, (connection, opened_at) in [*self._replaced.items()]:
+            if now - opened_at > SILENCE_S:
+                connection.close()
+                del self._replaced[member]
+
+    def _tell_replaced(self, address: MemberAddress, now: float) -> None:
+        """Send the history to a member that has returned too late, so that it ends and its host can join again."""
+        remote = self.members.get(address.member)
+        if address.member in self._replaced or (remote is not None and remote.connection.name):
+            return  # it sends its address again, until it has an answer
+        connection = Connection(self._agent)
+        self._replaced[address.member] = connection, now
+        with contextlib.suppress(LinkError):
+            connection.open(address.metadata, now)
+            connection.send(self._history_message())
+
+    # ---- the history of the job
+
+    def _history_message(self) -> bytes:
+        return self._codec.encode_history(HistoryUpdate(self._me, self._history.to_record()))
+
+    def _share_history(self) -> None:
+        """Save the history, and send it to one member. Every member also gets it when a connection is made."""
+        self._host.save_history()
+        if reached := self._reached():
+            self._try_to_send(random.choice(reached), self._history_message())
 
     # ---- messages from others
 
@@ -227,15 +283,27 @@ class NetworkThread(threading.Thread):
             except ValueError as error:
                 _log.debug("worker %d: a message is ignored: %s", self._me.rank, error)
                 continue
-            remote = self._add_or_update(content) if isinstance(content, MemberAddress) else self._apply(content, now)
+            remote = None
+            if isinstance(content, StateUpdate):
+                remote = self._apply(content, now)
+            elif isinstance(content, HistoryUpdate):
+                if not self._history.has_ended(content.sender):  # a replaced member's last steps are in no weights
+                    self._history.merge(content.record)
+            elif self._history.has_ended(content.member):
+                self._tell_replaced(content, now)
+            else:
+                remote = self._add_or_update(content)
             if remote is not None:
                 remote.heard_at = now
                 remote.connection.retry_soon()
 
     def _add_or_update(self, address: MemberAddress) -> RemoteMember | None:
-        if address.member == self._me:
+        if address.member.rank == self._me.rank or self._history.has_ended(address.member):
             return None
-        remote = self.members.setdefault(address.member, RemoteMember(address.member, Connection(self._agent), address))
+        remote = self.members.get(address.member)
+        if remote is None:
+            remote = self.members[address.member] = RemoteMember(address.member, Connection(self._agent), address)
+            self._host.save_address(address)
         if remote.address is not None and address.edition > remote.address.edition:
             changed = address.metadata != remote.address.metadata
             remote.address = address
@@ -247,16 +315,20 @@ class NetworkThread(threading.Thread):
         return remote
 
     def _apply(self, update: StateUpdate, now: float) -> RemoteMember | None:
-        if update.member == self._me or (update.member not in self.members and not update.ended):
+        remote = self.members.get(update.member)
+        if update.member == self._me or not (update.ended or (remote is not None and not remote.ended)):
             return None
-        remote = self.remote(update.member)
+        if remote is None:
+            remote = RemoteMember(update.member, Connection(self._agent), ended=True)
         if not remote.apply(update, self._me, self._lanes):
             return None
+        self.members[update.member] = remote
+        self._history.record(update.member, remote.status, update.ended)
         rank, generation = update.member
         self.generations[rank] = max(self.generations[rank], generation + 1)
         remote.answer |= remote.acknowledgements_known  # a leaving member waits for the confirmation
         if remote.ended:
-            self._try_to_send(remote, self._state_for(remote))
+            self._try_to_send(remote, self._codec.encode_update(self._state_for(remote)))
             remote.connection.fail(now)
         elif remote.connection.usable and not remote.reachable:
             remote.reachable = remote.answer = True
@@ -283,6 +355,7 @@ class NetworkThread(threading.Thread):
                 remote.connection.send(self._codec.encode_address(self._address))
                 for member, last in self._reported.items():
                     self._send(remote, self._last_state(remote, member, last, complete=False))
+                remote.connection.send(self._history_message())
             remote.last_sent, remote.answer, remote.updated_at = current, False, now
             self._send(remote, self._state_for(remote))
 
@@ -300,10 +373,10 @@ class NetworkThread(threading.Thread):
     def _send(self, remote: RemoteMember, update: StateUpdate) -> None:
         remote.connection.send(self._codec.encode_update(update))
 
-    def _try_to_send(self, remote: RemoteMember, update: StateUpdate) -> None:
+    def _try_to_send(self, remote: RemoteMember, message: bytes) -> None:
         try:
             if remote.connection.usable:
-                self._send(remote, update)
+                remote.connection.send(message)
         except LinkError as error:
             self._disconnect(remote, time.monotonic(), str(error))
 
@@ -314,20 +387,22 @@ class NetworkThread(threading.Thread):
     def _report(self, member: Member, words: Words) -> None:
         """Send the last state of a member of this host to all others; some of them receive all of its words."""
         for index, remote in enumerate(sorted(self._reached(), key=lambda one: one.member)):
-            self._try_to_send(remote, self._last_state(remote, member, words, complete=index < _AUDITORS))
+            update = self._last_state(remote, member, words, complete=index < _AUDITORS)
+            self._try_to_send(remote, self._codec.encode_update(update))
 
     def _report_deaths(self) -> None:
-        for member, words in self._ended().items():
+        ended = self._host.ended()
+        for member, words in ended.items():
             if member not in self._reported:
-                self._reported[member] = words
                 self._report(member, words)
+        self._reported = ended
 
     def _send_final_state(self) -> None:
         """Send this member's last state, and wait briefly for the confirmations."""
         expected = {}
         for remote in self._reached():
             update = self._state_for(remote)
-            self._try_to_send(remote, update)
+            self._try_to_send(remote, self._codec.encode_update(update))
             expected[remote] = update.serial
         self._report(self._me, self._words)
         deadline = time.monotonic() + _FINAL_S

@@ -46,6 +46,8 @@ class RemoteMember:
         acknowledgements_known: whether its last acknowledgements are known.
         complete: whether all its last control words are known.
         discarded: whether its vectors are no longer needed.
+        forgotten: whether the training thread no longer refers to it.
+        steps_at_first: its steps in the history of the job soon after its address arrived.
         announcements: control words that announce a message which has not been read yet, by block.
         published: number of blocks of weights that it has published.
         fetched: number of those up to the newest that has been read.
@@ -68,6 +70,8 @@ class RemoteMember:
     acknowledgements_known: bool = False
     complete: bool = False
     discarded: bool = False
+    forgotten: bool = False
+    steps_at_first: int | None = None
     announcements: dict[int, dict[int, int]] = field(default_factory=dict)
     published: int = 0
     fetched: int = 0

@@ -1,4 +1,4 @@
-"""Messages between members on different hosts: memory addresses and control words.
+"""Messages between members on different hosts: memory addresses, control words, and the history of the job.
 
 An update describes a state, not an event: a later one replaces an earlier one, so an update may be lost, repeated or
 overtaken.
@@ -19,7 +19,7 @@ from gosgd.gossip.membership.signed_records import sign, verify
 from gosgd.gossip.transports.remote.nixl import IN_HOST
 
 _TAG_BYTES = 8
-_ADDRESS, _UPDATE = b"A", b"U"
+_ADDRESS, _HISTORY, _UPDATE = b"A", b"H", b"U"
 _HEADER = struct.Struct("<QQQQ??I")
 _MAX_WORDS = 1 << 22
 
@@ -88,6 +88,13 @@ class StateUpdate(NamedTuple):
     words: Mapping[int, int]
 
 
+class HistoryUpdate(NamedTuple):
+    """What a member knows of all members so far, as `JobHistory.to_record` gives it."""
+
+    sender: Member
+    record: Mapping[str, Any]
+
+
 def words_for(rank: int, words: Words, lanes: Lanes) -> dict[int, int]:
     """The control words that concern the member on `rank`: header, announcements to it and acknowledgements.
 
@@ -118,14 +125,18 @@ class Codec:
         """A signed address: it decides where the receiver reads."""
         return self.tag + _ADDRESS + sign(self._key, "address", address.to_record())
 
+    def encode_history(self, update: HistoryUpdate) -> bytes:
+        """A signed history: it decides when the job ends, and which members are still a part of it."""
+        return self.tag + _HISTORY + sign(self._key, "history", update)
+
     def encode_update(self, update: StateUpdate) -> bytes:
         """A state update."""
         member, *flags, words = update
         numbers = struct.pack(f"<{2 * len(words)}Q", *words, *words.values())
         return self.tag + _UPDATE + _HEADER.pack(*member, *flags, len(words)) + zlib.compress(numbers, 1)
 
-    def decode(self, message: bytes) -> MemberAddress | StateUpdate:
-        """The address or the update in a message.
+    def decode(self, message: bytes) -> MemberAddress | HistoryUpdate | StateUpdate:
+        """The address, the history or the update in a message.
 
         Raises:
             ValueError: it is not a message of this job.
@@ -133,6 +144,9 @@ class Codec:
         tag, kind, content = message[:_TAG_BYTES], message[_TAG_BYTES : _TAG_BYTES + 1], message[_TAG_BYTES + 1 :]
         if tag == self.tag and kind == _ADDRESS:
             return MemberAddress.from_record(verify(self._key, "address", content))
+        if tag == self.tag and kind == _HISTORY:
+            sender, record = verify(self._key, "history", content)
+            return HistoryUpdate(Member(*sender), record)
         if tag != self.tag or kind != _UPDATE:
             raise ValueError("got a message of another job")
         try:
