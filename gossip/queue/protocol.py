@@ -100,7 +100,7 @@ class MessageQueue:
         ]
         self._known_generations = [0] * transport.capacity
         self.peer_statuses: list[MemberStatus] = []
-        self._undiscarded: list[Member] = []
+        self._undiscarded = transport.ended_predecessors()
         # Running totals, by lane.
         self._sequence = [0] * self._lanes.total
         self._sent = [0] * self._lanes.total
@@ -136,7 +136,8 @@ class MessageQueue:
         for rank, count in enumerate(counts):
             known = self._known_generations[rank]
             if rank != self.transport.me.rank and count > known:
-                *outdated, last = [self._peer(Member(rank, generation)) for generation in range(known, count)]
+                members = self.transport.members_of(rank, count)
+                *outdated, last = [self._peer(member) for member in members if member.generation >= known]
                 self._set_peers(self.peers + outdated)
                 newest.append(last)
         self._known_generations = counts
@@ -312,7 +313,7 @@ class MessageQueue:
         for peer in self.peers:
             # After most steps nothing has arrived, so this loop compares raw words and decodes nothing.
             for block, inbox in self._inboxes:
-                if (peer.pending or peer.words[inbox] != peer.seen[block]) and self.transport.reachable(peer.member):
+                if (peer.pending or peer.words[inbox] != peer.seen[block]) and self.transport.readable(peer.member):
                     merged += self._receive_all(peer)
                     self._release(peer)
                     break
