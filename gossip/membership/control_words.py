@@ -37,7 +37,7 @@ class Words(Protocol):
     def __setitem__(self, index: int, value: int, /) -> None: ...
 
 
-HEADER = 40
+HEADER = 48
 VALID = 0  # MAGIC once the member has described its model
 STATE = 1
 STEP = 2  # position in the learning-rate schedule
@@ -48,6 +48,7 @@ DIMENSION = 6  # elements of its weight vector
 FINGERPRINT = 7  # of its model
 PUBLISHING = 8  # number of blocks of weights whose publication has begun
 PUBLISHED = 9  # number of those that are complete
+FINAL_MODEL = 10  # a value of member.FinalModel
 STEP_NS = 11  # with `rho: auto`, the duration of its local steps in nanoseconds
 MESSAGE_NS = 12  # likewise, the time that it spends on a message
 LINK_INTERVAL_NS = 13  # likewise, the time between two messages of a pair that the link of its host can carry
@@ -59,6 +60,7 @@ JOB = 18  # a value of member.JobPhase
 READS_GPU = 19  # 1 if it reads messages in the GPU memory of others; final when it appears
 LOST = 20  # steps that no weights contain because all workers died; known to the member that began again
 PUBLISHED_AT = 21  # step of the job at the newest publication
+SPONSOR = 22  # one more than the rank of the member of another host that is to send it weights; 0 for none
 PUBLICATION = HEADER - 2 * (MAX_BLOCKS + 1)  # (step, mass) of every published block
 
 DRIFT_SCALE = 1 << 20

@@ -51,6 +51,16 @@ class Finish(IntEnum):
     """It leaves early, after a signal or an error."""
 
 
+class FinalModel(IntEnum):
+    """The part of a member in giving every host of an elastic job the consensus model."""
+
+    NOT_WANTED = 0
+    WANTED = 1
+    """It has made all its steps, and stays until a member of its host has the model."""
+    HELD = 2
+    """Its weights are the final model, and other hosts may read them."""
+
+
 class JobPhase(IntEnum):
     """Life cycle of a gossip job."""
 

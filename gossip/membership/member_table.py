@@ -44,6 +44,18 @@ class MemberTable(ABC):
         """Return whether two members share a host, so that each can read the other's messages after its end."""
         return True
 
+    def evaluated_here(self, member: Member) -> bool:
+        """Return whether the evaluations of this host include a member. In an elastic job each host has its own."""
+        return True
+
+    def words_known(self, member: Member) -> bool:
+        """Return whether all control words of a member are known here. Those of a lost host are not."""
+        return True
+
+    def ranks_with_unknown_words(self) -> set[int]:
+        """Return the ranks that have had a member whose control words are not known here, or no longer."""
+        return set()
+
     def status_of(self, member: Member) -> MemberStatus:
         """Return the status of a member."""
         return MemberStatus(self.open(member))

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from gosgd.gossip.membership import control_words
 from gosgd.gossip.membership.control_words import DONE, HELD, STATE, STEP, Words
-from gosgd.gossip.membership.member import Finish, JobPhase, State
+from gosgd.gossip.membership.member import FinalModel, Finish, JobPhase, State
 
 _NANOSECONDS = 1e9
 _JOINING = int(State.JOINING)
@@ -78,6 +78,17 @@ class MemberStatus:
     def job_phase(self) -> int:
         """The `JobPhase` that this member has reported."""
         return self._words[control_words.JOB]
+
+    @property
+    def final_model(self) -> int:
+        """The member's value of `FinalModel`."""
+        return self._words[control_words.FINAL_MODEL]
+
+    @property
+    def sponsor(self) -> int | None:
+        """The rank of the member of another host from which this joining member wants its weights, if any."""
+        word = self._words[control_words.SPONSOR]
+        return word - 1 if word else None
 
     @property
     def model(self) -> ModelIdentity | None:
@@ -266,6 +277,14 @@ class OwnStatus(MemberStatus):
     def set_job_phase(self, phase: JobPhase) -> None:
         """Report that the job has begun, or that this member has ended it."""
         self._words[control_words.JOB] = phase
+
+    def set_final_model(self, value: FinalModel) -> None:
+        """Set `final_model`."""
+        self._words[control_words.FINAL_MODEL] = value
+
+    def set_sponsor(self, rank: int | None) -> None:
+        """Set `sponsor`."""
+        self._words[control_words.SPONSOR] = 0 if rank is None else rank + 1
 
     def set_reads_gpu(self, reads: bool) -> None:
         """Report whether this member can read the GPU memory of others. Call it before the member appears."""

@@ -16,12 +16,14 @@ from typing import NamedTuple
 from gosgd.gossip.membership import control_words
 from gosgd.gossip.membership.control_words import MASK, Lanes, Words
 from gosgd.gossip.membership.lanes import LaneReader
-from gosgd.gossip.membership.member import Member
+from gosgd.gossip.membership.member import FinalModel, Member
 from gosgd.gossip.membership.member_table import MemberTable
 from gosgd.gossip.membership.memory_fence import load as load_fence
 from gosgd.gossip.membership.status import MemberStatus
-from gosgd.gossip.queue.mass import Ledger, share_out
+from gosgd.gossip.queue.mass import LIMIT, MINT, Ledger, share_out
 
+_MOST_MINTED_UNSEEN = 1024 * MINT
+"""Shares that members whose words are missing may have minted and passed on."""
 _Route = tuple[int, int, int]
 """Rank of a sender, rank of a receiver, and block."""
 
@@ -62,6 +64,7 @@ def balance(
     founders: int,
     same_host: Callable[[Member, Member], bool] = _always,
     blocks: int = 1,
+    unknown: Container[int] = (),
 ) -> Ledger:
     """Return the ledger of a consistent set of words.
 
@@ -74,13 +77,16 @@ def balance(
         same_host: returns whether two workers are on one host. A dead worker's message to another host is lost, and so
             is a message whose receiver died with its host before it acknowledged it.
         blocks: number of blocks that the weights are split into.
+        unknown: ranks that have had members whose words are missing. What the known members have sent to these ranks
+            and not got back counts as lost. The ledger does not balance if they have got more than these ranks can
+            have had.
     """
     lanes = Lanes(capacity, blocks)
     readers = {member: LaneReader(own, lanes) for member, own in words.items()}
     held: dict[tuple[int, int], int] = {}
     in_flight = 0
     minted = 0
-    lost = _unclaimed(words, founders)
+    lost = 0
     # Shares that were sent, but are neither received nor unread. Later messages have overwritten their traces.
     missing: Counter[_Route] = Counter()
     # The most shares that lost messages can explain. If more are missing, the ledger must not balance.
@@ -95,6 +101,8 @@ def balance(
                 continue
             received = reader.received_shares(rank, block)
             sent = _sent(readers, member, rank, block)
+            if rank in unknown and sent.receiver not in readers:
+                sent = sent._replace(unread=0)  # it may have been read
             amount += received - sent.shares
             route = (member.rank, rank, block)
             missing[rank, member.rank, block] -= received
@@ -113,7 +121,16 @@ def balance(
             held[member] = amount & MASK
         else:
             lost += amount & MASK
-    lost += sum(shares & MASK for route, shares in missing.items() if shares & MASK <= explained[route])
+    with_unknown = _unclaimed(words, founders)
+    for route, shares in missing.items():
+        if route[0] in unknown or route[1] in unknown:
+            with_unknown += shares
+        elif shares & MASK <= explained[route]:
+            lost += shares & MASK
+    if with_unknown & MASK <= LIMIT:
+        lost += with_unknown & MASK
+    elif -with_unknown & MASK <= _MOST_MINTED_UNSEEN:
+        minted += -with_unknown & MASK
     return Ledger(held, in_flight, lost, minted)
 
 
@@ -156,7 +173,7 @@ def audit(job: MemberTable, founders: int, attempts: int = 100, timeout_s: float
     """
     fence = load_fence()
     size = control_words.size(job.capacity * job.blocks)
-    ended = {member: job.open(member) for member in job.all_members() if job.dead(member)}
+    ended = {member: job.open(member) for member in job.all_members() if job.dead(member) and job.words_known(member)}
     before = _transfers(job, ended)
     deadline = time.monotonic() + timeout_s
     made = 0
@@ -168,7 +185,11 @@ def audit(job: MemberTable, founders: int, attempts: int = 100, timeout_s: float
         after = _transfers(job, ended)
         if after == before:
             alive = {member for member, own in words.items() if not MemberStatus(own).gone and not job.dead(member)}
-            return balance(ended | words, alive, job.capacity, founders, job.same_host, job.blocks)
+            words |= ended
+            # The mass of the last worker is in the final model, even if that worker has ended on its host.
+            alive |= {member for member, own in words.items() if MemberStatus(own).final_model == FinalModel.HELD}
+            unknown = job.ranks_with_unknown_words()
+            return balance(words, alive, job.capacity, founders, job.same_host, job.blocks, unknown)
         before = after
     raise TimeoutError(f"mass kept moving during {made} copies of the control words; try again")
 
@@ -188,7 +209,7 @@ def _transfers(job: MemberTable, ended: Container[Member]) -> dict[Member, _Tran
     acknowledgements = range(first_acknowledgement, control_words.size(lanes), control_words.ACKNOWLEDGEMENT_SIZE)
     found = {}
     for member in job.all_members():
-        if member not in ended:
+        if member not in ended and job.words_known(member):
             own = job.open(member)
             status = MemberStatus(own)
             found[member] = _Transfers(
