@@ -106,13 +106,16 @@ class JobView:
 
     # ---- evaluation
 
+    def _evaluated(self) -> list[Member]:
+        return [member for member in self.members() if self._table.evaluated_here(member)]
+
     def evaluates(self, member: Member, among: Container[int] | None = None) -> bool:
         """Return whether a member has to evaluate the consensus, because no lower member still trains.
 
         Args:
             among: the ranks that are able to evaluate; all by default.
         """
-        lower = [other for other in self.members() if other < member and (among is None or other.rank in among)]
+        lower = [other for other in self._evaluated() if other < member and (among is None or other.rank in among)]
         return not any(self.trains(other) for other in lower)
 
     def contributors(self) -> list[Member]:
@@ -120,7 +123,7 @@ class JobView:
 
         Workers that left early on a signal are included only if all workers did.
         """
-        members = [member for member in self.members() if self.status(member).gone or not self.dead(member)]
+        members = [member for member in self._evaluated() if self.status(member).gone or not self.dead(member)]
         stayed = [member for member in members if self.status(member).finish != Finish.WITHDRAWN]
         return stayed or members
 
@@ -128,6 +131,6 @@ class JobView:
         """Return whether all active workers that train have published their weights since this step of the job."""
         return all(
             self.status(member).published_at >= job_step
-            for member in self.members()
+            for member in self._evaluated()
             if self.status(member).state == State.ACTIVE and self.trains(member)
         )

@@ -1,6 +1,6 @@
 """Maintenance of a worker's queue, bootstrap of joining workers, restart of a job, and leaving.
 
-No function waits for another worker.
+No function that is called during training waits for another worker.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from gosgd.gossip.queue.protocol import MessageQueue
 
 _CHECK_S = 0.1
 """Time between two searches for dead peers, which need a system call for each peer."""
+_PASS_ON_S = 3.0
 _ACTIVE = int(State.ACTIVE)  # compared after every step; a look-up in an Enum takes longer than reading the state
 
 
@@ -40,12 +41,31 @@ def maintain(queue: MessageQueue, step: int) -> None:
 def bootstrap(queue: MessageQueue, step: int) -> None:
     """Send weights to joining workers that have no message yet. They do nothing until all blocks have arrived."""
     for peer in queue.peers:
-        if peer.state() == State.JOINING and peer in queue.reachable():
+        if _wants_weights(queue, peer):
             blocks = range(len(queue.masses))
             for block in [*blocks[peer.next_block :], *blocks[: peer.next_block]]:
                 _, shares = split(queue.masses[block])
                 if not queue.has_unread(peer, block) and queue.push(peer, shares, step, block):
                     peer.next_block = block + 1
+
+
+def _wants_weights(queue: MessageQueue, peer: Peer) -> bool:
+    joining = peer.state() == State.JOINING and peer in queue.reachable()
+    return joining and queue.transport.may_send_first_weights(peer.member)
+
+
+def pass_weights_on(queue: MessageQueue, step: int) -> None:
+    """Send the weights that have just arrived from another host to the joining workers of this one, before a step.
+
+    Unlike the other functions this one waits, because the slots may hold only a part of the blocks.
+    """
+    transport = queue.transport
+    deadline = time.monotonic() + _PASS_ON_S
+    while time.monotonic() < deadline and any(
+        transport.same_host(transport.me, peer.member) and _wants_weights(queue, peer) for peer in queue.peers
+    ):
+        maintain(queue, step)
+        time.sleep(0.001)
 
 
 def weights_are_lost(queue: MessageQueue) -> bool:

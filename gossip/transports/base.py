@@ -100,6 +100,10 @@ class Transport(MemberTable):
         """Return whether the messages that a member has announced to this one can be read now."""
         return self.reachable(member)
 
+    def may_send_first_weights(self, member: Member) -> bool:
+        """Return whether a joining member accepts this one as the source of its weights."""
+        return True
+
     def awaits_members(self) -> bool:
         """Return whether members of other hosts are known to exist, and may still answer for the first time."""
         return False
@@ -191,3 +195,18 @@ class Transport(MemberTable):
             place: allocates memory for the weights.
             arrived: is called by another thread when they are complete.
         """
+
+    def want_final_model(self) -> None:
+        """Ask for the consensus model of the job, if every host gets it. Call this before leaving the queue."""
+
+    def share_final_model(
+        self, weights: Tensor, is_last: bool, timeout_s: float, interrupted: Callable[[], bool]
+    ) -> bool:
+        """Return whether `weights` [D] are now the consensus model. In an elastic job one member of each host gets it.
+
+        Args:
+            is_last: whether this member has left the queue with the whole mass.
+            timeout_s: time after which members that make no progress are no longer waited for.
+            interrupted: ends the waits for other hosts, here and in `close`, when it returns True.
+        """
+        return is_last

@@ -53,6 +53,7 @@ class SharedMemory(JobMembers, Transport):
         self._host = HostSlots(self, self.me, spec)
         self._gpu = GpuSlots(self, self.me, spec, ipc) if ipc is not None else None
         self._background: threading.Thread | None = None
+        self._adding = threading.Lock()  # the network thread of `MultiHost` adds slots, too
         self._exhausted: set[SlotStorage] = set()
         try:
             mapped = map_words(self.file(self.me, "words"), self._size, create=True)
@@ -164,8 +165,12 @@ class SharedMemory(JobMembers, Transport):
         """Add a slot in the background."""
         self._add_slots(self._storage, self.slots() + 1, f"all {self.slots()} slots hold unread messages")
 
-    def _add_slots(self, storage: SlotStorage, count: int, reason: str) -> None:
+    def _add_slots(self, storage: SlotStorage, count: int, reason: str, planned: bool = False) -> None:
         """Add slots in the background: reserving and touching memory takes far longer than a step."""
+        with self._adding:
+            self._begin_adding(storage, count, reason, planned)
+
+    def _begin_adding(self, storage: SlotStorage, count: int, reason: str, planned: bool) -> None:
         if storage in self._exhausted or (self._background is not None and self._background.is_alive()):
             return
 
@@ -178,7 +183,7 @@ class SharedMemory(JobMembers, Transport):
                 _log.warning("worker %d: no further slot, messages are skipped: %s", self.me.rank, error)
 
         megabytes = (count - storage.count) * self.spec.block_size * self.spec.dtype.itemsize >> 20
-        level = logging.WARNING if count > self.spec.blocks else logging.INFO  # above one copy of the weights
+        level = logging.WARNING if count > self.spec.blocks and not planned else logging.INFO  # above one copy
         _log.log(level, "worker %d: %s; allocating %d MB for more", self.me.rank, reason, megabytes)
         self._background = threading.Thread(target=add, name="gosgd-slots", daemon=True)
         self._background.start()

@@ -18,15 +18,17 @@ from gosgd.gossip.membership import control_words
 from gosgd.gossip.membership.control_words import ON_GPU, SLOT_INDEX, Lanes, Words
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.membership.job_history import JobHistory
-from gosgd.gossip.membership.member import Member, State
+from gosgd.gossip.membership.member import FinalModel, Member, State
 from gosgd.gossip.transports.base import ReplacedError
 from gosgd.gossip.transports.cuda_driver import DriverError
 from gosgd.gossip.transports.cuda_ipc import CudaIpc
+from gosgd.gossip.transports.remote.final_model import FinalModelSharing
 from gosgd.gossip.transports.remote.local_host import LocalHost
 from gosgd.gossip.transports.remote.network_thread import ABSENCE_S, NetworkThread
-from gosgd.gossip.transports.remote.nixl import Agent, LinkError, check_installed, whole_pages
+from gosgd.gossip.transports.remote.nixl import Agent, LinkError, check_installed, use_only, whole_pages
 from gosgd.gossip.transports.remote.registrar import Registrar
 from gosgd.gossip.transports.remote.remote_member import RemoteMember, RemoteWords
+from gosgd.gossip.transports.remote.sponsor import SponsorChoice
 from gosgd.gossip.transports.remote.state_updates import Codec, MemberAddress
 from gosgd.gossip.transports.remote.weight_fetcher import WeightFetcher
 from gosgd.gossip.transports.rendezvous import Hosts
@@ -36,6 +38,8 @@ from gosgd.gossip.transports.vector_layout import VectorSpec
 _log = logging.getLogger("gosgd")
 _JOIN_S = 20.0
 """Time within which a member of another host must answer a member that joins from a new host."""
+_SLOW_STEP_S = 0.25
+"""A sponsor whose step takes longer adds slots, so that it can send all blocks after one step."""
 _FOUNDED = "founded"
 """File in the job directory of a host that has had a founder."""
 _UNREADABLE = (
@@ -69,6 +73,9 @@ class MultiHost(SharedMemory):
         buffers: int = 0,
     ) -> None:
         check_installed()
+        if hosts.interface is not None:
+            use_only(hosts.interface)
+        self._sharing: FinalModelSharing | None = None
         self._agent: Agent | None = None
         self._network: NetworkThread | None = None
         self._registrar: Registrar | None = None
@@ -80,7 +87,9 @@ class MultiHost(SharedMemory):
         self._initial: Tensor | None = None
         self._initial_requested = False
         self._registered: dict[str, int] = {}
+        self._final: Tensor | None = None
         self._answered = False
+        self._last_step = 0, 0.0
         self._metadata = b""
         codec = Codec(hosts.key)
         words = self._words[self.me]
@@ -94,7 +103,9 @@ class MultiHost(SharedMemory):
             self._buffers = self._allocate_buffers(self._agent, max(1, buffers or spec.slots))
             lanes = Lanes(self.capacity, spec.blocks)
             self._fetcher = WeightFetcher(self.me, self._agent, words, lanes, spec, self._buffers)
-            self._network = NetworkThread(codec, self._fetcher, self.address, self._local_host)
+            self._network = NetworkThread(codec, self._fetcher, self.address, self._local_host, self._serve_joining)
+            nbytes = spec.dimension * spec.dtype.itemsize
+            self._sponsor = SponsorChoice(self.me, self.status, self._local_host.living, nbytes)
             for address in self._local_host.saved_addresses():
                 self.add_member(address)
         except LinkError as error:
@@ -156,10 +167,11 @@ class MultiHost(SharedMemory):
         words = self._register("words", self._header)
         published = self._register("snapshots", self._published)
         initial = self._register("weights", self._initial)
+        final = self._register("final model", self._final)
         if not self._metadata:
             self._metadata = self._agent.metadata()
         device = self._buffers[0].get_device()
-        return MemberAddress(self.me, self._metadata, words, slots, published, initial, device)
+        return MemberAddress(self.me, self._metadata, words, slots, published, initial, device, final=final)
 
     def _register(self, name: str, memory: Tensor | None) -> int:
         """Register memory once and return its address. That is 0 without memory, or if other hosts cannot read it."""
@@ -168,7 +180,8 @@ class MultiHost(SharedMemory):
         if name not in self._registered:
             assert self._agent is not None
             try:
-                self._agent.register(memory)
+                if not self._fetcher.has_registered(memory):  # pages must not be locked twice
+                    self._agent.register(memory)
                 self._registered[name] = memory.data_ptr()
             except LinkError as error:
                 if self._network is None or not self._network.is_alive():
@@ -178,6 +191,19 @@ class MultiHost(SharedMemory):
                 self._exhausted |= {self._host, self._storage}
             self._metadata = b""
         return self._registered[name]
+
+    def _serve_joining(self, now: float) -> None:
+        """Name this member's sponsor, and prepare to be that of another one. The network thread calls this."""
+        remotes = self._remotes()
+        self._sponsor.update(remotes, now)
+        steps, stepped_at = self._last_step
+        if steps != self.status.steps_made:
+            self._last_step = self.status.steps_made, now
+        elif now - stepped_at > _SLOW_STEP_S and self.blocks > 1:
+            needed = self.blocks + 2  # two slots remain for the messages to other peers
+            named = (one.status.sponsor == self.me.rank for one in remotes if one.reachable and not one.ended)
+            if self.slots() < needed and any(named):
+                self._add_slots(self._storage, needed, "a worker joins on another host", planned=True)
 
     def _is_local(self, member: Member) -> bool:
         return member == self.me or self.file(member, "lock").exists()
@@ -303,6 +329,25 @@ class MultiHost(SharedMemory):
         """
         return self._remote(member) is not None or super().readable(member)
 
+    def is_present(self, member: Member) -> bool:
+        """Return whether a member is neither dead nor out of reach for long, even if it has left the queue."""
+        remote = self._remote(member)
+        if remote is None:
+            return not self.dead(member)
+        return not remote.ended and (remote.reachable or time.monotonic() - remote.heard_at <= ABSENCE_S)
+
+    def may_send_first_weights(self, member: Member) -> bool:
+        """Return whether a joining member is on this host, or has named this member as its sponsor."""
+        remote = self._remote(member)
+        return remote is None or remote.status.sponsor == self.me.rank
+
+    def evaluated_here(self, member: Member) -> bool:
+        """Return whether the evaluations of this host include a member.
+
+        In an elastic job they include this host only. Otherwise all weights would cross the network to every host.
+        """
+        return not self._hosts.elastic or self._remote(member) is None
+
     def awaits_members(self) -> bool:
         """Return whether members of other hosts are known to exist, and may still answer for the first time."""
         now = time.monotonic()
@@ -326,8 +371,18 @@ class MultiHost(SharedMemory):
         return self._remote(one) is None and self._remote(other) is None
 
     def auditable(self) -> bool:
-        """Return whether all control words are known here. Members of other hosts send all of them when they end."""
-        return all(one.complete for one in self._remotes() if one.serial or one.ended)
+        """Return whether every member of another host has sent all its control words, or never will."""
+        return all(one.complete or not self.is_present(one.member) for one in self._remotes() if one.serial)
+
+    def words_known(self, member: Member) -> bool:
+        """Return whether all control words of a member are known here. Those of other hosts send them at the end."""
+        remote = self._remote(member)
+        return member in self._words if remote is None else remote.complete
+
+    def ranks_with_unknown_words(self) -> set[int]:
+        """Return the ranks that have had a member whose control words are not known here, or no longer."""
+        known = {member for member in self.all_members() if self.words_known(member)}
+        return self._update_history().ranks_with_others_than(known)
 
     def link_throughput(self) -> float | None:
         """Return the bytes per second at which recent messages from other hosts have arrived, or None without any."""
@@ -370,14 +425,15 @@ class MultiHost(SharedMemory):
             if create:
                 self._published = found
             return found
-        self._fetcher.watching = True
+        self._fetcher.watching = self.evaluated_here(member)
         if remote.snapshots is None:
             raise FileNotFoundError(f"no snapshot of worker {member.rank} has arrived yet")
         return remote.snapshots
 
     def offer_initial(self, weights: Tensor) -> None:
         """Let other hosts read the initial weights of the founders."""
-        self._initial = weights
+        if not set(range(self.directory.founders)) <= set(self._hosts.local_ranks):  # the offer keeps their memory
+            self._initial = weights
         self._fetcher.wanted = None
 
     def fetch_initial(self, place: Callable[[], Tensor], arrived: Callable[[], None]) -> None:
@@ -392,8 +448,34 @@ class MultiHost(SharedMemory):
             self._initial_requested = True
             self._fetcher.wanted = place(), arrived
 
+    def want_final_model(self) -> None:
+        """Ask for the consensus model, if the job is elastic. Call this before leaving the queue."""
+        if self._hosts.elastic:
+            self.status.set_final_model(FinalModel.WANTED)
+
+    def share_final_model(
+        self, weights: Tensor, is_last: bool, timeout_s: float, interrupted: Callable[[], bool]
+    ) -> bool:
+        """Return whether `weights` [D] are now the consensus model; see `Transport.share_final_model`."""
+        if not self._hosts.elastic:
+            return is_last
+        self._sharing = FinalModelSharing(self, weights, interrupted)
+        return self._sharing.share(is_last, timeout_s)
+
+    def offer_final(self, weights: Tensor) -> None:
+        """Let other hosts read the final model."""
+        self._final = weights
+
+    def fetch_final(self, weights: Tensor, arrived: Callable[[], None]) -> None:
+        """Read the final model from any host that offers it. Another thread calls `arrived` when it is complete."""
+        self._fetcher.wants_final = True
+        self._fetcher.wanted = weights, arrived
+
     def close(self) -> None:
-        """Send the last control words to the other hosts, then release everything."""
+        """Let other hosts finish reading the final model, send them the last control words, and release everything."""
+        if self._sharing is not None:
+            self._sharing.serve()
+            self._sharing = None
         if self._registrar is not None:
             self._registrar.ended.set()
         if self._network is not None and self._network.is_alive():

@@ -17,9 +17,11 @@ from dataclasses import replace
 from functools import cache
 from operator import itemgetter
 
+import numpy as np
+
 from gosgd.gossip.membership import control_words
 from gosgd.gossip.membership.control_words import Lanes, Words
-from gosgd.gossip.membership.member import Member, State
+from gosgd.gossip.membership.member import FinalModel, Member, State
 from gosgd.gossip.membership.status import MemberStatus
 from gosgd.gossip.transports.remote.connection import Connection
 from gosgd.gossip.transports.remote.local_host import LocalHost
@@ -47,7 +49,13 @@ _BUSY_S, _IDLE_S, _IDLE_FRACTION = 0.002, 0.01, 1 / 8
 """Pause between two rounds: the shortest, the longest, and the fraction of the time since the last message."""
 _BYTES_PER_ROUND = 32 << 10
 """Bytes that may arrive between two rounds. Every round interrupts the training thread, so a slow link gets fewer."""
-_IMPORTANT = (control_words.STATE, control_words.FINISHED, control_words.PUBLISHED)
+_IMPORTANT = (
+    control_words.STATE,
+    control_words.FINISHED,
+    control_words.PUBLISHED,
+    control_words.FINAL_MODEL,
+    control_words.SPONSOR,
+)
 """Words whose changes are sent at once, like announcements and acknowledgements."""
 _ERROR_S = 1.0
 _DEATHS_S = 0.25
@@ -88,6 +96,7 @@ class NetworkThread(threading.Thread):
         fetcher: reads announced vectors; its agent is used only by this thread once it runs.
         address: returns the present address of this member.
         host: the members of this host, and the history of the job.
+        after_messages: is called with the time in every round, when the messages of the others have been applied.
 
     Attributes:
         members: of other hosts; of those that have ended, only the newest ones of each rank.
@@ -100,12 +109,14 @@ class NetworkThread(threading.Thread):
         fetcher: WeightFetcher,
         address: Callable[[], MemberAddress],
         host: LocalHost,
+        after_messages: Callable[[float], None],
     ) -> None:
         super().__init__(name="gosgd-network", daemon=True)
         self._codec = codec
         self._fetcher = fetcher
         self._current_address = address
         self._host = host
+        self._after_messages = after_messages
         self._history = host.history
         self._me = fetcher.me
         self._agent = fetcher.agent
@@ -164,6 +175,7 @@ class NetworkThread(threading.Thread):
         while self._new_addresses:
             self._add_or_update(self._new_addresses.pop())
         self._receive(now)
+        self._after_messages(now)
         if now - self._checked_at > _DEATHS_S:
             self._checked_at = now
             self._report_deaths()
@@ -185,6 +197,7 @@ class NetworkThread(threading.Thread):
                 if remote.reachable:
                     remote.unread = remote.unread and remote.may_read(self._me, self._words, self._lanes)
                     busy |= self._fetcher.fetch(remote) or remote.unread
+                    busy |= bool(address.final) and remote.status.final_model == FinalModel.WANTED
             except LinkError as error:
                 self._disconnect(remote, now, str(error))
         return busy
@@ -362,12 +375,26 @@ class NetworkThread(threading.Thread):
     def _state_for(self, remote: RemoteMember) -> StateUpdate:
         self._serial += 1
         words = words_for(remote.member.rank, self._words, self._lanes)
-        return StateUpdate(self._me, self._serial, remote.serial, False, False, words)
+        # A member that has left the queue stays for the final model, whose summary needs its part of the ledger.
+        gone = words[control_words.STATE] == State.GONE
+        holds = words[control_words.FINAL_MODEL] == FinalModel.HELD
+        complete = holds or (gone and remote in self._auditors())
+        if complete:
+            words = self._all_words(self._words) | words
+        return StateUpdate(self._me, self._serial, remote.serial, False, complete, words)
+
+    def _all_words(self, words: Words) -> dict[int, int]:
+        """Return the words that are not 0. Most lanes of a job with many free ranks have never been used."""
+        assert isinstance(words, memoryview)
+        return {int(index): words[index] for index in np.flatnonzero(np.frombuffer(words, dtype=np.uint64))}
+
+    def _auditors(self) -> list[RemoteMember]:
+        return sorted(self._reached(), key=lambda one: one.member)[:_AUDITORS]
 
     def _last_state(self, remote: RemoteMember, member: Member, words: Words, complete: bool) -> StateUpdate:
         chosen = words_for(remote.member.rank, words, self._lanes)
         if complete:
-            chosen = {index: words[index] for index in range(control_words.size(self._lanes.total))}
+            chosen = self._all_words(words) | chosen
         return StateUpdate(member, _LAST, 0, True, complete, chosen)
 
     def _send(self, remote: RemoteMember, update: StateUpdate) -> None:
@@ -386,8 +413,9 @@ class NetworkThread(threading.Thread):
 
     def _report(self, member: Member, words: Words) -> None:
         """Send the last state of a member of this host to all others; some of them receive all of its words."""
-        for index, remote in enumerate(sorted(self._reached(), key=lambda one: one.member)):
-            update = self._last_state(remote, member, words, complete=index < _AUDITORS)
+        auditors = self._auditors()
+        for remote in self._reached():
+            update = self._last_state(remote, member, words, complete=remote in auditors)
             self._try_to_send(remote, self._codec.encode_update(update))
 
     def _report_deaths(self) -> None:

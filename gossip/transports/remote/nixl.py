@@ -75,6 +75,14 @@ def _api() -> Any:
     return nixl._api
 
 
+def use_only(interface: str) -> None:
+    """Let the agents of this process listen and send on one network interface, unless the user has chosen devices."""
+    os.environ.setdefault("UCX_NET_DEVICES", interface)
+    os.environ.setdefault("UCX_TCP_BRIDGE_ENABLE", "y")  # UCX would refuse the interface if it is a bridge
+    # UCX takes containers of one machine for one host, even if they share no memory.
+    os.environ.setdefault("UCX_TLS", "^sm")
+
+
 def whole_pages(*shape: int, dtype: torch.dtype) -> Tensor:
     """A tensor in memory pages of its own: registered pages are locked, and a page must not be locked twice."""
     size = math.prod(shape) * dtype.itemsize

@@ -116,8 +116,10 @@ class RemoteMember:
             addressed = announcement.sequence > 0 and announcement.generation == me.generation
             if addressed and not announcement.taken_back and word != self.words[words[0]]:
                 self.announcements[block] = {index: update.words[index] for index in words}
+            elif not addressed and update.complete:  # the audit needs the messages to earlier members of this rank
+                self.words.update({index: update.words.get(index, 0) for index in reversed(words)})
         self.published = max(self.published, update.words[control_words.PUBLISHED])
-        self.complete = update.complete
+        self.complete = self.complete or update.complete
         self.ended = self.ended or update.ended
         return True
 

@@ -36,6 +36,7 @@ class MemberAddress:
         initial: address of the weights that founders begin with; 0 if it offers none.
         device: number of its GPU; IN_HOST if its slots lie in host memory.
         edition: grows when a field changes; of several descriptions the newest edition is valid.
+        final: address of the final model of the job; 0 if it offers none.
     """
 
     member: Member
@@ -46,6 +47,7 @@ class MemberAddress:
     initial: int = 0
     device: int = IN_HOST
     edition: int = 0
+    final: int = 0
 
     def to_record(self) -> dict[str, Any]:
         """Fields as values that JSON can hold."""

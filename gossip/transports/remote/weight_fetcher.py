@@ -23,7 +23,7 @@ _REMEMBERED_READS = 7
 
 
 class WeightFetcher:
-    """Reads announced messages, published snapshots and initial weights.
+    """Reads announced messages, published snapshots, initial weights and the final model.
 
     A message becomes visible to this member when its weights have arrived in one of the buffers. While all buffers hold
     unread messages, further ones stay with their senders. Only the network thread calls the methods.
@@ -40,6 +40,7 @@ class WeightFetcher:
         throughput: bytes per second of one read, as the median over the last messages; None before the first.
         watching: whether published weights are wanted.
         wanted: destination of the founders' initial weights, and a function to call when they have arrived.
+        wants_final: whether `wanted` is for the final model instead.
     """
 
     def __init__(
@@ -58,6 +59,7 @@ class WeightFetcher:
         self._throughputs: deque[float] = deque(maxlen=_REMEMBERED_READS)
         self.throughput: float | None = None
         self.watching = False
+        self.wants_final = False
         self.wanted: tuple[Tensor, Callable[[], None]] | None = None
 
     def fetch(self, remote: RemoteMember) -> bool:
@@ -71,11 +73,13 @@ class WeightFetcher:
             for block in [*remote.announcements]:
                 if self._fetch_message(remote, block, address.slots, address.device):
                     return True
-            if self.wanted is not None and address.initial:
+            wanted = self.wanted
+            offered = address.final if self.wants_final else address.initial
+            if wanted is not None and offered:
                 source = self._source  # every worker of its host offers the same weights
-                if source is None or not (source.reachable and source.connection.reading):
+                if source is None or source.ended or not (source.reachable and source.connection.reading):
                     self._source = remote
-                    self._fetch_initial(remote, address.initial, *self.wanted)
+                    self._fetch_whole(remote, offered, *wanted)
             elif self.watching and address.published and remote.published > remote.fetched:
                 self._fetch_snapshot(remote, address.published, address.words)
         return remote.connection.reading
@@ -121,7 +125,11 @@ class WeightFetcher:
         sequence = LaneReader(user.words, self.lanes).announcement(self.me.rank, block).sequence
         return user.discarded or LaneReader(self.words, self.lanes).has_acknowledged(user.member, block, sequence)
 
-    def _fetch_initial(self, remote: RemoteMember, address: int, vector: Tensor, arrived: Callable[[], None]) -> None:
+    def has_registered(self, vector: Tensor) -> bool:
+        """Return whether whole weights have been read into this memory."""
+        return vector is self._registered
+
+    def _fetch_whole(self, remote: RemoteMember, address: int, vector: Tensor, arrived: Callable[[], None]) -> None:
         if vector is not self._registered:
             self.agent.register(vector)
             self._registered = vector
