@@ -25,6 +25,7 @@ from gosgd.gossip.device_assignment import find_accelerators, own_device
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.membership.signed_records import SECRET, job_key
 from gosgd.gossip.sharded_replicas import Shard
+from gosgd.gossip.transports.relayed_store import supervised_hosts
 from gosgd.gossip.transports.rendezvous import Hosts, group_by_host, interface
 
 JOB = "GOSGD_JOB"
@@ -85,9 +86,10 @@ class Job:
         local_rank, replicas = _integer("LOCAL_RANK", rank) // count, workers // count
         if JOB in os.environ:
             directory = JobDirectory.open(os.environ[JOB])
+            relayed = supervised_hosts(directory, rank // count, shard.index if shard else 0)
             if shard and shard.index:
                 directory = directory.of_shard(shard.index)
-            return cls(rank // count, replicas, local_rank, directory, supervised=True, shard=shard)
+            return cls(rank // count, replicas, local_rank, directory, supervised=True, hosts=relayed, shard=shard)
         if replicas == 1:
             if "WORLD_SIZE" not in os.environ and dist.is_initialized() and dist.get_world_size() > 1:
                 raise UserError(
@@ -133,7 +135,7 @@ class Job:
             name: prefix of the keys.
             own_replica: whether only the processes of this worker use it, which are on one host.
         """
-        if self.hosts is None or own_replica:  # torchrun's store may be on another host, which may fail
+        if self.hosts is None or self.supervised or own_replica:  # torchrun's store may be on a host that fails
             # One file for each name: a process that is killed while it writes leaves a file that blocks its readers.
             folder = Path(os.environ.get(REPLICA) or self.directory.of_all_shards().path)
             path = folder / f"store-{name}"

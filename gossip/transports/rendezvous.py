@@ -77,8 +77,16 @@ class Hosts:
         From now on restarted workers find this job.
         """
         earlier = int(self.store.add(f"{self.prefix}/lives/{rank}", 1)) - 1
-        Records(self.store, self.key).put(_running(self.prefix), self.prefix)
+        self.mark_running()
         return earlier
+
+    def mark_running(self) -> None:
+        """Let workers that torchrun restarts find this job."""
+        Records(self.store, self.key).put(_running(self.prefix), self.prefix)
+
+    def skip_generations(self, rank: int, first: int) -> None:
+        """Give the next member on `rank` at least the generation `first`, because other hosts have used the rank."""
+        self.store.add(f"{self.prefix}/lives/{rank}", max(0, first - self.generation_count(rank)))
 
     def generation_count(self, rank: int) -> int:
         """Number of members that there have been on a rank so far."""

@@ -75,7 +75,7 @@ def shard_processes(
             SUPERVISOR: str(os.getpid()),
             _SHARD: f"{index} {count} {start}",
         }
-        environment[JOB if job.hosts is None else REPLICA] = str(job.directory.path)
+        environment[JOB if job.hosts is None or job.supervised else REPLICA] = str(job.directory.path)
         processes.append(subprocess.Popen([*command, *overrides], env=environment))
     ending = threading.Event()
     for index, process in enumerate(processes, 1):
@@ -93,7 +93,7 @@ def shard_processes(
         for process in processes:
             process.kill()
             process.wait()
-        if job.hosts is not None:
+        if job.hosts is not None and not job.supervised:
             remove_stale()  # the directories of the other shards
 
 

@@ -124,7 +124,7 @@ def test_an_unreadable_address_hides_no_other_one(hosts, monkeypatch, caplog):
     monkeypatch.setattr("gosgd.gossip.transports.remote.registrar._RECORD_S", 0.2)
     store = torch.distributed.HashStore()
     store.add("job/lives/0", 1)
-    store.set("job/member/0/0", "nonsense")
+    store.set("job/member/0", "nonsense")
     job = Hosts(store, KEY, "job", ((0,), (1,)), (0,))
     there = hosts(1, hosts=job)
     there.appear()

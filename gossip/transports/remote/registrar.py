@@ -1,4 +1,4 @@
-"""Exchange of member addresses through torchrun's store."""
+"""Exchange of member addresses through the store of a job."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Registrar(threading.Thread):
     """Publishes a member's address, and looks for those of the others until it has found one for every rank.
 
     Two members know each other as soon as one of them has found the other. Members that know each other no longer need
-    the store.
+    the store. In an elastic job the search never ends, because two ranks may get new members at the same time.
 
     Args:
         hosts: of the job.
@@ -41,15 +41,16 @@ class Registrar(threading.Thread):
         super().__init__(name="gosgd-registrar", daemon=True)
         self._hosts, self._address, self._add_member = hosts, address, add_member
         self._missing = set(range(capacity)) - {address.member.rank}
+        self._found: dict[int, int] = {}
         self.ended = threading.Event()
 
     def run(self) -> None:
         """Look for addresses until `ended` is set or the store is lost."""
         hosts = Hosts(_clone(self._hosts.store), self._hosts.key, self._hosts.prefix, (), ())
-        rank, generation = self._address.member
+        rank = self._address.member.rank
         pause = _FIRST_PAUSE_S
         try:
-            hosts.put(f"member/{rank}/{generation}", self._address.to_record())
+            hosts.put(f"member/{rank}", self._address.to_record())
             while not self.ended.wait(pause):
                 for other in sorted(self._missing):
                     self._look(hosts, other)
@@ -68,14 +69,19 @@ class Registrar(threading.Thread):
     def _look(self, hosts: Hosts, rank: int) -> None:
         """Introduce the newest member on a rank, if it has published its address."""
         lives = hosts.generation_count(rank)
-        if lives and hosts.has(name := f"member/{rank}/{lives - 1}"):
+        if lives <= self._found.get(rank, 0) or not hosts.has(f"member/{rank}"):
+            return
+        try:
+            address = MemberAddress.from_record(hosts.get(f"member/{rank}", _RECORD_S))
+        except (TimeoutError, ValueError) as error:  # one unreadable record must not hide the others
+            _log.warning("worker %d: the address of worker %d is ignored: %s", self._address.member.rank, rank, error)
+        else:
+            if address.member.generation < lives - 1:  # the newest member is still starting
+                return
+            self._add_member(address)
+        self._found[rank] = lives
+        if not self._hosts.elastic:
             self._missing.discard(rank)
-            try:
-                self._add_member(MemberAddress.from_record(hosts.get(name, _RECORD_S)))
-            except (TimeoutError, ValueError) as error:  # one unreadable record must not hide the others
-                _log.warning(
-                    "worker %d: the address of worker %d is ignored: %s", self._address.member.rank, rank, error
-                )
 
 
 def _clone(store: Store) -> Store:
