@@ -2,11 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 from gosgd.configs.errors import UserError
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.launch.job.job_spec import JobSpec
+
+
+class Placement(NamedTuple):
+    """Where on its host a worker runs.
+
+    Attributes:
+        environment: `LOCAL_RANK`, and other variables that choose its devices.
+        processors: on which it may run; without any, those of the supervisor.
+    """
+
+    environment: Mapping[str, str]
+    processors: Sequence[int] = ()
 
 
 class JobMembership:
@@ -20,6 +33,7 @@ class JobMembership:
     Attributes:
         ranks: ranks of this launcher's workers, which are known after `enter`.
         servers: number of server processes that this launcher runs.
+        shown_workers: number of workers whose steps the progress bar shows.
     """
 
     def __init__(self, plan: JobSpec, running: JobDirectory | None = None, added: int = 0) -> None:
@@ -29,6 +43,7 @@ class JobMembership:
         self._job: JobDirectory | None = None
         self.ranks: Sequence[int] = range(plan.workers) if running is None else []
         self.servers = plan.supervision.servers if running is None else 0
+        self.shown_workers = plan.workers
 
     def enter(self) -> JobDirectory:
         """Create the shared-memory directory and the run directory, or reserve ranks in the running job.
@@ -61,6 +76,14 @@ class JobMembership:
                 f" ranks ({self._plan.setting('max_workers')}) {len(job.ranks_in_use()) - len(ranks)} are taken"
             )
         return ranks
+
+    def placement(self, rank: int) -> Placement:
+        """Return where the worker with one of this launcher's ranks runs."""
+        return Placement({"LOCAL_RANK": str(rank)})
+
+    def news(self) -> list[str]:
+        """Return lines for the user about the rest of the job. This is called about twenty times a second."""
+        return []
 
     def leave(self) -> list[int]:
         """Leave the job after this launcher's workers have ended. The last launcher removes the shared memory.

@@ -12,6 +12,7 @@ from gosgd.configs.atomic_files import write_atomically
 from gosgd.gossip.job import JOB
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.launch.job.fork_server import ForkServer, ProcessSpec
+from gosgd.launch.job.job_membership import Placement
 from gosgd.launch.job.job_spec import Command, Fallback, JobSpec
 from gosgd.launch.job.restart_policy import RestartPolicy
 from gosgd.launch.process_setup import GRACE, SUPERVISOR
@@ -65,6 +66,7 @@ class WorkerProcess:
         plan: the job.
         job: shared-memory directory of the job.
         fork_server: starts the processes.
+        placement: of a worker on its host. By default its local rank is its rank.
 
     Attributes:
         name: used in messages.
@@ -76,8 +78,16 @@ class WorkerProcess:
         fallback: the change of the command since an earlier failure, if any.
     """
 
-    def __init__(self, rank: int | None, plan: JobSpec, job: JobDirectory, fork_server: ForkServer) -> None:
+    def __init__(
+        self,
+        rank: int | None,
+        plan: JobSpec,
+        job: JobDirectory,
+        fork_server: ForkServer,
+        placement: Placement | None = None,
+    ) -> None:
         self.rank = rank
+        self._placement = placement or Placement({})
         self._plan = plan
         self._job = job
         self._fork_server = fork_server
@@ -114,6 +124,9 @@ class WorkerProcess:
         module, arguments = self._command()
         spec = ProcessSpec(f"gosgd-{name}", module, arguments, self._environment(), self.logs.stdout, self.logs.stderr)
         self.pid = self._fork_server.start(spec)
+        if self._placement.processors:
+            with contextlib.suppress(ProcessLookupError):
+                os.sched_setaffinity(self.pid, self._placement.processors)
         self.restart_policy.started(time.monotonic())
         with contextlib.suppress(OSError):  # the job continues on a full disk
             path = directory.pid_file(self.rank)
@@ -137,7 +150,7 @@ class WorkerProcess:
             environment["RANK"] = str(self.rank)
             environment["LOCAL_RANK"] = str(self.rank)
             environment["WORLD_SIZE"] = str(self._plan.workers)
-        return environment
+        return {**environment, **self._placement.environment}
 
     def poll(self) -> int | None:
         """Return the exit code if the process has ended, negative for a signal, and end its loader processes."""

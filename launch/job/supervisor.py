@@ -149,7 +149,7 @@ class Supervisor:
         # Servers come last: if one fails and a worker fails as a result, one poll finds both.
         self._processes = [*self._workers, *servers]
         self._callback.prepare(self._job)
-        with Progress(self.plan, self._job) as self._progress:
+        with Progress(self.plan, self._job, self._membership.shown_workers) as self._progress:
             try:
                 self._watch()
             except Exception:
@@ -161,12 +161,15 @@ class Supervisor:
             return self._progress.step()
 
     def _process(self, rank: int | None) -> WorkerProcess:
-        return WorkerProcess(rank, self.plan, self._job, self._fork_server)
+        placement = None if rank is None else self._membership.placement(rank)
+        return WorkerProcess(rank, self.plan, self._job, self._fork_server, placement)
 
     # ---- while the job runs
 
     def _watch(self) -> None:
         while not self._has_ended():
+            for line in self._membership.news():
+                self._progress.say(line)
             self._start_due_processes()
             if self.interrupted:
                 self._let_workers_save()

@@ -2,6 +2,7 @@
 
 Under `gosgd train` the launcher has prepared the run directory, and the configuration is its `config.resolved.yaml`.
 Under torchrun rank 0 checks and prepares the job, and writes the result to `verdict.json` for the other ranks.
+If the method survives the loss of a worker, torchrun's children then start a supervisor instead of training themselves.
 """
 
 from __future__ import annotations
@@ -26,13 +27,23 @@ from gosgd.gossip.membership.job_view import JobView
 from gosgd.gossip.queue.joining_and_leaving import JobOverError
 from gosgd.gossip.recovery import DivergedError
 from gosgd.launch.argument_parser import NOT_RESUMED
-from gosgd.launch.errors import DONE, FAILED, INVALID_INPUT, UNSAVED, convert_path_errors, say
+from gosgd.launch.errors import DONE, FAILED, INVALID_INPUT, UNSAVED, convert_path_errors, report, say
 from gosgd.launch.job.config_agreement import check_proposal, propose_plan
+from gosgd.launch.job.fork_server import ForkServer
+from gosgd.launch.job.hosts.log_echo import LogEcho
+from gosgd.launch.job.hosts.torchrun_node import (
+    is_child_of_torchrun,
+    is_first_of_node,
+    supervise_node,
+    wait_for_supervisor,
+)
 from gosgd.launch.job.plan import Plan, make_plan
 from gosgd.launch.job.progress import Progress, format_summary
 from gosgd.launch.job.shard_processes import shard_processes
-from gosgd.launch.load_config import read, run_folder
+from gosgd.launch.job.supervisor import Supervisor
+from gosgd.launch.load_config import read, run_folder, supervision_of
 from gosgd.launch.process_setup import exit_on_signals
+from gosgd.launch.stored_settings import assignment
 from gosgd.trainers.config import Run
 from gosgd.trainers.run_directory import RESOLVED, RunDirectory
 from gosgd.trainers.trainer import Worker
@@ -44,6 +55,13 @@ _REFUSAL_S = 10.0
 def train_worker(config: str, overrides: Sequence[str], resume: str) -> int:
     """Train as the worker described by the environment. Returns the exit code; only defects raise."""
     logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s", level=logging.INFO, stream=sys.stderr)
+    if not (is_child_of_torchrun() and is_first_of_node()):
+        return _train_in_job(config, overrides, resume, None)
+    with ForkServer() as fork_server:  # before the store's threads and the user's modules
+        return _train_in_job(config, overrides, resume, fork_server)
+
+
+def _train_in_job(config: str, overrides: Sequence[str], resume: str, fork_server: ForkServer | None) -> int:
     try:
         with convert_path_errors():
             job = Job.from_environment()
@@ -55,8 +73,8 @@ def train_worker(config: str, overrides: Sequence[str], resume: str) -> int:
             run = load(config, overrides, Run).config
             return _train(run, RunDirectory(Path(config).parent), job, resume != NOT_RESUMED, overrides)[0]
         if job.rank:
-            return _train_as_other_rank(job, config, overrides)
-        return _train_as_rank_0(job, config, overrides, resume)
+            return _train_as_other_rank(job, config, overrides, fork_server)
+        return _train_as_rank_0(job, config, overrides, resume, fork_server)
     except BaseException:
         job.abort()
         raise
@@ -94,7 +112,9 @@ def _train(
     return UNSAVED if unsaved else DONE, completed
 
 
-def _train_as_rank_0(job: Job, config: str, overrides: Sequence[str], resume: str) -> int:
+def _train_as_rank_0(
+    job: Job, config: str, overrides: Sequence[str], resume: str, fork_server: ForkServer | None = None
+) -> int:
     """Check and prepare the job, train, and print the results when all workers have ended."""
     log = os.environ.get("TORCHELASTIC_ERROR_FILE")
     # torchrun also restarts the workers after a mistake of the user. Without this file, the second start would continue
@@ -139,6 +159,10 @@ def _train_as_rank_0(job: Job, config: str, overrides: Sequence[str], resume: st
         refused.unlink(missing_ok=True)  # later starts continue this run
     view = JobView.open(job.directory)
     _write_verdict(job, {"directory": str(plan.directory.path.absolute()), "resume": plan.resume})
+    if fork_server is not None:
+        if plan.supervision.survives_any_loss:
+            return _supervise(plan, job, fork_server)
+        fork_server.close()
     job = dataclasses.replace(job, server=("-m", "gosgd.launch.job.server_main", str(plan.directory.path.absolute())))
     here = plan.supervision.members_on_first_host(len(job.local_ranks), plan.workers)
     with Progress(plan, job.directory, here).in_background():
@@ -152,7 +176,7 @@ def _train_as_rank_0(job: Job, config: str, overrides: Sequence[str], resume: st
     return code
 
 
-def _train_as_other_rank(job: Job, config: str, overrides: Sequence[str]) -> int:
+def _train_as_other_rank(job: Job, config: str, overrides: Sequence[str], fork_server: ForkServer | None) -> int:
     """Wait for the verdict of rank 0, then train."""
     path = job.directory.path / _VERDICT
     if job.hosts is not None and job.rank == min(job.local_ranks):
@@ -169,7 +193,27 @@ def _train_as_other_rank(job: Job, config: str, overrides: Sequence[str]) -> int
         (job.directory.path / f"refused-{job.rank}").touch(mode=0o600)
         return INVALID_INPUT
     directory = RunDirectory(verdict["directory"])
-    return _train(load(directory.resolved, [], Run).config, directory, job, verdict["resume"])[0]
+    loaded = load(directory.resolved, [assignment("run.dir", str(directory.path))], Run)
+    if is_child_of_torchrun() and supervision_of(loaded).survives_any_loss:
+        if fork_server is None:
+            return wait_for_supervisor(job)
+        try:
+            with convert_path_errors():
+                plan = make_plan(loaded, str(directory.path), here=len(job.local_ranks), job=job.directory)
+        except UserError as error:
+            return report(error)
+        return _supervise(dataclasses.replace(plan, resume=verdict["resume"]), job, fork_server)
+    if fork_server is not None:
+        fork_server.close()
+    return _train(loaded.config, directory, job, verdict["resume"])[0]
+
+
+def _supervise(plan: Plan, job: Job, fork_server: ForkServer) -> int:
+    """Run the workers of this node. Their output appears where it would if torchrun had started them."""
+    echo = LogEcho(everything=True)
+    code = supervise_node(plan, job, lambda spec, membership: Supervisor(spec, fork_server, echo, membership).run())
+    echo.finish()  # with the lines of workers that have saved after a signal
+    return code
 
 
 def _write_verdict(job: Job, verdict: dict[str, Any]) -> None:

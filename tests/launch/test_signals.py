@@ -5,6 +5,7 @@ import json
 import os
 import re
 import signal
+from pathlib import Path
 
 from launching import (
     PARTS,
@@ -161,18 +162,21 @@ def test_a_worker_that_does_not_leave_in_time_is_killed_and_named(job):
     assert job_directories() == []
 
 
-def test_workers_under_torchrun_save_and_exit_0(job):
+def test_workers_under_torchrun_are_restarted_alone_and_save_and_exit_0(job):
     """The workers do not wait for each other. The signal goes to them, because torchrun does not handle SIGUSR2."""
     (job / "slowly").touch()
     with start_torchrun(job, "-m", "gosgd", "train", "own.yaml", "train.steps=1500", f"run.dir={job}/run") as process:
         try:
             until(lambda: steps_made(0) > 20 and steps_made(1) > 20)
+            os.kill(pid_of(job, 0), signal.SIGKILL)
+            until(lambda: steps_made(0, generation=1) > 20)
             first = pid_of(job, 0)
             os.kill(first, signal.SIGUSR2)
             until(lambda: first not in processes(job))
             before = steps_made(1)
             until(lambda: steps_made(1) > before)
-            os.kill(pid_of(job, 1), signal.SIGUSR2)
+            children = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split()
+            os.kill(int(children[-1]), signal.SIGUSR2)  # it passes the signal on to the supervisor
             out, err = process.communicate()
         finally:
             process.kill()

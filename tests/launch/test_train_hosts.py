@@ -276,10 +276,12 @@ def test_the_loss_of_the_stores_host_stops_new_joins_only_and_the_others_say_so(
     views = until(hosts.views)
     until(lambda: steps(views, 1) > 20)
     hosts.kill(0)
-    lost = rf"the store at 127\.0\.0\.1:{hosts.port} is lost: no worker can join any more, training continues"
+    lost = rf"the store at 127\.0\.0\.1:{hosts.port} is lost \(.*\): training continues, and no host can join"
     until(lambda: re.search(lost, hosts.errors(1)) and "worker 0 is out of reach" in hosts.errors(1))
     done = steps(views, 1)
     until(lambda: steps(views, 1) > done + 20)
+    os.kill(pid_of(job, 1), signal.SIGKILL)
+    until(lambda: "worker 1 was killed by SIGKILL; restart 1 of 3" in hosts.errors(1) and views[1].board[1] == 2)
 
 
 HIDDEN = "import sys; sys.modules['nixl'] = None"

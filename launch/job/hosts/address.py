@@ -1,0 +1,49 @@
+"""The address of a job, at which one process serves torch's store."""
+
+from __future__ import annotations
+
+import re
+from typing import NamedTuple
+
+from gosgd.configs.errors import UserError
+
+_FORM = re.compile(r"(?:\[(?P<bracketed>[\w:.%]+)\]|(?P<plain>[\w.-]+)):(?P<port>[0-9]{1,5})")
+_ALL_INTERFACES = re.compile(r"[0.:]+")
+
+
+class Address(NamedTuple):
+    """A name or an IP address, and a TCP port."""
+
+    host: str
+    port: int
+
+    @classmethod
+    def parse(cls, text: str, option: str) -> Address:
+        """Read `HOST:PORT`, or `[HOST]:PORT` for IPv6.
+
+        Args:
+            option: of the command line, for messages.
+
+        Raises:
+            UserError: the text has another form, or does not name one host.
+        """
+        match = _FORM.fullmatch(text)
+        if match is None or not 0 < int(match["port"]) < 1 << 16:
+            raise UserError(
+                f"{option}: got {text}, expected HOST:PORT with a port from 1 to 65535, as in 10.0.0.1:29400"
+            )
+        host = match["bracketed"] or match["plain"]
+        if _ALL_INTERFACES.fullmatch(host):
+            raise UserError(
+                f"{option}: got {text}, which stands for all networks; expected the address under which the other hosts"
+                " reach this one (ip -brief address lists them)"
+            )
+        return cls(host, int(match["port"]))
+
+    def __str__(self) -> str:
+        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
+
+def is_address(text: str) -> bool:
+    """Return whether a text has the form HOST:PORT."""
+    return _FORM.fullmatch(text) is not None

@@ -1,0 +1,116 @@
+"""Serves torch's `TCPStore` at one address, and uses it with time limits."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import errno
+import socket
+import threading
+from collections.abc import Callable
+from concurrent import futures
+from datetime import timedelta
+from pathlib import Path
+from typing import TypeVar
+
+import torch
+from torch._C._distributed_c10d import Store, TCPStore
+
+from gosgd.configs.errors import UserError
+from gosgd.launch.job.hosts.address import Address
+
+CONNECT_S = 2.0
+"""Time in which the host of the store must accept a connection."""
+_ANSWER_S = 10.0
+_ONLY_FATAL_ERRORS = 3
+
+Result = TypeVar("Result")
+
+
+class StoreLostError(Exception):
+    """The store cannot be reached, or does not answer. The text is the reason."""
+
+
+class AddressTakenError(UserError):
+    """An address belongs to another host, or another process listens at it."""
+
+
+def serve(address: Address) -> Store:
+    """Serve a store in a thread, as long as the returned object exists. It listens at this address only.
+
+    Raises:
+        AddressTakenError: another host or another process has the address.
+        UserError: the name is unknown, or the port is not permitted.
+    """
+    _silence_c10d()
+    try:
+        family, *_, place = socket.getaddrinfo(*address, type=socket.SOCK_STREAM)[0]
+        listener = socket.create_server(place, family=family)
+    except (OSError, UnicodeError) as error:
+        number = getattr(error, "errno", None)
+        if number == errno.EADDRINUSE:
+            raise AddressTakenError(f"got {address}, whose port is in use; expected a free port") from None
+        if number == errno.EADDRNOTAVAIL:
+            raise AddressTakenError(f"got {address}, expected an address of this host (ip -brief address)") from None
+        raise UserError(f"got {address}, at which this host cannot listen ({_reason(error)})") from None
+    # Given only a port, the store would listen on all interfaces.
+    return TCPStore(str(place[0]), address.port, is_master=True, master_listen_fd=listener.detach())
+
+
+class StoreClient:
+    """A connection to a store, which is opened again after it has failed."""
+
+    def __init__(self, address: Address) -> None:
+        _silence_c10d()
+        self.address = address
+        self._store: Store | None = None
+
+    def use(self, operations: Callable[[Store], Result]) -> Result:
+        """Call a function with the store, and return its result.
+
+        Most operations of `TCPStore` have no time limit: after a cut link they wait for many minutes. Therefore the
+        function runs in a thread of its own, which is left behind with its connection if it does not return.
+
+        Raises:
+            StoreLostError: there is no connection, or no answer in time.
+        """
+        connection, self._store = self._store, None
+        outcome: futures.Future[tuple[Store, Result]] = futures.Future()
+
+        def run() -> None:
+            try:
+                store = self._connect() if connection is None else connection
+                outcome.set_result((store, operations(store)))
+            except Exception as error:
+                outcome.set_exception(error)
+
+        threading.Thread(target=run, name="gosgd-store", daemon=True).start()
+        try:
+            self._store, result = outcome.result(_ANSWER_S)
+        except futures.TimeoutError:
+            raise StoreLostError(f"no answer within {_ANSWER_S:.0f} s") from None
+        except RuntimeError as error:  # torch's errors of the network and of the store
+            raise StoreLostError("the connection has failed") from error
+        return result
+
+    def _connect(self) -> Store:
+        try:  # torch would try again and again, and not tell the reason
+            with socket.create_connection(self.address, CONNECT_S) as probe:
+                host = probe.getpeername()[0]
+        except (OSError, UnicodeError) as error:
+            raise StoreLostError(_reason(error)) from None
+        return TCPStore(host, self.address.port, timeout=timedelta(seconds=CONNECT_S))
+
+
+def _reason(error: Exception) -> str:
+    return str(getattr(error, "strerror", None) or error).partition(" (while")[0].lower()
+
+
+def _silence_c10d() -> None:
+    """Hide the C++ stack traces that torch prints for every failed connection; the launcher reports it in one line.
+
+    This has the effect of TORCH_CPP_LOG_LEVEL, which torch reads only at its import and which workers would inherit.
+    """
+    with contextlib.suppress(OSError, ValueError):  # a build without this library or this variable
+        library = ctypes.CDLL(str(Path(torch.__file__).parent / "lib" / "libc10.so"))
+        ctypes.c_int.in_dll(library, "FLAGS_caffe2_log_level").value = _ONLY_FATAL_ERRORS
