@@ -46,6 +46,7 @@ def pytest_configure(config):
             compileall.compile_dir(HERE.parent / folder, quiet=1)
         place = tempfile.mkdtemp(prefix="tests-", dir=tempfile.gettempdir())
         os.environ["TMPDIR"] = place
+        os.environ["GOSGD_CACHE_DIR"] = place
         config.add_cleanup(lambda: shutil.rmtree(place, ignore_errors=True))
 
 

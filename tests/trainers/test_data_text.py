@@ -97,7 +97,7 @@ def test_the_text_files_of_a_folder_are_joined_in_order_without_those_of_runs(tm
         (tmp_path / name).parent.mkdir(exist_ok=True, parents=True)
         (tmp_path / name).write_bytes(content * 50)
     inputs = whole(built(name="text", path=str(tmp_path), context=5, test_fraction=0.2).train_eval_batches())[0]
-    assert bytes(dict.fromkeys(inputs.flatten().tolist())) == b"132"
+    assert bytes(dict.fromkeys(inputs.flatten().tolist())) == b"1\n32"
 
 
 @pytest.mark.parametrize(

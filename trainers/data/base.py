@@ -216,6 +216,8 @@ class Data(ABC):
     """Task that trains on this data by default; None if the configuration must name one."""
     bytes_per_token: float | None = None
     """Mean length of a token in a text; None if unknown."""
+    tokenizer: Any = None
+    """Tokenizer of transformers that has made the token ids; None if there is none, or if it is unknown."""
     summary: str | None = None
     """One line that says what was read from the user's files and what was skipped; the launcher prints it once."""
     warnings: Sequence[str] = ()

@@ -15,6 +15,9 @@ Batch = Any
 The first dimension of every tensor is the samples.
 """
 
+IGNORED = -100
+"""Target that the loss and the metrics leave out, as in torch's cross-entropy."""
+
 
 def inputs_of(batch: Batch) -> Any:
     """Inputs of a batch: a tensor, several tensors, or all tensors but the labels by name."""

@@ -1,82 +1,239 @@
-"""Text as bytes: a file, a folder, or the source files of the Python standard library."""
+"""Corpora of text or conversations: local files, a data set on the Hub, or Python's standard library."""
 
 from __future__ import annotations
 
-import os
+import codecs
+import dataclasses
 import sys
 import sysconfig
-from collections.abc import Iterator
 from pathlib import Path
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import numpy as np
+from pydantic import field_validator
 
 from gosgd.configs.errors import UserError
 from gosgd.configs.schema_base import Field
-from gosgd.trainers.data.base import DATA
-from gosgd.trainers.data.token_sequences import NextTokenConfig, NextTokenData, Tokens, map_file, read_parts
+from gosgd.trainers import hub
+from gosgd.trainers import tokenizer as tokenizers
+from gosgd.trainers.data.base import DATA, Data
+from gosgd.trainers.data.conversations import ConversationData, Conversations
+from gosgd.trainers.data.corpus import cache, local_files
+from gosgd.trainers.data.corpus.decoding import CorpusFile, format_by_name, suffix_of
+from gosgd.trainers.data.corpus.hub_dataset import HubSplit
+from gosgd.trainers.data.corpus.local_files import HELD_OUT_SPLITS, LocalFiles
+from gosgd.trainers.data.corpus.reading import Account, Format, ReadOptions
+from gosgd.trainers.data.corpus.tokenizing import arrays_of
+from gosgd.trainers.data.summary_line import counted
+from gosgd.trainers.data.text_sequences import TextData
+from gosgd.trainers.data.token_sequences import NextTokenConfig, map_file
+from gosgd.trainers.tokenizer import BYTES, Tokenizer
 
-# Each worker has its own copy of the text of a folder, while a file is memory-mapped.
-_LARGEST_FOLDER = 2**30
-_RUN = "config.resolved.yaml"
-"""File that every run directory contains."""
+_TEXT_CONTEXT = 512
+_CHAT_CONTEXT = 2048
+_LEAST_BATCHES = 8
+"""With `context: null`, a small corpus has so many batches, so that several workers can divide it."""
+
+Source = LocalFiles | HubSplit
 
 
 class TextConfig(NextTokenConfig):
-    """Options of text; each byte is a token."""
+    """Options of a corpus of text or conversations."""
 
     name: Literal["text"] = "text"
     path: str | None = Field(
         default=None,
         min_length=1,
-        description="file, or folder whose text files are joined in the order of their paths, without hidden files and"
-        " run directories; null: modules of the Python standard library, which differ slightly between Python versions",
+        description="file, folder or pattern of text, JSON Lines, Parquet or CSV, or a data set on the Hub; null:"
+        " modules of the Python standard library, which differ slightly between Python versions",
     )
+    column: str | None = Field(
+        default=None, min_length=1, description="column with the text or the chat; null: `text`, else `messages`"
+    )
+    tokenizer: str | None = Field(
+        default=None,
+        min_length=1,
+        description="name on the Hub, folder, tokenizer.json or `bytes`; null: that of a pretrained model, else bytes",
+    )
+    context: int | None = Field(  # type: ignore[assignment]
+        default=128,
+        ge=1,
+        description="tokens in a sequence; null: 512 for text and 2048 for chats, or fewer if the tokenizer's model or"
+        " a small corpus needs it",
+    )
+    separator: str | None = Field(
+        default=None,
+        description="text between documents; null: the tokenizer's end token, and for bytes a line feed unless the"
+        " document ends with one",
+    )
+    chat_template: str | None = Field(
+        default=None, min_length=1, description="Jinja file that formats chats; null: the tokenizer's template"
+    )
+    format: Format | None = Field(default=None, description="of all files; null: determined from content and name")
+    encoding: str | None = Field(
+        default=None, description="of the files that are not UTF-8 and have no byte order mark, such as cp1252"
+    )
+    subset: str | None = Field(default=None, description="configuration of a data set on the Hub; null: its default")
+    split: str = Field(default="train", min_length=1, description="training split of a data set on the Hub")
+    trust_remote_code: bool = Field(default=False, description="run the Python code that comes with the tokenizer")
+
+    @field_validator("encoding")
+    @classmethod
+    def _known_encoding(cls, encoding: str | None) -> str | None:
+        try:
+            return None if encoding is None else codecs.lookup(encoding).name
+        except LookupError:
+            raise UserError(f"got {encoding!r}, expected an encoding such as cp1252 or shift_jis") from None
+
+
+class _Corpus(NamedTuple):
+    name: str
+    arrays: cache.Arrays
+    account: Account
+
+    @property
+    def is_chat(self) -> bool:
+        return "index" in self.arrays
+
+    def describe(self) -> str:
+        account = self.account
+        parts = [counted(account.files, "file")] if account.files else []
+        parts.append(counted(account.documents, "conversation" if self.is_chat else "document"))
+        parts += [f"column {column!r}" for column in account.columns]
+        parts.append(counted(len(self.arrays["tokens"]), "token"))
+        return f"{self.name}: {', '.join(parts)}{account.describe_skipped()}"
 
 
 @DATA.register(TextConfig)
-def text(config: TextConfig) -> NextTokenData:
-    """Read a text.
+def text(config: TextConfig) -> Data:
+    """Read a corpus. It is tokenized unless the cache has it.
 
     Raises:
-        UserError: the file or folder does not exist, or has no text.
+        UserError: the corpus or the tokenizer cannot be found or read, or the corpus is too short.
     """
-    path, read = Path(sysconfig.get_path("stdlib")), _standard_library
-    if config.path is not None:
-        path, read = Path(config.path).expanduser(), _read
-    return NextTokenData(config, *read_parts(config, path, read), vocab_size=256)
+    options = ReadOptions(config.column, config.encoding, config.format, as_bytes=config.tokenizer in (None, BYTES))
+    if config.path is None:
+        source: Source = _standard_library()
+    else:
+        source = _find("data.path", config.path, config, options)
+    source, held_out = _with_held_out(source, config, options)
+    tokenizer = _load_tokenizer(config)
+    train = _read(source, config, options, tokenizer)
+    if held_out is None and isinstance(source, HubSplit):
+        others = [split for split in HELD_OUT_SPLITS if split in train.account.splits and split != source.split]
+        held_out = dataclasses.replace(source, split=others[0]) if others else None
+    test = None if held_out is None else _read(held_out, config, options, tokenizer)
+    if test is not None and test.is_chat != train.is_chat:
+        raise UserError(f"got texts and conversations in {train.name} and {test.name}, expected one kind")
+
+    if train.is_chat:
+        data = _conversation_data(config, train, test, tokenizer)
+    else:
+        data = _text_data(config, train, test, tokenizer)
+    if tokenizer is not None:
+        data.tokenizer = tokenizer
+        rows = (row for _, targets in data.test_batches() for row in targets)
+        data.bytes_per_token = tokenizers.bytes_per_token(tokenizer, rows)
+    described = f"the last {100 * config.test_fraction:g} %" if test is None else test.describe()
+    data.summary = (
+        f"{train.describe()}; tokenizer {config.tokenizer or BYTES}, context {data.shape[0]:,}; held out: {described}"
+    )
+    warnings = (test.account.warnings if test else {}) | train.account.warnings
+    data.warnings = [*warnings.values(), *data.warnings]
+    return data
 
 
-def _standard_library(path: Path) -> Tokens:
+def _standard_library() -> LocalFiles:
     """The modules that are single files, without those that only some systems have."""
-    files = [path / f"{name}.py" for name in sorted(sys.stdlib_module_names)]
-    return _join(path, [file for file in files if file.is_file()])
+    folder = Path(sysconfig.get_path("stdlib"))
+    files = [folder / f"{name}.py" for name in sorted(sys.stdlib_module_names)]
+    return LocalFiles(str(folder), [file for file in files if file.is_file()], "texts")
 
 
-def _read(path: Path) -> Tokens:
-    if path.is_dir():
-        return _join(path, sorted(_files(path)))
-    if not path.is_file():
-        raise UserError(f"data.path: found no file or folder {path} (in {Path.cwd()})")
-    return map_file(path, np.uint8) if path.stat().st_size else np.empty(0, np.uint8)
+def _find(key: str, path: str, config: TextConfig, options: ReadOptions) -> Source:
+    if found := local_files.find_files(path, options):
+        return found
+    name = Path(path)
+    is_file_name = format_by_name(name) != "text" or suffix_of(name) in (".txt", ".md")
+    if "/" in path and hub.is_name(path) and not is_file_name and not name.parent.is_dir():
+        return HubSplit(path, config.subset, config.split)
+    raise UserError(f"{key}: found no file or folder {name.expanduser()} (in {Path.cwd()})")
 
 
-def _files(folder: Path) -> Iterator[Path]:
-    """All files except hidden ones and those of runs, whose logs grow during the training."""
-    for place, folders, names in os.walk(folder):
-        if _RUN in names:
-            folders.clear()
-            continue
-        folders[:] = [name for name in folders if not name.startswith(".")]
-        yield from (file for name in names if not name.startswith(".") and (file := Path(place, name)).is_file())
+def _with_held_out(source: Source, config: TextConfig, options: ReadOptions) -> tuple[Source, Source | None]:
+    """Return the training corpus, and the held-out one if the configuration or the names of files give one."""
+    held_out: Source | None = None
+    if isinstance(source, LocalFiles) and config.path is not None:
+        source, held_out = local_files.split_by_names(source, options)
+        held_out = held_out or local_files.held_out_beside(source, options)
+    if config.test_path is not None:
+        held_out = _find("data.test_path", config.test_path, config, options)
+    return source, held_out
 
 
-def _join(folder: Path, files: list[Path]) -> Tokens:
-    """Contents of all text files; like git, takes files with a zero byte near their start for binary."""
-    if (size := sum(file.stat().st_size for file in files)) > _LARGEST_FOLDER:
-        raise UserError(f"data.path: got {size:,} bytes in {folder}, expected at most 1 GiB; join them in one file")
-    contents = [file.read_bytes() for file in files]
-    found = b"".join(content for content in contents if b"\0" not in content[:8000])
-    if not found:
-        raise UserError(f"data.path: found no text files in {folder}")
-    return np.frombuffer(found, np.uint8)
+def _load_tokenizer(config: TextConfig) -> Tokenizer | None:
+    if config.tokenizer is None or config.tokenizer == BYTES:
+        return None
+    tokenizer = tokenizers.load_tokenizer(config.tokenizer, config.trust_remote_code)
+    if config.chat_template is not None:
+        try:
+            tokenizer.chat_template = Path(config.chat_template).expanduser().read_text("utf-8-sig")
+        except OSError as error:
+            raise UserError(f"data.chat_template: cannot read {config.chat_template} ({error.strerror})") from error
+    return tokenizer
+
+
+def _read(source: Source, config: TextConfig, options: ReadOptions, tokenizer: Tokenizer | None) -> _Corpus:
+    if tokenizer is None and isinstance(source, LocalFiles) and source.kind == "file":
+        file = CorpusFile(source.paths[0], options)
+        if file.is_plain and file.head:  # its bytes are the tokens, so it needs no copy in the cache
+            account = Account(files=1, documents=1)
+            local_files.check_text_file(file, options, account)
+            return _Corpus(source.name, {"tokens": map_file(file.path, np.uint8)}, account)
+    arrays, account = cache.cached(
+        identity=[source.identity(), dataclasses.asdict(options), config.tokenizer, config.separator],
+        version=[source.version(), None if tokenizer is None else tokenizers.fingerprint(tokenizer)],
+        tokenize=lambda account: arrays_of(source.documents(options, account), tokenizer, config.separator, account),
+    )
+    if "tokens" not in arrays:
+        raise UserError(f"data.path: found no text files in {source.name} that have text{account.describe_skipped()}")
+    return _Corpus(source.name, arrays, account)
+
+
+def _context(config: TextConfig, tokenizer: Tokenizer | None, suitable: int) -> int:
+    if config.context is not None:
+        return config.context
+    if tokenizer is None or config.tokenizer is None:
+        return suitable
+    return min(suitable, tokenizers.longest_sequence(config.tokenizer, tokenizer))
+
+
+def _text_data(config: TextConfig, corpus: _Corpus, held_out: _Corpus | None, tokenizer: Tokenizer | None) -> Data:
+    train = corpus.arrays["tokens"]
+    if held_out is None:
+        cut = len(train) - round(config.test_fraction * len(train))
+        train, test = train[:cut], train[cut:]
+    else:
+        test = held_out.arrays["tokens"]
+    fitting = max(1, (len(train) - 1) // (_LEAST_BATCHES * config.batch_size))
+    config = config.model_copy(update={"context": _context(config, tokenizer, min(_TEXT_CONTEXT, fitting))})
+    return TextData(config, train, test, vocab_size=256 if tokenizer is None else len(tokenizer))
+
+
+def _conversation_data(config: TextConfig, corpus: _Corpus, held_out: _Corpus | None, tokenizer: Tokenizer) -> Data:
+    train = Conversations.of(corpus.arrays)
+    if held_out is not None:
+        test = Conversations.of(held_out.arrays)
+    elif len(train) < 2:
+        raise UserError(f"{corpus.name}: got 1 conversation, expected more, because some are held out")
+    else:
+        cut = max(1, len(train) - max(1, round(config.test_fraction * len(train))))
+        train, test = train[:cut], train[cut:]
+    return ConversationData(
+        train,
+        test,
+        context=_context(config, tokenizer, _CHAT_CONTEXT),
+        vocab_size=len(tokenizer),
+        batch_size=config.batch_size,
+        test_tokens=config.test_tokens,
+    )

@@ -86,13 +86,20 @@ class NextTokenData(Data):
         self.bytes_per_token = 1.0 if train.dtype == np.uint8 else None
         self._train, self._test, self._test_tokens = train, test, config.test_tokens
         for tokens, name in ((train, "for training"), (test, "held out")):
-            if len(tokens) <= config.context:
-                raise UserError(
-                    f"got {len(tokens):,} tokens {name}, expected more than data.context = {config.context}; lower it,"
-                    " or use a longer text"
-                )
-            if tokens.nbytes <= MOST_BYTES_CHECKED:
-                self._check(tokens)
+            self._check_part(tokens, name)
+
+    def _check_part(self, tokens: TokenArray, name: str) -> None:
+        self._check_length(tokens, name)
+        if tokens.nbytes <= MOST_BYTES_CHECKED:
+            self._check(tokens)
+
+    def _check_length(self, tokens: TokenArray, name: str) -> None:
+        (context,) = self.shape
+        if len(tokens) <= context:
+            raise UserError(
+                f"got {len(tokens):,} tokens {name}, expected more than data.context = {context}; lower it,"
+                " or use a longer text"
+            )
 
     def _batches(self, reader: Reader) -> Batches:
         order, parts = self._order(reader)

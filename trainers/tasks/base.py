@@ -19,10 +19,8 @@ from gosgd.configs.schema_base import Config
 from gosgd.configs.user_code_location import message
 from gosgd.regularizers.layer_selection import call, in_evaluation
 from gosgd.trainers.data.base import Data
+from gosgd.trainers.data.batch import IGNORED as IGNORED
 from gosgd.trainers.data.batch import Batch, inputs_of, targets_of
-
-IGNORED = -100
-"""Target that the loss and the metrics leave out, as in torch's cross-entropy."""
 
 
 class TaskConfig(Config):

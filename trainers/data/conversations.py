@@ -1,0 +1,133 @@
+"""Batches of conversations, in which only the tokens of the answers are targets."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+
+import numpy as np
+import numpy.typing as npt
+import torch
+
+from gosgd.configs.errors import UserError
+from gosgd.trainers.data.base import Batches, Data, LocatedBatch
+from gosgd.trainers.data.batch import IGNORED, Batch, pinned_for, to_device
+from gosgd.trainers.data.corpus.cache import Arrays
+from gosgd.trainers.data.sample_order import Order, Reader
+from gosgd.trainers.data.token_sequences import Tokens
+
+_LENGTH_STEP = 8
+"""Batches are padded to a multiple of this length, which matrix products on GPUs prefer."""
+
+
+@dataclass(frozen=True)
+class Conversations:
+    """Tokenized conversations; see `conversation_arrays`.
+
+    Attributes:
+        index: [conversations, 3].
+    """
+
+    tokens: Tokens
+    answers: npt.NDArray[np.bool_]
+    index: npt.NDArray[np.int64]
+
+    @classmethod
+    def of(cls, arrays: Arrays) -> Conversations:
+        """Return the conversations in the arrays of the cache."""
+        return cls(arrays["tokens"], arrays["answers"], arrays["index"].reshape(-1, 3))
+
+    def __len__(self) -> int:
+        return len(self.index)
+
+    def __getitem__(self, chosen: slice | npt.NDArray[np.bool_]) -> Conversations:
+        return replace(self, index=self.index[chosen])
+
+    @property
+    def lengths(self) -> npt.NDArray[np.int64]:
+        """Tokens of each conversation."""
+        return self.index[:, 1]
+
+    def answered_within(self, context: int) -> Conversations:
+        """Return the conversations whose first answer begins within a sequence of this length."""
+        fits = self.index[:, 2] <= context
+        return self if fits.all() else self[fits]
+
+
+class ConversationData(Data):
+    """Each sample is one conversation, cut after `context` tokens and padded to the longest of its batch.
+
+    The padding follows the tokens, so a causal model needs no attention mask.
+
+    Args:
+        test_tokens: largest number of tokens in an evaluation.
+
+    Raises:
+        UserError: no answer of a part begins within the context.
+    """
+
+    task = "language_model"
+
+    def __init__(
+        self,
+        train: Conversations,
+        test: Conversations,
+        *,
+        context: int,
+        vocab_size: int,
+        batch_size: int,
+        test_tokens: int,
+    ) -> None:
+        super().__init__((context,), vocab_size, batch_size=batch_size)
+        self._train = train.answered_within(context)
+        self._test = test.answered_within(context)
+        self._test_tokens = test_tokens
+        for usable, name in ((self._train, "training"), (self._test, "held-out")):
+            if not len(usable):
+                raise UserError(
+                    f"got no {name} conversation whose answer begins within data.context = {context} tokens; raise it"
+                )
+        too_long = sum(int((part.lengths > context + 1).sum()) for part in (train, test))
+        unanswered = len(train) + len(test) - len(self._train) - len(self._test)
+        if too_long:
+            self.warnings = [
+                f"{too_long:,} of {len(train) + len(test):,} conversations are cut after data.context = {context}"
+                f" tokens, and {unanswered:,} of these are skipped because no answer is left; raise it"
+            ]
+
+    def _batches(self, reader: Reader) -> Batches:
+        return Batches(self._training, reader, Order(len(self._train), self.batch_size, reader).steps, self.batch_size)
+
+    def _training(self, reader: Reader, first_epoch: int, first_position: int) -> Iterator[LocatedBatch]:
+        order = Order(len(self._train), self.batch_size, reader)
+        shuffled = -1
+        for epoch, position in order.positions(first_epoch, first_position):
+            if epoch != shuffled:
+                shuffled = epoch
+                chosen = order.permutation(epoch).reshape(-1, self.batch_size)
+            yield (epoch, position), self._batch(self._train, chosen[position])
+
+    def _evaluation(self, samples: Conversations, most: int | None = None) -> Iterator[Batch]:
+        """About `test_tokens` tokens at most, in conversations at even distances."""
+        mean_length = float(np.minimum(samples.lengths, self.shape[0]).mean())
+        count = min(len(samples), max(1, int(self._test_tokens / mean_length)), most or len(samples))
+        chosen = np.linspace(0, len(samples) - 1, count).round().astype(np.int64)
+        for at in range(0, count, self.batch_size):
+            yield self._batch(samples, chosen[at : at + self.batch_size])
+
+    def _batch(self, conversations: Conversations, chosen: npt.NDArray[np.int64]) -> Batch:
+        """Return the inputs and targets, int64 [B, T] with T <= context, of the conversations `chosen` [B]."""
+        (context,) = self.shape
+        lengths = np.minimum(conversations.lengths[chosen] - 1, context)
+        padded = min(context, -(-int(lengths.max()) // _LENGTH_STEP) * _LENGTH_STEP)
+        inputs = np.zeros((len(chosen), padded), np.int64)
+        targets = np.full((len(chosen), padded), IGNORED, np.int64)
+        for row, (start, length) in enumerate(zip(conversations.index[chosen, 0], lengths, strict=True)):
+            tokens = conversations.tokens[start : start + length + 1].astype(np.int64)
+            is_answer = conversations.answers[start + 1 : start + length + 1]
+            inputs[row, :length] = tokens[:-1]
+            targets[row, :length] = np.where(is_answer, tokens[1:], IGNORED)
+        batch = (torch.from_numpy(inputs), torch.from_numpy(targets))
+        if pinned_for(self.device):
+            batch = (batch[0].pin_memory(), batch[1].pin_memory())
+        return to_device(batch, self.device)

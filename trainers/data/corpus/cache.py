@@ -1,0 +1,169 @@
+"""The cache of tokenized corpora: one process writes an entry, and all workers map its files.
+
+An entry is a folder that is named after the corpus and the options. Its `about.json` is written last, and holds a hash
+of the files' sizes and times and of the tokenizer. If these change, the entry is replaced.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import fcntl
+import hashlib
+import json
+import os
+import sys
+import tempfile
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+from typing import IO, Any
+
+import numpy.typing as npt
+from tqdm import tqdm
+
+from gosgd.configs.atomic_files import private_folder, write_atomically
+from gosgd.configs.errors import UserError
+from gosgd.trainers.data.corpus.reading import Account
+from gosgd.trainers.data.token_sequences import map_file
+
+FOLDER_VARIABLE = "GOSGD_CACHE_DIR"
+CACHE_TAG = "CACHEDIR.TAG"
+"""The file by which backup programs, and the search for a corpus's files, recognize a cache."""
+_VERSION = 1
+"""Raise it whenever the same files would give other arrays."""
+_ABOUT = "about.json"
+
+Arrays = dict[str, npt.NDArray[Any]]
+"""One-dimensional arrays by name."""
+Tokenize = Callable[[Account], Iterable[Arrays]]
+"""Reads a corpus, and returns the parts that are appended to its arrays."""
+
+
+def cache_folder() -> Path:
+    """Return the folder of the cache."""
+    if chosen := os.environ.get(FOLDER_VARIABLE):
+        return Path(chosen).expanduser() / "corpora"
+    home = Path(os.path.expanduser("~"))  # noqa: PTH111 (pathlib raises an error for a user without a home)
+    return Path(os.environ.get("XDG_CACHE_HOME") or home / ".cache") / "gosgd" / "corpora"
+
+
+def cached(identity: Any, version: Any, tokenize: Tokenize) -> tuple[Arrays, Account]:
+    """Map the arrays of a corpus, which is tokenized first unless the cache has this version of it.
+
+    Args:
+        identity: JSON that names the entry.
+        version: JSON that changes with the content.
+
+    Raises:
+        UserError: the corpus cannot be read, or the disk is full.
+    """
+    entry = cache_folder() / _digest([_VERSION, identity])
+    stamp = _digest(version)
+    with contextlib.ExitStack() as stack:
+        try:
+            stack.enter_context(_locked(entry))
+        except OSError as error:
+            return _open(entry, stamp) or _without_cache(stamp, tokenize, error)
+        return _open(entry, stamp) or _write(entry, stamp, tokenize)
+
+
+def _digest(value: Any) -> str:
+    return hashlib.sha256(json.dumps(value).encode()).hexdigest()[:32]
+
+
+@contextlib.contextmanager
+def _locked(entry: Path) -> Iterator[None]:
+    """Wait until no other process writes an entry. The system releases the lock if that process is killed."""
+    tag = private_folder(entry.parent) / CACHE_TAG
+    if not tag.exists():
+        tag.write_text("Signature: 8a477f597d28d172789f06886806bc55\n")
+    with (private_folder(entry) / "lock").open("w") as lock:
+        with contextlib.suppress(OSError):  # some network file systems have no locks
+            fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
+
+
+def _without_cache(stamp: str, tokenize: Tokenize, error: OSError) -> tuple[Arrays, Account]:
+    """Tokenize into temporary files, which stay mapped after their removal."""
+    with tempfile.TemporaryDirectory(prefix="gosgd-corpus-") as folder:
+        arrays, account = _write(Path(folder), stamp, tokenize)
+    account.warn(
+        "cache",
+        f"cannot write to {cache_folder()} ({error.strerror}), so every worker reads the corpus again; set"
+        f" {FOLDER_VARIABLE} to a writable folder",
+    )
+    return arrays, account
+
+
+def _open(entry: Path, stamp: str) -> tuple[Arrays, Account] | None:
+    """Map an entry. Return None if it is missing, outdated or damaged."""
+    try:
+        about = json.loads((entry / _ABOUT).read_text())
+        if about["stamp"] != stamp:
+            return None
+        arrays = {name: map_file(entry / name, dtype) for name, (dtype, _) in about["arrays"].items()}
+    except (OSError, ValueError):
+        return None
+    if any(len(arrays[name]) != length for name, (_, length) in about["arrays"].items()):
+        return None
+    return arrays, Account(**about["account"])
+
+
+def _write(entry: Path, stamp: str, tokenize: Tokenize) -> tuple[Arrays, Account]:
+    account = Account()
+    _clear(entry)
+    try:
+        shapes = _append_all(entry, tokenize(account))
+        about = json.dumps({"stamp": stamp, "arrays": shapes, "account": dataclasses.asdict(account)})
+        write_atomically(entry / _ABOUT, lambda path: path.write_text(about))
+    except BaseException as error:
+        _clear(entry)
+        if isinstance(error, OSError):
+            raise UserError(
+                f"cannot write the tokens to {entry.parent} ({error.strerror}); make room, or set {FOLDER_VARIABLE} to"
+                " another folder"
+            ) from error
+        raise
+    return {name: map_file(entry / name, dtype) for name, (dtype, _) in shapes.items()}, account
+
+
+def _clear(entry: Path) -> None:
+    """Remove the files of an entry. They are never overwritten, because a running job may have mapped them."""
+    (entry / _ABOUT).unlink(missing_ok=True)
+    for path in entry.iterdir():
+        if path.name != "lock":
+            path.unlink(missing_ok=True)
+
+
+def _append_all(entry: Path, parts: Iterable[Arrays]) -> dict[str, tuple[str, int]]:
+    """Write one file for each array that is not empty, and return its type and length."""
+    shapes: dict[str, tuple[str, int]] = {}
+    files: dict[str, IO[bytes]] = {}
+    with contextlib.ExitStack() as stack:
+        for part in parts:
+            for name, array in part.items():
+                if not len(array):
+                    continue
+                if name not in files:
+                    files[name] = stack.enter_context((entry / name).open("wb"))
+                    shapes[name] = (array.dtype.str, 0)
+                files[name].write(array.data)
+                shapes[name] = (array.dtype.str, shapes[name][1] + len(array))
+        for file in files.values():
+            file.flush()
+            os.fsync(file.fileno())
+    return shapes
+
+
+def progress_bar(name: str, total: int, unit: str) -> tqdm[Any]:
+    """Return a bar that appears if the work takes more than a moment. In a log file it is updated seldom."""
+    delay_s, interval_s = (0.5, 0.2) if sys.stderr.isatty() else (2.0, 10.0)
+    return tqdm(
+        desc=f"tokenizing {name}",
+        total=total,
+        unit=unit,
+        unit_scale=True,
+        leave=False,
+        delay=delay_s,
+        mininterval=interval_s,
+    )

@@ -1,0 +1,77 @@
+"""A corpus that is a split of a data set on the Hugging Face Hub."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any
+
+from gosgd.configs.errors import UserError
+from gosgd.trainers import hub
+from gosgd.trainers.data.corpus.cache import progress_bar
+from gosgd.trainers.data.corpus.documents import documents_in
+from gosgd.trainers.data.corpus.reading import Account, Document, ReadOptions
+from gosgd.trainers.data.corpus.records import needed_columns
+
+
+@dataclass(frozen=True)
+class HubSplit:
+    """A split of a data set.
+
+    Attributes:
+        path: `owner/name`, optionally with `@revision`.
+        subset: name of one of the data set's configurations; None for its default.
+    """
+
+    path: str
+    subset: str | None
+    split: str
+
+    @property
+    def name(self) -> str:
+        """The name in messages."""
+        return f"{self.path} ({self.split})"
+
+    def identity(self) -> Any:
+        """Return what distinguishes this corpus from others."""
+        return [self.path, self.subset, self.split]
+
+    def version(self) -> Any:
+        """Return a constant: a data set is read once, so that workers and resumed runs need no network."""
+        return None
+
+    def documents(self, options: ReadOptions, account: Account) -> Iterator[Document]:
+        """Download the data set, and read the documents of the split with a progress bar.
+
+        Raises:
+            UserError: the data set cannot be downloaded, or lacks the subset, the split or the column.
+        """
+        splits = self._download()
+        account.splits = list(splits)
+        if self.split not in splits:
+            raise UserError(f"data.split: got {self.split!r}, expected one of {', '.join(splits)} for {self.path}")
+        table = splits[self.split]
+        table = table.select_columns(needed_columns(self.name, table.column_names, options.column))
+        with progress_bar(self.name, len(table), " rows") as bar:
+
+            def rows() -> Iterator[tuple[str, dict[str, Any]]]:
+                for number, values in enumerate(table, start=1):
+                    yield f"{self.name}, row {number}", values
+                    bar.update()
+
+            yield from documents_in(rows(), self.name, options.column, account)
+
+    def _download(self) -> Any:
+        datasets = hub.require("datasets", f"data.path: {self.path} is no file or folder, and the Hub needs the extra")
+        hub.check_access("data.path", self.path, "dataset")
+        repository, revision = hub.split_revision(self.path)
+        with hub.explained("data.path", self.path):
+            try:
+                return datasets.load_dataset(repository, self.subset, revision=revision)
+            except ValueError as error:
+                if "config" not in str(error).lower():
+                    raise
+                subsets = datasets.get_dataset_config_names(repository, revision=revision)
+                raise UserError(
+                    f"data.subset: got {self.subset or 'null'}, expected one of {', '.join(subsets)} for {self.path}"
+                ) from error

@@ -1,0 +1,216 @@
+"""The rows of JSON Lines, JSON, CSV, Parquet and Arrow files, one at a time."""
+
+from __future__ import annotations
+
+import csv
+import io
+import itertools
+import json
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any
+
+from gosgd.configs.errors import UserError, clip, suggestion
+from gosgd.trainers import hub
+from gosgd.trainers.data.corpus.decoding import CorpusFile, damaged
+
+Row = tuple[str, dict[str, Any]]
+"""The place of a row, such as `a.jsonl, line 3`, and its values by column."""
+
+DEFAULT_COLUMNS = ("text", "messages", "conversations")
+TOOLS = "tools"
+_SEPARATORS = ",;\t|"
+_MOST_TITLE_LINES = 20
+_LONGEST_CELL = 2**31 - 1
+_ROWS_AT_ONCE = 256
+
+
+class MissingColumnError(UserError):
+    """A file has no column with the text."""
+
+    def __init__(self, where: object, column: str | None, found: Iterable[str]) -> None:
+        names = list(found)
+        got = f"the columns {clip(', '.join(map(repr, names)), 200)}" if names else "no columns"
+        expected = "'text' or 'messages'" if column is None else repr(column)
+        super().__init__(
+            f"{where}: got {got}, expected {expected}; set data.column to the one with the text, or data.format=text"
+            f" to train on the file as it is{suggestion(column or 'text', names)}"
+        )
+
+
+def matching_columns(names: Iterable[str], column: str | None) -> list[str]:
+    """Return the names that can be the column of the text, the best first. Case and outer spaces may differ."""
+    names = list(names)
+    found = []
+    for wanted in DEFAULT_COLUMNS if column is None else (column,):
+        exact = [name for name in names if name == wanted]
+        found += exact or [name for name in names if name.strip().casefold() == wanted.casefold()]
+    return found
+
+
+def rows(file: CorpusFile, column: str | None) -> Iterator[Row]:
+    """Read the rows of a file. They may lack the columns that cannot hold the text.
+
+    Raises:
+        UserError: the file is damaged, or its header lacks the column.
+    """
+    if file.head.startswith(b"version https://git-lfs"):
+        raise UserError(f"{file.path}: got a pointer of Git LFS, expected the data; run `git lfs pull`")
+    match file.format():
+        case "json":
+            return _json_rows(file, column)
+        case "csv":
+            return _csv_rows(file, column)
+    return _arrow_rows(file, column)
+
+
+def _json_rows(file: CorpusFile, column: str | None) -> Iterator[Row]:
+    lines = file.lines()
+    first = True
+    for number, line in enumerate(lines, start=1):
+        if not line.strip():
+            continue
+        try:
+            value = json.loads(line)
+        except json.JSONDecodeError as error:
+            is_unfinished = error.pos >= len(line.rstrip())
+            if first and is_unfinished:
+                yield from _indented_json_rows(file, line + "".join(lines), number, column)
+                return
+            raise _invalid_json(file, error, number) from None
+        yield from _rows_in(value, f"{file.path}, line {number}", column)
+        first = False
+
+
+def _indented_json_rows(file: CorpusFile, text: str, first_line: int, column: str | None) -> Iterator[Row]:
+    """Read JSON values that span several lines, such as one array of all rows. The file has to fit into memory."""
+    decoder = json.JSONDecoder()
+    position = 0
+    while position < len(text):
+        if text[position].isspace():
+            position += 1
+            continue
+        try:
+            value, position = decoder.raw_decode(text, position)
+        except json.JSONDecodeError as error:
+            raise _invalid_json(file, error, first_line + error.lineno - 1) from None
+        yield from _rows_in(value, str(file.path), column)
+
+
+def _invalid_json(file: CorpusFile, error: json.JSONDecodeError, line: int) -> UserError:
+    return UserError(
+        f"{file.path}, line {line}: got invalid JSON ({error.msg.removesuffix(' at')} at column {error.colno}),"
+        " expected one object a line; repair or remove the line"
+    )
+
+
+def _rows_in(value: Any, place: str, column: str | None) -> Iterator[Row]:
+    """Return the rows in a JSON value: an object, a text, or an array of them."""
+    if isinstance(value, list):
+        for number, entry in enumerate(value, start=1):
+            yield from _rows_in(entry, f"{place}, entry {number}", column)
+    elif isinstance(value, dict):
+        yield place, value
+    else:
+        yield place, {column or "text": value}
+
+
+def _csv_rows(file: CorpusFile, column: str | None) -> Iterator[Row]:
+    csv.field_size_limit(_LONGEST_CELL)
+    lines = file.lines()
+    start = list(itertools.islice(lines, _MOST_TITLE_LINES))
+    titles, separator, header = _find_header(file, start, column)
+    wanted = matching_columns(header, column)
+    if wanted.count(wanted[0]) > 1:
+        raise UserError(f"{file.path}: got several columns {wanted[0]!r}, expected one; rename the others")
+    named = max(at for at, name in enumerate(header) if name.strip()) + 1
+    reader = csv.reader(itertools.chain(start[titles + 1 :], lines), delimiter=separator, strict=True)
+    while True:
+        place = f"{file.path}, line {titles + reader.line_num + 2}"
+        try:
+            cells = next(reader, None)
+        except csv.Error as error:
+            raise UserError(
+                f"{place}: got invalid CSV ({error}), expected quotes around the whole text, with inner quotes doubled"
+            ) from None
+        if cells is None:
+            return
+        if cells == header or not "".join(cells).strip():
+            continue
+        if len(cells) < named or "".join(cells[len(header) :]).strip():
+            raise UserError(
+                f"{place}: got {len(cells)} cells, expected {named} as in the header; put quotes around texts that"
+                f" contain {separator!r} or line breaks"
+            )
+        yield place, dict(zip(header, cells, strict=False))
+
+
+def _find_header(file: CorpusFile, lines: Sequence[str], column: str | None) -> tuple[int, str, list[str]]:
+    """Return the number of lines above the header, the separator and the names. The header has the column."""
+    first_names: list[str] = []
+    for number, line in enumerate(lines):
+        candidates = []
+        for separator in _SEPARATORS:
+            names = next(csv.reader([line], delimiter=separator, skipinitialspace=True), [])
+            candidates.append((separator, names))
+        candidates.sort(key=lambda candidate: -len(candidate[1]))
+        for separator, names in candidates:
+            if matching_columns(names, column):
+                if len(names) == 1 and ".tsv" in file.path.suffixes:
+                    separator = "\t"
+                return number, separator, names
+        first_names = first_names or candidates[0][1]
+        if _is_table_row(line, lines[number + 1 :], candidates[0][0]):
+            break  # further down, `text` would be a value
+    raise MissingColumnError(file.path, column, first_names)
+
+
+def _is_table_row(line: str, following: Sequence[str], separator: str) -> bool:
+    """Return whether a line has several filled cells and as many cells as the next line, unlike a title."""
+    cells, *others = (next(csv.reader([one], delimiter=separator), []) for one in (line, *following[:1]))
+    is_full = len(cells) > 1 and all(cell.strip() for cell in cells[1:])
+    return is_full and any(len(other) == len(cells) and "".join(other).strip() for other in others)
+
+
+def _arrow_rows(file: CorpusFile, column: str | None) -> Iterator[Row]:
+    pyarrow = hub.require("pyarrow", str(file.path))
+    with file.open() as stream:
+        # Both formats have their index at the end, which a decompressor cannot seek.
+        source = stream if file.compression is None else io.BytesIO(stream.read())
+        number = 0
+        try:
+            for batch in _record_batches(pyarrow, file, source, column):
+                for values in batch.to_pylist():
+                    number += 1
+                    yield f"{file.path}, row {number}", values
+        except pyarrow.ArrowException as error:
+            raise damaged(file.path, error) from error
+
+
+def _record_batches(pyarrow: Any, file: CorpusFile, source: Any, column: str | None) -> Iterator[Any]:
+    if file.format() == "parquet":
+        parquet = hub.require("pyarrow.parquet", str(file.path))
+        # With a buffer, pyarrow reads pages instead of whole row groups, which may have gigabytes.
+        table = parquet.ParquetFile(source, buffer_size=1 << 20, pre_buffer=False)
+        columns = needed_columns(file.path, table.schema_arrow.names, column)
+        yield from table.iter_batches(_ROWS_AT_ONCE, columns=columns, use_threads=False)
+        return
+    if file.head.startswith(b"ARROW1"):
+        reader = pyarrow.ipc.open_file(source)
+        batches = map(reader.get_batch, range(reader.num_record_batches))
+    else:
+        batches = reader = pyarrow.ipc.open_stream(source)
+    columns = needed_columns(file.path, reader.schema.names, column)
+    for batch in batches:
+        yield batch.select(columns)
+
+
+def needed_columns(where: object, names: Sequence[str], column: str | None) -> list[str]:
+    """Return the columns that have to be read. Others may be large, such as images.
+
+    Raises:
+        MissingColumnError: none of them holds the text.
+    """
+    found = matching_columns(names, column)
+    if not found:
+        raise MissingColumnError(where, column, names)
+    return [name for name in names if name in found or name == TOOLS]

@@ -1,0 +1,28 @@
+"""Sequences of a tokenized text."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import numpy as np
+import torch
+
+from gosgd.trainers.data.batch import Batch, to_device
+from gosgd.trainers.data.token_sequences import NextTokenData, TokenArray
+
+
+class TextData(NextTokenData):
+    """Like `NextTokenData`, for ids that a tokenizer has made. Its held-out part may be shorter than a sequence."""
+
+    def _check_part(self, tokens: TokenArray, name: str) -> None:
+        # The ids are valid, and reading them all would load the whole corpus into memory.
+        may_be_short = tokens is self._test and tokens.dtype != np.uint8 and len(tokens) > 1
+        if not may_be_short:
+            self._check_length(tokens, name)
+
+    def _evaluation(self, tokens: TokenArray, most: int | None = None) -> Iterator[Batch]:
+        if len(tokens) > self.shape[0]:
+            yield from super()._evaluation(tokens, most)
+        else:
+            ids = torch.from_numpy(tokens[np.arange(len(tokens))].astype(np.int64))[None]
+            yield to_device((ids[:, :-1], ids[:, 1:]), self.device)

@@ -1,0 +1,151 @@
+"""Loading of models and tokenizers from a folder or from the Hugging Face Hub, with errors of one line."""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import re
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, Literal, TypeVar
+
+from gosgd.configs.errors import UserError, clip
+from gosgd.configs.installed_packages import install_command
+
+Loaded = TypeVar("Loaded")
+
+_NAME = re.compile(r"(\w[\w.-]*/)?\w[\w.-]*(@[\w./-]+)?")
+_ANSWER_S = 10.0
+
+
+def require(package: str, purpose: str) -> Any:
+    """Import a package of the extra `hub`.
+
+    Raises:
+        UserError: the package is not installed.
+    """
+    try:
+        return importlib.import_module(package)
+    except ModuleNotFoundError as error:
+        raise UserError(f"{purpose}: {error.name or package} is not installed; {install_command('hub')}") from None
+
+
+def is_name(text: str) -> bool:
+    """Return whether a text has the form of a name on the Hub: `owner/name`, optionally with `@revision`."""
+    return _NAME.fullmatch(text) is not None
+
+
+def split_revision(name: str) -> tuple[str, str | None]:
+    """Return the repository and the revision of `owner/name@revision`. The revision is None if the name has none."""
+    repository, _, revision = name.partition("@")
+    return repository, revision or None
+
+
+def load(key: str, name: str, loader: Callable[..., Loaded], trust_remote_code: bool) -> Loaded:
+    """Load from a folder, else from the files that were downloaded earlier, else from the Hub.
+
+    The launcher loads first. So the workers find the files, and need no network, also when they are restarted.
+
+    Args:
+        key: of the configuration, which has the value `name`.
+        loader: takes the arguments of `from_pretrained`.
+
+    Raises:
+        UserError: the name is unknown, the Hub cannot be reached, or the files cannot be loaded.
+    """
+    path = Path(name).expanduser()
+    if path.exists():
+        with explained(key, name), _quiet(progress_bars=False):
+            return loader(str(path.absolute()), trust_remote_code=trust_remote_code)
+    if not is_name(name):
+        raise UserError(f"{key}: found no folder {name} (in {Path.cwd()}), expected a folder or a name on the Hub")
+    repository, revision = split_revision(name)
+    options = {"revision": revision, "trust_remote_code": trust_remote_code}
+    # The loaders raise many types of errors for files that have not been downloaded.
+    with contextlib.suppress(Exception), _quiet(progress_bars=False):
+        return loader(repository, local_files_only=True, **options)
+    check_access(key, name, "model")
+    with explained(key, name), _quiet(progress_bars=True):
+        return loader(repository, **options)
+
+
+def check_access(key: str, name: str, kind: Literal["model", "dataset"]) -> None:
+    """Ask the Hub once for a repository. The loaders would repeat their requests for a long time without a network.
+
+    Raises:
+        UserError: the repository is unknown or gated, or the Hub cannot be reached.
+    """
+    client = require("huggingface_hub", key)
+    errors = require("huggingface_hub.errors", key)
+    repository, revision = split_revision(name)
+    file = "config.json" if kind == "model" else "README.md"
+    got = f"{key}: got {name}, which is no file or folder in {Path.cwd()}"
+    try:
+        url = client.hf_hub_url(repository, file, repo_type=kind, revision=revision)
+        client.get_hf_file_metadata(url, timeout=_ANSWER_S)
+    except errors.EntryNotFoundError:
+        return  # the repository exists
+    except errors.GatedRepoError:
+        raise UserError(
+            f"{key}: got {name}, which is gated; accept its terms on its page on the Hub, then run `hf auth login`"
+        ) from None
+    except errors.RevisionNotFoundError:
+        raise UserError(
+            f"{key}: got the revision {revision}, expected a branch, tag or commit of {repository}"
+        ) from None
+    except errors.HFValidationError:
+        raise UserError(f"{got}, and no valid name on the Hub; check the spelling") from None
+    except errors.HfHubHTTPError as error:
+        status = error.response.status_code
+        if status in (401, 403, 404):
+            raise UserError(
+                f"{got}, and unknown to the Hub; check the spelling, or run `hf auth login` if it is private"
+            ) from None
+        raise UserError(f"{got}, and the Hub answers with HTTP status {status}; try again later") from None
+    except Exception as error:  # each version of the client has the errors of another HTTP library
+        cause = "HF_HUB_OFFLINE is set" if isinstance(error, errors.OfflineModeIsEnabled) else _first_line(error)
+        raise UserError(
+            f"{got}, and the Hub cannot be reached ({cause}); check the network, or download it elsewhere with"
+            " `hf download` and name its folder"
+        ) from None
+
+
+@contextlib.contextmanager
+def explained(key: str, name: str) -> Iterator[None]:
+    """Turn the errors of a loader into a `UserError`. Damaged files raise errors of any type."""
+    try:
+        yield
+    except UserError:
+        raise
+    except Exception as error:
+        if "trust_remote_code" in str(error):
+            section = key.partition(".")[0]
+            raise UserError(
+                f"{key}: got {name}, which needs to run its own Python code; read the code, and if you trust it set"
+                f" {section}.trust_remote_code=true"
+            ) from error
+        raise UserError(
+            f"{key}: got {name}, which cannot be loaded ({type(error).__name__}: {_first_line(error)}); check the"
+            " path, or download it again if a file is damaged"
+        ) from error
+
+
+def _first_line(error: Exception) -> str:
+    return clip(str(error).strip().partition("\n")[0], 300)
+
+
+@contextlib.contextmanager
+def _quiet(progress_bars: bool) -> Iterator[None]:
+    """Hide the reports of transformers, which would bury a message of one line. The callers check what they report."""
+    logging: Any = importlib.import_module("transformers.utils.logging")
+    verbosity = logging.get_verbosity()
+    hide_bars = logging.is_progress_bar_enabled() and not progress_bars
+    logging.set_verbosity(logging.CRITICAL)
+    if hide_bars:
+        logging.disable_progress_bar()
+    try:
+        yield
+    finally:
+        logging.set_verbosity(verbosity)
+        if hide_bars:
+            logging.enable_progress_bar()

@@ -1,0 +1,130 @@
+"""Tokenizers of transformers: loading, what they imply for sequences, and one whose tokens are bytes."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import json
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor
+
+from gosgd.configs.errors import UserError
+from gosgd.trainers import hub
+
+Tokenizer = Any
+"""A `PreTrainedTokenizerFast`. transformers is optional, so its types cannot be imported."""
+
+BYTES = "bytes"
+"""Value of `data.tokenizer` with which each byte is a token."""
+
+
+def load_tokenizer(name: str, trust_remote_code: bool = False) -> Tokenizer:
+    """Load a tokenizer by its name on the Hub, from a folder, or from a file of the library tokenizers.
+
+    Raises:
+        UserError: the extra `hub` is missing, or the tokenizer cannot be loaded.
+    """
+    hub.require("transformers", f"the tokenizer of {name}")
+    try:
+        return hub.load("data.tokenizer", name, _from_pretrained, trust_remote_code)
+    except UserError as error:
+        raise UserError(str(error).replace("data.tokenizer:", "data.tokenizer (by default model.path):", 1)) from error
+
+
+def _from_pretrained(source: str, **options: Any) -> Tokenizer:
+    transformers = hub.require("transformers", "data.tokenizer")
+    if Path(source).is_file():
+        return transformers.PreTrainedTokenizerFast(tokenizer_file=source)
+    tokenizer = transformers.AutoTokenizer.from_pretrained(source, **options)
+    # Without the files of a tokenizer, transformers 5 builds an empty one of the model's kind.
+    if len(tokenizer) <= len(tokenizer.added_tokens_decoder) + 1:
+        raise UserError(f"data.tokenizer: found no tokenizer in {source}; set data.tokenizer to a name or folder")
+    if not tokenizer.is_fast:
+        raise UserError(
+            f"data.tokenizer: got a {type(tokenizer).__name__}, expected one of the library tokenizers, with a"
+            " tokenizer.json; or write token files for data.name=tokens"
+        )
+    return tokenizer
+
+
+def longest_sequence(name: str, tokenizer: Tokenizer) -> int:
+    """Return the largest number of tokens that the model of a tokenizer reads. It is huge if it is unknown."""
+    longest = int(tokenizer.model_max_length)
+    transformers = hub.require("transformers", "data.tokenizer")
+    folder = Path(name).expanduser()
+    source, revision = (str(folder), None) if folder.exists() else hub.split_revision(name)
+    with contextlib.suppress(OSError, ValueError, AttributeError):  # a tokenizer need not come with a model
+        config = transformers.AutoConfig.from_pretrained(
+            source, revision=revision, local_files_only=True, trust_remote_code=False
+        )
+        if config.max_position_embeddings > 0:
+            longest = min(longest, config.max_position_embeddings)
+    return longest
+
+
+def plain_backend(tokenizer: Tokenizer) -> Any:
+    """Return a copy of the object of the library tokenizers, without the truncation and padding that its file sets."""
+    backend = copy.deepcopy(tokenizer.backend_tokenizer)
+    backend.no_truncation()
+    backend.no_padding()
+    return backend
+
+
+def token_dtype(tokenizer: Tokenizer) -> str:
+    """Return the smallest type for the ids of a tokenizer. Ids of 8 bits are reserved for bytes."""
+    return "uint16" if len(tokenizer) <= 1 << 16 else "uint32"
+
+
+def fingerprint(tokenizer: Tokenizer) -> str:
+    """Return a text that changes whenever the tokenizer would give other ids."""
+    rules = plain_backend(tokenizer).to_str()
+    return json.dumps([rules, tokenizer.special_tokens_map, tokenizer.chat_template], default=str)
+
+
+def bytes_per_token(tokenizer: Tokenizer, rows: Iterable[Tensor]) -> float | None:
+    """Return the mean number of bytes of UTF-8 text for which a token stands, or None if there is no text.
+
+    Args:
+        rows: token ids [T] each. Negative ones are left out. Special tokens count as tokens without bytes.
+    """
+    size = 0
+    tokens = 0
+    for row in rows:
+        ids = row[row >= 0].tolist()
+        size += len(tokenizer.backend_tokenizer.decode(ids, skip_special_tokens=True).encode())
+        tokens += len(ids)
+    return size / tokens if size else None
+
+
+def prompt_ids(tokenizer: Tokenizer, prompt: str, is_chat: bool) -> list[int]:
+    """Return the ids of the beginning of a text, or of a chat in which the user has written `prompt`."""
+    if is_chat:
+        messages = [{"role": "user", "content": prompt}]
+        text = tokenizer.apply_chat_template(messages, add_generation_prompt=True, tokenize=False)
+        return list(tokenizer.encode(text, add_special_tokens=False))
+    return start_ids(tokenizer) + list(tokenizer.encode(prompt, add_special_tokens=False))
+
+
+def start_ids(tokenizer: Tokenizer) -> list[int]:
+    """Return the token with which the tokenizer begins every text, if there is one."""
+    return [tokenizer.bos_token_id] if tokenizer.encode("a")[:1] == [tokenizer.bos_token_id] else []
+
+
+def end_ids(tokenizer: Tokenizer, model: Any) -> list[int]:
+    """Return the tokens that end a document or an answer."""
+    of_model = getattr(getattr(model, "generation_config", None), "eos_token_id", None)
+    ids = [tokenizer.eos_token_id, *(of_model if isinstance(of_model, list) else [])]
+    return [one for one in ids if one is not None]
+
+
+def byte_tokenizer() -> Tokenizer:
+    """Return a tokenizer whose ids are the bytes of the UTF-8 text."""
+    tokenizers = hub.require("tokenizers", "the tokenizer of bytes")
+    transformers = hub.require("transformers", "the tokenizer of bytes")
+    vocabulary = {f"<0x{byte:02X}>": byte for byte in range(256)}
+    backend = tokenizers.Tokenizer(tokenizers.models.BPE(vocabulary, [], byte_fallback=True))
+    backend.decoder = tokenizers.decoders.ByteFallback()
+    return transformers.PreTrainedTokenizerFast(tokenizer_object=backend)
