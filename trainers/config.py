@@ -12,7 +12,9 @@ from gosgd.configs.schema_base import Config
 from gosgd.gossip import METHODS
 from gosgd.regularizers import REGULARIZERS
 from gosgd.trainers.data import DATA
+from gosgd.trainers.data.text import TextConfig
 from gosgd.trainers.models import MODELS
+from gosgd.trainers.models.pretrained import PretrainedConfig
 from gosgd.trainers.optim.optimizers import OPTIMIZERS
 from gosgd.trainers.precision import PrecisionName
 from gosgd.trainers.profiling import ProfileOptions
@@ -127,6 +129,15 @@ class Run(Config):
     regularizers: list[REGULARIZERS.field()] = Field(default_factory=list)  # type: ignore[valid-type]
     train: Train
     run: RunOptions = RunOptions()
+
+    @model_validator(mode="after")
+    def _use_tokenizer_of_model(self) -> Self:
+        data, model = self.data, self.model
+        if isinstance(data, TextConfig) and isinstance(model, PretrainedConfig) and data.tokenizer is None:
+            trusted = data.trust_remote_code or model.trust_remote_code
+            completed = data.model_copy(update={"tokenizer": model.path, "trust_remote_code": trusted})
+            object.__setattr__(self, "data", completed)  # the instance is frozen, but nobody has seen it yet
+        return self
 
     @model_validator(mode="after")
     def _check_workers(self) -> Self:

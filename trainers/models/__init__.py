@@ -14,12 +14,13 @@ from gosgd.trainers.models import alexnet, cnn, elu11, inception, lenet, mlp, vg
 from gosgd.trainers.models.base import MODELS, ModelConfig, Shape, check_data
 from gosgd.trainers.models.gpt import GptConfig
 from gosgd.trainers.models.heads import registered_model
+from gosgd.trainers.models.pretrained import PretrainedConfig
 
 __all__ = ["MODELS", "ModelConfig", "Shape", "build", "parameter_count"]
 _BISECTIONS = 20
 
 
-def build(config: ModelConfig | GptConfig | Custom, shape: Shape, classes: int) -> nn.Module:
+def build(config: ModelConfig | GptConfig | PretrainedConfig | Custom, shape: Shape, classes: int) -> nn.Module:
     """Build a model with initial weights from torch's global generator.
 
     Args:
@@ -32,6 +33,8 @@ def build(config: ModelConfig | GptConfig | Custom, shape: Shape, classes: int) 
     Raises:
         UserError: the model does not support the data, or a custom model cannot be imported or called.
     """
+    if isinstance(config, PretrainedConfig):
+        return MODELS.get(config.name)(config, shape, classes)
     if isinstance(config, GptConfig):
         if not classes:
             raise UserError("data.classes: got null, expected the number of token ids for model 'gpt'; set it")
@@ -54,6 +57,12 @@ def build(config: ModelConfig | GptConfig | Custom, shape: Shape, classes: int) 
 
 def _transformers_model(kind: Any, options: dict[str, Any]) -> nn.Module:
     """Model with random weights; transformers' configurations accept any option, so unknown ones are refused here."""
+    for name in ("pretrained_model_name_or_path", "name_or_path", "_name_or_path", "path"):
+        if name in options:
+            raise UserError(
+                f"got {name} for {kind.__name__}, whose weights would be random; to load them use"
+                f" model={{name: pretrained, path: {options[name]}}}"
+            )
     known, config = kind.config_class(), kind.config_class(**options)
     for name in options:
         # Some options are stored under another name. Those that a configuration does not know, it stores as they are.

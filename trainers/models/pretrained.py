@@ -1,0 +1,155 @@
+"""A causal language model of transformers with its published weights, trained in full or with LoRA."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any, ClassVar, Literal
+
+import torch
+from pydantic import field_validator
+from torch import nn
+
+from gosgd.configs.errors import UserError
+from gosgd.configs.schema_base import Config, Field
+from gosgd.trainers import hub
+from gosgd.trainers.models.base import MODELS, Shape
+
+
+class Lora(Config):
+    """Options of LoRA (Hu et al. 2021), which trains a product of two thin matrices beside each frozen one.
+
+    Attributes:
+        rank: inner dimension of the product.
+        alpha: the product is multiplied by alpha / rank. The default is large, so that learning rates for training in
+            full also suit the adapter.
+        dropout: dropout probability of the adapter's inputs.
+        targets: names of the adapted modules, such as q_proj; null: all linear layers but the output layer.
+    """
+
+    rank: int = Field(16, ge=1)
+    alpha: float = Field(128.0, gt=0)
+    dropout: float = Field(0.0, ge=0, lt=1)
+    targets: list[str] | None = Field(None, min_length=1)
+
+
+class PretrainedConfig(Config):
+    """Options of `pretrained`, a causal language model of transformers with its weights.
+
+    Args:
+        path: folder, or name on the Hub, optionally with `@revision`. The folder of an adapter continues its training.
+        lora: train a LoRA adapter: `true`, its rank, or its options; null: train all weights.
+        gradient_checkpointing: compute the activations of each block again in the backward pass, which saves memory.
+        dtype: of the loaded weights. bfloat16 is meant for LoRA, whose adapter stays float32.
+        trust_remote_code: run the Python code that comes with the model and its tokenizer.
+    """
+
+    reads_tokens: ClassVar[bool] = True
+
+    name: Literal["pretrained"] = "pretrained"
+    path: str = Field(min_length=1)
+    lora: Lora | None = None
+    gradient_checkpointing: bool = False
+    dtype: Literal["float32", "bfloat16"] = "float32"
+    trust_remote_code: bool = False
+
+    @field_validator("lora", mode="before")
+    @classmethod
+    def _short_forms(cls, lora: Any) -> Any:
+        if isinstance(lora, bool):
+            return {} if lora else None
+        return {"rank": lora} if isinstance(lora, int) else lora
+
+
+@MODELS.register(PretrainedConfig)
+def pretrained(config: PretrainedConfig, shape: Shape, classes: int) -> nn.Module:
+    """Logits [N, T, vocabulary] of the next tokens from token ids [N, T].
+
+    Raises:
+        UserError: the model cannot be loaded, some of its weights would be random, or it does not fit the data.
+    """
+    hub.require("transformers", "model 'pretrained'")
+    device = torch.get_default_device()  # `meta` if only the sizes matter
+    adapter = Path(config.path).expanduser() / "adapter_config.json"
+    with torch.device("cpu"):  # transformers refuses `meta` as the default device
+        if adapter.is_file():
+            with hub.explained("model.path", config.path):
+                base = json.loads(adapter.read_text())["base_model_name_or_path"]
+            model = _load(config, base, torch.device("cpu"))
+        else:
+            model = _load(config, config.path, device)
+        _check_data(model, config, shape, classes)
+        if config.gradient_checkpointing:
+            _enable_checkpointing(model)
+        if adapter.is_file():
+            peft = hub.require("peft", f"the adapter {config.path}")
+            with hub.explained("model.path", config.path):
+                model = peft.PeftModel.from_pretrained(model, str(adapter.parent), is_trainable=True)
+        elif config.lora is not None:
+            model = _with_lora(model, config.lora, config.path)
+    trained: nn.Module = model.train()
+    return trained
+
+
+def _load(config: PretrainedConfig, name: str, device: torch.device) -> Any:
+    transformers = hub.require("transformers", "model 'pretrained'")
+
+    def from_pretrained(source: str, **options: Any) -> Any:
+        if device.type == "meta":
+            options["device_map"] = "meta"
+        # Recent versions of transformers download and run kernels from the Hub by default.
+        return transformers.AutoModelForCausalLM.from_pretrained(
+            source, dtype=getattr(torch, config.dtype), use_kernels=False, output_loading_info=True, **options
+        )
+
+    model, report = hub.load("model.path", name, from_pretrained, config.trust_remote_code)
+    kinds = model.config.architectures or []
+    if any(kind.endswith(("ForMaskedLM", "ForPreTraining")) for kind in kinds):
+        raise UserError(f"model.path: got a {kinds[0]}, which sees later tokens; expected a causal language model")
+    if missing := sorted(report["missing_keys"]):
+        raise UserError(
+            f"model.path: {name} lacks {len(missing)} of the weights of {type(model).__name__}, such as {missing[0]},"
+            " which would be random; expected a complete causal language model"
+        )
+    return model
+
+
+def _check_data(model: Any, config: PretrainedConfig, shape: Shape, classes: int) -> None:
+    vocabulary = len(model.get_input_embeddings().weight)
+    if classes > vocabulary:
+        raise UserError(
+            f"got data with {classes:,} token ids, expected at most the {vocabulary:,} of {config.path}; use its own"
+            " tokenizer: data.tokenizer=null"
+        )
+    positions = getattr(model.config, "max_position_embeddings", None) or 0
+    if shape and 0 < positions < shape[0]:
+        raise UserError(f"got data.context {shape[0]}, expected at most {positions}, which {config.path} reads")
+
+
+def _enable_checkpointing(model: Any) -> None:
+    if not model.supports_gradient_checkpointing:
+        raise UserError(f"model.gradient_checkpointing: {type(model).__name__} does not support it; set it to false")
+    if hasattr(model, "activation_checkpointing_enable"):  # its name in recent versions of transformers
+        model.activation_checkpointing_enable()
+    else:
+        model.gradient_checkpointing_enable({"use_reentrant": False})
+
+
+def _with_lora(model: nn.Module, lora: Lora, path: str) -> Any:
+    peft = hub.require("peft", "model.lora")
+    options = peft.LoraConfig(
+        task_type="CAUSAL_LM",
+        r=lora.rank,
+        lora_alpha=lora.alpha,
+        lora_dropout=lora.dropout,
+        target_modules=lora.targets or "all-linear",
+        fan_in_fan_out=any(type(module).__name__ == "Conv1D" for module in model.modules()),  # as in GPT-2
+        revision=None if Path(path).expanduser().exists() else hub.split_revision(path)[1],
+    )
+    try:
+        return peft.get_peft_model(model, options)
+    except ValueError as error:
+        matrices = {name.split(".")[-2] for name, weight in model.named_parameters() if weight.ndim == 2}
+        raise UserError(
+            f"model.lora.targets: got {lora.targets}, expected some of {', '.join(sorted(matrices))}"
+        ) from error
