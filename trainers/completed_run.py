@@ -17,7 +17,7 @@ from gosgd.trainers import regularizer_setup, tasks
 from gosgd.trainers.checkpoints.file_format import read
 from gosgd.trainers.config import Run
 from gosgd.trainers.data.base import Data
-from gosgd.trainers.final_model import TENSORS, load_model
+from gosgd.trainers.final_model import TENSORS, load_model, weights_file
 from gosgd.trainers.run_directory import RunDirectory
 from gosgd.trainers.tasks import Task
 from gosgd.trainers.train_step import initial_model
@@ -57,7 +57,7 @@ def load_completed_run(directory: RunDirectory, device: torch.device | None = No
     """
     run = load_config(directory)
     steps = directory.stored_summary().get("steps", 0)
-    if not (directory.final / TENSORS).is_file():
+    if not weights_file(directory.final).is_file():
         raise UserError(f"got {directory.path} without final/{TENSORS}, expected a finished run")
     data = datasets.build(run.data)
     model = initial_model(run, data, device or torch.device("cpu"))

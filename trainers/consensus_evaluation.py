@@ -23,6 +23,8 @@ from gosgd.trainers.data.base import Data
 from gosgd.trainers.data.batch import Batch, part_of, targets_of
 from gosgd.trainers.evaluation import evaluate
 from gosgd.trainers.final_model import save_model
+from gosgd.trainers.model_folder import save_descriptions
+from gosgd.trainers.models.pretrained import PretrainedConfig
 from gosgd.trainers.precision import Precision
 from gosgd.trainers.run_directory import RunDirectory, RunSummary
 from gosgd.trainers.train_step import LocalTrainer
@@ -177,7 +179,10 @@ class ConsensusEvaluation:
         seconds = time.time() - began
         failure = None
         try:
-            save_model(self._local.bare, self._directory.final, self._writers)
+            with_base = not isinstance(self._run.model, PretrainedConfig)
+            save_model(self._local.bare, self._directory.final, self._writers, with_base)
+            if self._shard.index == 0:
+                save_descriptions(self._local.bare, self._data, self._directory.final)
         except OSError as error:
             failure = error
         if self._shard.any(failure is not None):

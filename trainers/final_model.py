@@ -12,24 +12,38 @@ from gosgd.configs.atomic_files import write_atomically
 from gosgd.configs.errors import UserError
 from gosgd.trainers.checkpoints.model_state import pack, split_state, unpack
 from gosgd.trainers.checkpoints.tensor_file import TensorFile, Writers
+from gosgd.trainers.model_folder import ADAPTER, adapter_state, has_adapter, load_adapter
 
 TENSORS, OTHERS = "model.safetensors", "extra_state.pt"
 
 
-def save_model(model: nn.Module, folder: Path, writers: Writers | None = None) -> None:
+def save_model(model: nn.Module, folder: Path, writers: Writers | None = None, with_base: bool = True) -> None:
     """Write `model.safetensors`, and `extra_state.pt` if the model has state that safetensors cannot store.
+
+    A model of peft also gets `adapter_model.safetensors`.
 
     Args:
         writers: processes that hold the model.
+        with_base: whether a model of peft also gets `model.safetensors`, with the weights that were not trained.
 
     Raises:
         OSError: a file cannot be written, for example on a full disk.
     """
+    if has_adapter(model):
+        TensorFile(adapter_state(model), {"format": "pt"}, writers).write(folder / ADAPTER)
+        if not with_base:
+            return
     tensors, others = split_state(model)
     TensorFile(tensors, {"format": "pt"}, writers).write(folder / TENSORS)
     if others and (writers is None or writers.shard.index == 0):
         packed = pack(others)
         write_atomically(folder / OTHERS, lambda path: path.write_bytes(packed))
+
+
+def weights_file(folder: Path) -> Path:
+    """Return the file with the trained weights, which may not exist."""
+    only_adapter = (folder / ADAPTER).is_file() and not (folder / TENSORS).is_file()
+    return folder / (ADAPTER if only_adapter else TENSORS)
 
 
 def load_model(model: nn.Module, folder: Path) -> None:
@@ -39,9 +53,13 @@ def load_model(model: nn.Module, folder: Path) -> None:
         UserError: the files are damaged or belong to another model.
     """
     others = folder / OTHERS
+    path = weights_file(folder)
     try:
-        state = load_file(folder / TENSORS) | (unpack(others.read_bytes(), model) if others.is_file() else {})
+        if path.name == ADAPTER and has_adapter(model):
+            load_adapter(model, load_file(path))
+            return
+        state = load_file(path) | (unpack(others.read_bytes(), model) if others.is_file() else {})
         model.load_state_dict(state)
     except (SafetensorError, OSError, RuntimeError) as error:
         reason = " ".join(str(error).split())[:300]
-        raise UserError(f"{folder / TENSORS}: does not hold the weights of this run's model: {reason}") from error
+        raise UserError(f"{path}: does not hold the weights of this run's model: {reason}") from error

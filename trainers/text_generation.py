@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 import torch
 from torch import nn
@@ -20,6 +20,7 @@ def generate(
     temperature: float = 1.0,
     seed: int = 0,
     vocabulary: int | None = None,
+    ends: Collection[int] = (),
 ) -> list[int]:
     """Draw the next `length` tokens one by one from the model's distribution.
 
@@ -29,6 +30,7 @@ def generate(
         context: number of previous tokens that the model reads.
         temperature: divides the logits; 0 always takes the most probable token.
         vocabulary: number of token ids, if the model has logits for more.
+        ends: tokens that end the text early; they are not returned.
 
     Raises:
         UserError: the model has diverged.
@@ -45,4 +47,7 @@ def generate(
                 found.append(int(torch.multinomial((logits / temperature).softmax(0), 1, generator=generator)))
             else:
                 found.append(int(logits.argmax()))
+            if found[-1] in ends:
+                found.pop()
+                break
     return found[len(tokens) :]

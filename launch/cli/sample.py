@@ -13,6 +13,7 @@ import contextlib
 import math
 from argparse import ArgumentParser, Namespace
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 from gosgd.configs.errors import UserError
@@ -24,9 +25,11 @@ from gosgd.launch.process_setup import add_working_directory_to_path
 def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("run_dir", metavar="RUN_DIR", type=Path, help="run directory of a finished language model")
     parser.add_argument(
-        "prompt", metavar="TEXT", help="beginning of the text; for token files without --tokenizer, ids"
+        "prompt",
+        metavar="TEXT",
+        help="beginning of the text, or a chat message; for token files without --tokenizer, ids",
     )
-    add_value(parser, "--length", 200, "N", "tokens to add; in a run on text, each byte is a token")
+    add_value(parser, "--length", 200, "N", "most tokens to add; without a tokenizer, each byte is a token")
     add_value(parser, "--temperature", 0.8, "T", "below 1 prefers probable tokens, 0 takes the most probable one")
     add_value(parser, "--seed", 0, "N", "seed of the random draws")
     parser.add_argument(
@@ -45,9 +48,11 @@ def run(given: Namespace) -> int:
     from gosgd.gossip.device_assignment import own_device
     from gosgd.trainers.completed_run import load_completed_run, load_config
     from gosgd.trainers.data.batch import targets_of
+    from gosgd.trainers.data.conversations import ConversationData
     from gosgd.trainers.precision import Precision
     from gosgd.trainers.run_directory import RunDirectory
     from gosgd.trainers.text_generation import generate
+    from gosgd.trainers.tokenizer import end_ids, prompt_ids
 
     if given.length < 1:
         raise UserError(f"--length: got {given.length}, expected 1 or more")
@@ -67,19 +72,28 @@ def run(given: Namespace) -> int:
     data = finished.data
     if data.task != "language_model":
         raise UserError(f"{given.run_dir}: got a run with data for {data.task}, expected a language model")
-    encode, decode = _coding(given.tokenizer, is_bytes=data.bytes_per_token == 1)
+    is_chat = isinstance(data, ConversationData)
+    ends: list[int] = []
+    encode: Callable[[str], list[int]]
+    decode: Callable[[list[int]], str]
+    if given.tokenizer is None and data.tokenizer is not None:
+        encode = partial(prompt_ids, data.tokenizer, is_chat=is_chat)
+        decode = partial(data.tokenizer.decode, skip_special_tokens=True)
+        ends = end_ids(data.tokenizer, finished.model)
+    else:
+        encode, decode = _coding(given.tokenizer, is_bytes=data.bytes_per_token == 1)
     tokens = encode(given.prompt)
     most = data.classes - 1 if data.classes else math.inf
     if not tokens or min(tokens) < 0 or max(tokens) > most:
         raise UserError(f"TEXT: got token ids {tokens[:5]}, expected at least one, each from 0 to {most}")
-    context = targets_of(data.example()).shape[1]
-    options = given.length, context, given.temperature, given.seed, data.classes or None
+    context = targets_of(data.example()).shape[1] if data.tokenizer is None else data.shape[0]
+    options = given.length, context, given.temperature, given.seed, data.classes or None, ends
     # Some kernels for GPUs accept only 16 bits.
     device = next(finished.model.parameters()).device
     on_gpu = device.type != "cpu"
     with Precision(finished.run.train.precision, device).forward() if on_gpu else contextlib.nullcontext():
         added = generate(finished.model, tokens, *options)
-    print(decode([*tokens, *added]))
+    print(decode(added if is_chat else [*tokens, *added]))
     return DONE
 
 

@@ -46,6 +46,7 @@ from gosgd.trainers import data as datasets
 from gosgd.trainers import loggers, regularizer_setup, tasks
 from gosgd.trainers.checkpoints.selection import check_size, find_common_step
 from gosgd.trainers.config import Run
+from gosgd.trainers.model_folder import tokenizer_warning
 from gosgd.trainers.optim.learning_rate_schedule import check_warmup
 from gosgd.trainers.precision import Precision
 from gosgd.trainers.run_directory import RunDirectory
@@ -237,6 +238,8 @@ def make_plan(
         for change in changed_settings(stored, run):
             print(f"{directory.path}: {change}", file=sys.stderr)
     _report_reading(data)
+    if warning := tokenizer_warning(model, data):
+        say(f"warning: {one_line(warning)}")
     return plan
 
 

@@ -1,0 +1,143 @@
+"""Fine-tuning: tokenizers, chats, LoRA, the final folder, and models that cannot be used."""
+
+import json
+import math
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+from support.ports import free_port
+from support.tiny_pretrained import TEXTS, chat, make_model, make_tokenizer, write_lines
+from torch.nn import functional
+
+from gosgd.configs import load
+from gosgd.gossip.job import Job
+from gosgd.launch.cli.main import main
+from gosgd.trainers import data as datasets
+from gosgd.trainers.config import Run
+from gosgd.trainers.run_directory import RunDirectory
+from gosgd.trainers.trainer import Worker
+
+transformers = pytest.importorskip("transformers")
+CUSTOM = "model={name: 'transformers:AutoModelForCausalLM.from_pretrained', pretrained_model_name_or_path: tiny}"
+
+
+@pytest.fixture(scope="module")
+def tiny(tmp_path_factory):
+    return make_model(tmp_path_factory.mktemp("tiny"))
+
+
+@pytest.fixture(autouse=True)
+def here(tiny, tmp_path, monkeypatch):
+    for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "GOSGD_JOB"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.chdir(tmp_path)
+    shutil.copytree(tiny, "tiny")
+    write_lines(Path("corpus.jsonl"), [{"text": text} for text in TEXTS])
+    write_lines(Path("chat.jsonl"), map(chat, range(20)))
+
+
+def loaded(*overrides):
+    small = ["model.path=tiny", "train.steps=4", "optimizer.lr=1e-2", "run={workers: 1, tensorboard: false}"]
+    return load("finetune", [*small, *overrides], Run)
+
+
+def test_documents_have_the_ids_of_the_models_tokenizer_also_if_they_are_long():
+    texts = [" ".join(TEXTS * 30), *TEXTS]
+    write_lines(Path("corpus.jsonl"), [{"text": text} for text in texts])
+    data = datasets.build(loaded().config.data)
+    expected = [one for text in texts for one in data.tokenizer.encode(text + "<|end|>")]
+    assert [*data._train, *data._test] == expected
+    assert data.shape == (64,)
+    assert data.bytes_per_token == pytest.approx(len("".join(texts).encode()) / len(expected), rel=0.05)
+
+
+def test_only_the_answers_of_a_chat_are_targets():
+    data = datasets.build(loaded("data.path=chat.jsonl", "data.context=100").config.data)
+    _, targets = next(data.test_batches())
+    answers = [data.tokenizer.decode(row[row >= 0]) for row in targets]
+    assert answers == [f"Café {number}.<|end|>No.<|end|>" for number in (18, 19)]
+
+
+@pytest.mark.parametrize(
+    "overrides",
+    [
+        [],
+        ["model.lora=2", "model.gradient_checkpointing=true", "data.path=chat.jsonl"],
+        [CUSTOM, "data.context=16"],
+        ["model={name: 'transformers:GPT2LMHeadModel', n_layer: 1, n_head: 1, n_embd: 8, vocab_size: 256}"],
+    ],
+    ids=["full", "lora", "function", "class"],
+)
+def test_transformers_loads_the_final_folder_with_the_reported_loss(overrides, capsys):
+    given, directory = loaded(*overrides), RunDirectory(Path("run"))
+    directory.prepare(given, workers=1)
+    worker = Worker(given.config, directory, Job.from_environment(), resume=False)
+    worker.work()
+    directory.release()
+    is_lora = "model.lora=2" in overrides
+    assert Path("run/final/adapter_model.safetensors").exists() == is_lora
+    assert Path("run/final/model.safetensors").exists() != is_lora
+    model = transformers.AutoModelForCausalLM.from_pretrained("run/final", use_kernels=False)
+    tokenizer = transformers.AutoTokenizer.from_pretrained("run/final")
+    own = worker.data.tokenizer
+    assert tokenizer.encode(TEXTS[0]) == (own.encode(TEXTS[0]) if own else list(TEXTS[0].encode()))
+    inputs, targets = map(torch.cat, zip(*worker.data.test_batches(), strict=True))
+    loss = functional.cross_entropy(model(inputs).logits.flatten(0, 1), targets.flatten()).item()
+    summary = json.loads(directory.summary.read_text())
+    assert summary["loss"] == pytest.approx(loss, abs=1e-4)
+    assert summary["bits_per_byte"] == pytest.approx(loss / math.log(2) / worker.data.bytes_per_token, abs=1e-3)
+    assert main(["sample", "run", "Café number", "--length", "3"]) == 0
+    assert capsys.readouterr().out.startswith("Café number") != is_lora
+
+
+def dry_run(capsys, *overrides):
+    capsys.readouterr()
+    code = main(["train", "finetune", "model.path=tiny", "train.steps=20", *overrides, "--dry-run"])
+    return code, capsys.readouterr().err
+
+
+def test_ids_of_another_tokenizer_get_a_warning(capsys):
+    make_tokenizer(280).save_pretrained("other")
+    for overrides in (
+        [CUSTOM, "data.context=16"],
+        ["data.tokenizer=bytes", "data.context=16"],
+        ["data.tokenizer=other", "data.context=16"],
+    ):
+        code, said = dry_run(capsys, *overrides)
+        assert code == 0, said
+        assert "instead of the ids of its own tokenizer; set data.tokenizer=" in said
+    for overrides in (["model.lora=true"], ["model={name: gpt}", "data.tokenizer=tiny"]):
+        code, said = dry_run(capsys, *overrides)
+        assert code == 0
+        assert "warning" not in said
+
+
+def test_models_that_cannot_be_used_are_refused_in_two_lines(capsys, monkeypatch):
+    def refused(*overrides):
+        code, said = dry_run(capsys, *overrides)
+        assert code == 2
+        assert len(said.splitlines()) <= 2
+        return said
+
+    assert "would be random" in refused("model={name: 'transformers:GPT2LMHeadModel', name_or_path: tiny}")
+    assert "expected at most 64" in refused("data.context=65")
+    assert "expected some of down_proj" in refused("model.lora.targets=[nothing]")
+    config = json.loads(Path("tiny/config.json").read_text())
+    Path("tiny/config.json").write_text(json.dumps(config | {"num_hidden_layers": 3}))
+    assert "which would be random" in refused()
+    remote = {"model_type": "own", "auto_map": {"AutoConfig": "own.Config", "AutoModelForCausalLM": "own.Model"}}
+    Path("tiny/config.json").write_text(json.dumps(config | remote))
+    assert "trust_remote_code=true" in refused()
+    Path("tiny/config.json").write_text(json.dumps(config))
+    Path("tiny/model.safetensors").write_bytes(b"cut")
+    assert "cannot be loaded" in refused()
+    with free_port() as port:
+        url = f"http://127.0.0.1:{port}/{{repo_id}}/resolve/{{revision}}/{{filename}}"
+        monkeypatch.setattr("huggingface_hub.constants.HUGGINGFACE_CO_URL_TEMPLATE", url)
+        monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
+        assert "the Hub cannot be reached" in refused("model.path=nobody/nothing")
+    monkeypatch.setitem(sys.modules, "transformers", None)
+    assert "[hub]" in refused()
