@@ -100,6 +100,10 @@ class Transport(MemberTable):
         """Return whether the messages that a member has announced to this one can be read now."""
         return self.reachable(member)
 
+    def is_present(self, member: Member) -> bool:
+        """Return whether a member is neither dead nor out of reach for long, even if it has left the queue."""
+        return not self.dead(member)
+
     def may_send_first_weights(self, member: Member) -> bool:
         """Return whether a joining member accepts this one as the source of its weights."""
         return True
@@ -195,6 +199,12 @@ class Transport(MemberTable):
             place: allocates memory for the weights.
             arrived: is called by another thread when they are complete.
         """
+
+    def offer_final(self, weights: Tensor) -> None:
+        """Let other hosts read the final model."""
+
+    def fetch_final(self, weights: Tensor, arrived: Callable[[], None]) -> None:
+        """Read the final model from any host that offers it. Another thread calls `arrived` when it is complete."""
 
     def want_final_model(self) -> None:
         """Ask for the consensus model of the job, if every host gets it. Call this before leaving the queue."""

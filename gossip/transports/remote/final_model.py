@@ -11,16 +11,13 @@ import logging
 import threading
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from torch import Tensor
 
 from gosgd.gossip.membership.member import FinalModel, JobPhase, Member
 from gosgd.gossip.membership.status import MemberStatus
+from gosgd.gossip.transports.base import Transport
 from gosgd.gossip.transports.remote.nixl import whole_pages
-
-if TYPE_CHECKING:
-    from gosgd.gossip.transports.remote.multi_host import MultiHost
 
 _log = logging.getLogger("gosgd")
 _PAUSE_S = 0.005
@@ -40,7 +37,7 @@ class FinalModelSharing:
         interrupted: ends every wait when it returns True.
     """
 
-    def __init__(self, transport: MultiHost, weights: Tensor, interrupted: Callable[[], bool]) -> None:
+    def __init__(self, transport: Transport, weights: Tensor, interrupted: Callable[[], bool]) -> None:
         self._transport = transport
         self._status = transport.status
         self._weights = weights
