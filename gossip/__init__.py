@@ -6,6 +6,7 @@ import logging
 from collections.abc import Sequence
 from typing import Any
 
+import torch
 from torch import nn
 from torch.optim import Optimizer
 
@@ -79,9 +80,9 @@ def attach(
     Raises:
         UserError: the method or an option is unknown or out of range, or `optimizer` is not an optimizer of this model.
     """
-    optimizers = list(optimizer) if isinstance(optimizer, Sequence) else [optimizer]
+    given = list(optimizer) if isinstance(optimizer, Sequence) else [optimizer]
     # Accelerate's wrapper has no hooks; it calls `step` of the optimizer inside.
-    optimizers = [getattr(one, "optimizer", one) if _is_wrapper(one) else one for one in optimizers]
+    optimizers = [getattr(one, "optimizer", one) if _is_wrapper(one) else one for one in given]
     for one in optimizers:
         if not isinstance(one, Optimizer):
             raise UserError(f"got {type(one).__name__} as optimizer, expected a torch.optim.Optimizer")
@@ -90,22 +91,33 @@ def attach(
         forget_gathered(module)  # after a forward pass of FSDP2 the model has other parameters than the optimizer
     weights = {id(parameter) for module in models for parameter in module.parameters()}
     trained = {id(parameter) for one in optimizers for group in one.param_groups for parameter in group["params"]}
-    if not trained & weights:
+    if not trained & weights and not _has_master_copies(models, optimizers):
         raise UserError(
             "got an optimizer of other parameters, expected one of model.parameters(); create it after fully_shard and"
             " other calls that replace parameters"
         )
-    if outside := len(trained - weights):
+    exchange = build(method, model, job=job, seed=seed, **options)
+    for one in optimizers:
+        exchange.overlap(one)
+    for one in given:
+        exchange.watch(one)
+    exchange.step_after(optimizers[-1])
+    outside = len(trained - weights)
+    if outside and not exchange.exchanges_further_tensors:
         _log.warning(
             "%d tensors of the optimizer are in no exchanged module, so each worker keeps its own; to exchange them,"
             " pass attach([model, other], optimizer)",
             outside,
         )
-    exchange = build(method, model, job=job, seed=seed, **options)
-    for one in optimizers:
-        exchange.overlap(one)
-    exchange.step_after(optimizers[-1])
     return exchange
+
+
+def _has_master_copies(models: Sequence[nn.Module], optimizers: Sequence[Optimizer]) -> bool:
+    """Return whether the optimizers train copies of the parameters in a wider dtype, which the script copies back."""
+    weights = [parameter for module in models for parameter in module.parameters() if parameter.requires_grad]
+    copies = [tensor for one in optimizers for group in one.param_groups for tensor in group["params"]]
+    same_size = sum(map(torch.numel, weights)) == sum(map(torch.numel, copies))
+    return same_size and min(one.element_size() for one in copies) > min(one.element_size() for one in weights)
 
 
 def _is_wrapper(optimizer: Any) -> bool:

@@ -6,6 +6,7 @@ One vector means one copy per message, one `lerp_` per merge and one all_reduce,
 from __future__ import annotations
 
 import contextlib
+import functools
 import hashlib
 import itertools
 import logging
@@ -86,10 +87,13 @@ class FlatParameters:
     such as batch-norm statistics. Each worker keeps its own counters, masks with -inf and non-persistent tables.
     Constant persistent tables are part of messages and keep their values, because all workers have the same.
 
+    If the parameters have several dtypes, the vector has one that holds them all. A parameter of a narrower dtype keeps
+    its memory and is *mirrored*: it is copied into the vector after each step, and back after each exchange.
+
     Each tensor starts on a 64-byte boundary; the gaps are zero and stay zero under any averaging.
 
     Args:
-        model: one module, or several that are exchanged together; all parameters have one dtype and one device.
+        model: one module, or several that are exchanged together; all parameters are on one device.
 
     Attributes:
         vector: [D], no gradient.
@@ -100,8 +104,8 @@ class FlatParameters:
             averaged.
 
     Raises:
-        UserError: the model is wrapped for data parallelism, has no floating-point parameters, mixes dtypes or devices,
-            or has complex or lazy parameters.
+        UserError: the model is wrapped for data parallelism, has no floating-point parameters, mixes devices, is
+            sharded and mixes dtypes, or has complex or lazy parameters.
     """
 
     def __init__(self, model: nn.Module | Sequence[nn.Module]) -> None:
@@ -118,7 +122,12 @@ class FlatParameters:
         else:
             frozen = []
         _check_alike(parameters)
-        first = parameters[0].tensor
+        dtype = functools.reduce(torch.promote_types, (one.tensor.dtype for one in parameters))
+        first = (
+            parameters[0].tensor
+            if parameters[0].tensor.dtype == dtype
+            else parameters[0].tensor.new_empty(0, dtype=dtype)
+        )
         buffers = [found for found in _tensors(model, "_buffers") if _alike(found, first) and _finite(found.tensor)]
         found = parameters + buffers  # distances exclude buffers, whose scale (running variances) can be much larger
         align = _ALIGNMENT // first.element_size()
@@ -138,19 +147,24 @@ class FlatParameters:
                 parts[-1].copy_(one.tensor)
                 if one.sharded:
                     shards.append((one.whole, padded))
-                else:
+                elif one.tensor.dtype == dtype:
                     one.tensor.data = parts[-1]
         self._model = model
         if shards:
             sharded_replicas.replace_memory(model, shards)
         self._find_parts_of_whole(found, sizes, align)
         self._views: list[_View] = []
+        self._mirrors: list[_View] = []
         for one, part in zip(found, parts, strict=True):
-            if one.sharded:
+            if one.tensor.dtype != dtype:
+                self._mirrors.append(_View(one.name, part, one.tensor, *one.places[0]))
+            elif one.sharded:
                 local = sharded_replicas.local_part(one.whole)
                 self._views.append(_View(one.name, part, local, {one.name: local}, one.name))
             else:
                 self._views += [_View(one.name, part, one.tensor, store, key) for store, key in one.places]
+        self._mirrored = {id(mirror.tensor) for mirror in self._mirrors}
+        self._version = self.vector._version
         self._places = [(view.store, view.key) for view in self._views]
         self._pointers = [view.part.data_ptr() for view in self._views]
         self._buffers = self.vector[self.parameter_size :]
@@ -194,6 +208,35 @@ class FlatParameters:
             return False
         return 0 <= tensor.untyped_storage().data_ptr() - self.vector.data_ptr() < self.vector.nbytes
 
+    def exchanges(self, tensor: Tensor) -> bool:
+        """Return whether a tensor lies in the vector or is mirrored there."""
+        return id(tensor) in self._mirrored or tensor in self
+
+    @property
+    def mirrors_outdated(self) -> bool:
+        """Whether the vector has changed since mirrored parameters were last copied."""
+        return bool(self._mirrors) and self.vector._version != self._version
+
+    def synchronize(self) -> None:
+        """Copy the mirrored parameters into the vector, or from it if it has changed since the last copy."""
+        if self.mirrors_outdated:
+            self.write_back()
+            return
+        for mirror in self._mirrors:
+            if mirror.store.get(mirror.key) is not mirror.tensor:
+                raise _moved_out(mirror.name)
+            mirror.part.copy_(mirror.tensor.detach())
+
+    def write_back(self, elements: slice | None = None) -> None:
+        """Give the mirrored parameters their values in the vector, after these `elements` or any have changed."""
+        if not self._mirrors:
+            return
+        for mirror in self._mirrors:
+            start = (mirror.part.data_ptr() - self.vector.data_ptr()) // self.vector.element_size()
+            if elements is None or (start < elements.stop and elements.start < start + mirror.part.numel()):
+                mirror.tensor.data.copy_(mirror.part)
+        self._version = self.vector._version
+
     def constants(self) -> set[int]:
         """Ids of the frozen parameters with their first values, which a resumed job must have, too."""
         return {id(whole) for whole, content in self._frozen if _content(_found("", whole)) == content}
@@ -211,6 +254,7 @@ class FlatParameters:
         if self.dimension > self.parameter_size:  # cheaper than `len` of a tensor, a Python function
             torch.where(self._buffers.isfinite(), self._buffers, self._finite_buffers, out=self._finite_buffers)
             self._buffers.copy_(self._finite_buffers)
+            self._version = self.vector._version
 
     def _restore_views(self) -> None:
         try:  # fast for hundreds of tensors after every step
@@ -220,6 +264,8 @@ class FlatParameters:
         for view in self._views if moved else ():
             if not view.intact():
                 _restore_view(view)
+        if self._mirrors:
+            self.synchronize()
 
     def check_complete(self) -> None:
         """Check that the vector contains all parameters that are trained now.
@@ -229,14 +275,16 @@ class FlatParameters:
         """
         self.forget_gathered()
         for name, parameter in self._model.named_parameters():
-            if parameter.requires_grad and parameter.numel() and parameter not in self:
+            if parameter.requires_grad and parameter.numel() and not self.exchanges(parameter):
                 raise UserError(
                     f"got parameter {name!r}, which is trained but not exchanged: it was frozen or did not exist when"
                     " the exchange was built; expected no such change until close()"
                 )
 
     def forget_gathered(self) -> None:
-        """Let a sharded model compute with the present weights, although a forward pass has gathered earlier ones."""
+        """Let the model compute with the present weights, although it has gathered or mirrored earlier ones."""
+        if self.mirrors_outdated:
+            self.write_back()
         sharded_replicas.forget_gathered(self._model)
 
     def nonfinite(self) -> str | None:
@@ -244,11 +292,11 @@ class FlatParameters:
         wide = torch.promote_types(self.vector.dtype, torch.float32)
         if self.vector[: self.parameter_size].sum(dtype=wide).isfinite():
             return None
-        return next((view.name for view in self._views if not view.part.isfinite().all()), None)
+        return next((view.name for view in self._views + self._mirrors if not view.part.isfinite().all()), None)
 
     def largest(self) -> tuple[str, float]:
         """Return the name of the tensor with the largest absolute value, and that value. This waits for the device."""
-        sizes = {view.name: float(view.part.abs().max()) for view in self._views if view.part.numel()}
+        sizes = {view.name: float(view.part.abs().max()) for view in self._views + self._mirrors if view.part.numel()}
         return max(sizes.items(), key=lambda item: item[1])
 
     @contextlib.contextmanager
@@ -319,7 +367,7 @@ def _check_alike(trained: Sequence[_Found]) -> None:
                 f"got complex parameter {one.name!r}, which would be trained and never exchanged, expected a real"
                 " one; keep it as torch.view_as_real gives it"
             )
-    for what in ("dtype", "device"):
+    for what in ("dtype", "device") if any(one.sharded for one in trained) else ("device",):
         kinds = {str(getattr(one.tensor, what)): one.name for one in trained}
         if len(kinds) > 1:
             listed = ", ".join(f"{kind} ({name})" for kind, name in kinds.items())
@@ -356,13 +404,17 @@ def _restore_view(view: _View) -> None:
     part, now = view.part, view.store.get(view.key)
     replaced = now is not view.tensor and isinstance(view.tensor, nn.Parameter)  # the optimizer updates the old tensor
     if now is None or replaced or _layout(now) != _layout(part):
-        raise UserError(
-            f"got {view.name!r} moved out of the exchanged vector, expected the tensor that the exchange was built"
-            " with; call .to(), .half() or load_state_dict(assign=True) before building the exchange"
-        )
+        raise _moved_out(view.name)
     part.copy_(now.detach())
     view.tensor.data = part
     view.store[view.key] = view.tensor
+
+
+def _moved_out(name: str) -> UserError:
+    return UserError(
+        f"got {name!r} moved out of the exchanged vector, expected the tensor that the exchange was built"
+        " with; call .to(), .half() or load_state_dict(assign=True) before building the exchange"
+    )
 
 
 def _layout(tensor: Tensor) -> tuple[object, ...]:

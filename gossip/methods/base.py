@@ -26,6 +26,8 @@ from gosgd.gossip.consensus_model import PublicationSchedule, RecentConsensus
 from gosgd.gossip.coordination import Coordination, GossipCoordination, RejoiningCoordination
 from gosgd.gossip.divergence import DivergenceWatch
 from gosgd.gossip.flat_parameters import FlatParameters
+from gosgd.gossip.further_groups import FurtherGroups
+from gosgd.gossip.further_tensors import FurtherTensors
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_view import JobView
 from gosgd.gossip.membership.member import Finish, JobPhase, Member, State
@@ -148,6 +150,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         self._consensus_ranks: list[int] | None = None  # set while the model has the consensus weights
         self._watch = DivergenceWatch(self.flat, self.job.shard or Shard())
         self._recovery = Recovery(self.job, self._watch, self._replace_weights if self.rejoins else None)
+        self._further = FurtherGroups(self.job, self.me, FurtherTensors(self.flat, models), self.flat.vector.device)
         self._checks = WeightChecks(self.flat, self.me.rank)
 
         self.initial = self._initial_mass()
@@ -246,6 +249,20 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         The state of the optimizer is reset if this worker recovers from weights that have diverged.
         """
         self._recovery.optimizers.add(optimizer)
+        self.watch(optimizer)
+
+    def watch(self, optimizer: Optimizer) -> None:
+        """Exchange the copies of the weights in an optimizer's state, and its tensors outside the model, or warn.
+
+        `overlap` includes this. Call it for a wrapper with a state of its own, such as Lookahead.
+        """
+        if not any(optimizer is known for known in self._further.tensors.optimizers):
+            self._further.tensors.optimizers.append(optimizer)
+
+    @property
+    def exchanges_further_tensors(self) -> bool:
+        """Whether tensors outside the vector are exchanged too, such as parameters that are unfrozen later."""
+        return self._further.open_group is not None
 
     def step_after(self, optimizer: Optimizer) -> None:
         """Call `step()` after every step of `optimizer`, until this worker leaves the job."""
@@ -265,6 +282,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         if self.status.started:
             raise UserError(f"got a trace to write from step {self.steps} on, expected `record` before the first step")
         self.tracer.begin(folder, updates, job_step)
+        self._further.open_group = None
 
     def report_to(self, show: Callable[[str], None]) -> None:
         """Pass the lines that this method has for the user to `show`, instead of printing them to stderr."""
@@ -327,6 +345,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         self.status.set_steps(steps, self._done)
 
     def _resume(self, steps: int) -> None:
+        self.flat.synchronize()
         self.continue_at(steps)
         if self.me.generation == 0:
             self.status.set_earlier_steps(self._steps_in_checkpoint())
@@ -338,6 +357,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
     def _weights_ready(self) -> None:
         """Take note that the initial weights are in place. Methods that keep a copy of them extend this."""
         self._start_hook.remove()
+        self.flat.write_back()
         self.tracer.place(self.steps)
 
     # ---- steps
@@ -358,15 +378,21 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         self._check_own_weights("a step")
         if self.steps == 0 and not self.status.started:
             self.start()
+        if self.flat.mirrors_outdated:
+            raise UserError(
+                "got a change of the vector that parameters of a narrower dtype have not received, expected"
+                " exchange.flat.write_back() after every change"
+            )
         self.flat.check()
         self.steps += 1
         self._done += 1
         self.status.set_steps(self.steps, self._done)
-        if self._done % CHECKED_EVERY == 0:
+        if self._done % CHECKED_EVERY == 0 and not self.exchanges_further_tensors:
             self._checks.during_training()
         self.tracer.update(self.steps)
         if self._watch.after_step(self._done) or self._recovery.pending:
-            self.check_weights()
+            self._check_vector()
+        self._further.after_step(self._done)
         self._publish_if_due()
 
     def check_weights(self) -> bool:
@@ -381,8 +407,16 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         Raises:
             DivergedError: no good weights exist, or this worker has diverged too often. It has left the job.
         """
+        good = [self._check_vector(), *(group.check_weights() for group in self._groups_with_weights())]
+        return all(good)
+
+    def _groups_with_weights(self) -> list[Exchange]:
+        return [group for group in self._further.exchanges if group.has_weights or group._recovery.pending]
+
+    def _check_vector(self) -> bool:
         if self._consensus_ranks is not None:
             return True
+        self.flat.synchronize()
         if self._left or self._closed or not self.status.started:
             return self.flat.nonfinite() is None
         try:
@@ -400,10 +434,12 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
 
     def stats(self) -> dict[str, float | None]:
         """Return values for the metrics. Counts begin at the start."""
-        return {"recoveries": self._recovery.count} if self.rejoins else {}
+        counts = [exchange._recovery.count for exchange in (self, *self._further.exchanges)]
+        return {"recoveries": max(counts)} if self.rejoins else {}
 
     def _record_move(self, do: str, **fields: Any) -> None:
         """Record a move of the stacked state that has changed this worker's weights."""
+        self.flat.write_back()
         self.tracer.move(do, **fields)
 
     def _record_center(self, center: Tensor) -> None:
@@ -436,7 +472,10 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         vector, ranks = self._consensus_vector()
         self._consensus_ranks = ranks
         try:
-            with self.flat.replaced(self.flat.vector.clone() if vector is None else vector):
+            with contextlib.ExitStack() as stack:
+                stack.enter_context(self.flat.replaced(self.flat.vector.clone() if vector is None else vector))
+                for group in self._groups_with_weights() if vector is not None else ():
+                    stack.enter_context(group.consensus_weights())
                 yield ranks
         finally:
             self._consensus_ranks = None
@@ -489,12 +528,12 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
     def copy_weights(self) -> list[Tensor]:
         """Return a copy of all exchanged weights as vectors, which have the same layout on all workers."""
         self.flat.check()
-        return [self.flat.vector.clone()]
+        return [self.flat.vector.clone(), *(group.copy_weights()[0] for group in self._further.exchanges)]
 
     def load_weights(self, vectors: Sequence[Tensor]) -> None:
         """Give the model the weights from `copy_weights` of any worker. This also works after `close`."""
-        (vector,) = vectors
-        self.flat.load(vector)
+        for exchange, vector in zip((self, *self._further.exchanges), vectors, strict=True):
+            exchange.flat.load(vector)
 
     # ---- end
 
@@ -535,12 +574,18 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         if stay:
             if self.steps == 0 and self.job.workers > 1:  # after a resume there may have been nothing left to do
                 self._checks.warn_about_no_steps()
-            self._checks.warn_if_incomplete()
+            self._further.update(compare_values=True)
+            if not self.exchanges_further_tensors:
+                self._checks.warn_if_incomplete()
             self.status.set_finish(Finish.ALL_STEPS_DONE)
             self._stay(timeout_s)
         else:
             self.status.set_finish(Finish.WITHDRAWN)
+        self._further.follow()
         self.holds_consensus = self._leave(timeout_s)
+        for group in self._further.exchanges:
+            group.leave_with(self.holds_consensus, timeout_s)
+        self._further.warn_about_unbound()
         self._left = True
         self.flat.forget_gathered()
         return self.holds_consensus
@@ -557,6 +602,8 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         if self._closed:
             return
         self._closed = True
+        for group in self._further.exchanges:
+            group.release(last=False)
         for hook in self._hooks:
             hook.remove()
         self.tracer.end()
@@ -575,6 +622,8 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         if self._closed:
             return
         self._interrupted = lambda: True
+        for group in self._further.exchanges:
+            group.abandon()
         if self.flat.vector.device.type != "cpu":
             with contextlib.suppress(RuntimeError):  # the device itself may have failed
                 torch.accelerator.synchronize(self.flat.vector.device)
@@ -652,12 +701,14 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
 
     def publish(self) -> None:
         """Publish a copy of the weights for the worker that evaluates."""
+        for group in self._further.exchanges:
+            group.publish()
         self._publications.leave_to_script()
         self._publish()
 
     def _publish(self) -> None:
         # A joining worker has no weights yet, and inside `consensus_weights` the vector has those of others.
-        if self.status.state != State.JOINING and self._consensus_ranks is None and self.check_weights():
+        if self.status.state != State.JOINING and self._consensus_ranks is None and self._check_vector():
             self.publishing.publish(self.steps, self.job_step, self._masses)
 
     def published(self, block: int = 0) -> list[Published]:
@@ -672,7 +723,8 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
             self.published()  # requests the weights of other hosts
         complete = self.view.all_published(job_step)
         if complete:
-            self._recent.confirm(job_step)
+            for exchange in (self, *self._further.exchanges):
+                exchange._recent.confirm(job_step)
         return complete
 
     def consensus(self) -> Consensus | None:

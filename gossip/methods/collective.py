@@ -62,9 +62,11 @@ class Collective(Exchange):
     def start(self, steps: int = 0, interrupted: Callable[[], bool] = lambda: False) -> bool:
         """Join the process group; at step 0, copy the weights of rank 0 to all workers, as DDP does."""
         self.join_group()
+        self.flat.synchronize()
         if self.job.workers > 1:
             if steps == 0:
                 dist.broadcast(self.flat.vector, group=self.group, group_src=0)
+                self.flat.write_back()
             else:
                 dist.barrier(self.group)  # no worker may save a checkpoint before all workers have read theirs
         return super().start(steps, interrupted)

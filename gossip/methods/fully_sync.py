@@ -16,6 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 from gosgd.configs.errors import UserError
 from gosgd.gossip.communication_matrices import CENTER, Average, Schedule, Together, all_workers
 from gosgd.gossip.coordination import CollectiveCoordination, Coordination
+from gosgd.gossip.further_tensors import CHANGED, KEPT
 from gosgd.gossip.methods.base import METHODS
 from gosgd.gossip.methods.collective import Collective
 from gosgd.gossip.methods.method_config import MethodConfig
@@ -84,6 +85,7 @@ class FullySync(Collective):
     def _weights_ready(self) -> None:
         """From now on FSDP2 averages the gradients of a sharded model over all replicas."""
         super()._weights_ready()
+        self._further.harmless = {CHANGED, KEPT}  # all workers compute them from the same weights
         if self.job.shard is not None:
             self._wrapped = True
             for module in (self._model, *self._other_modules):

@@ -11,12 +11,13 @@ import random
 import time
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
-from torch import Event, Tensor
+from torch import Event, Tensor, nn
 from torch.optim import Optimizer
 
 from gosgd.gossip.divergence import Magnitude
+from gosgd.gossip.job import Job
 from gosgd.gossip.membership.member import JobPhase, Member, State
 from gosgd.gossip.methods.base import METHODS, Exchange, log
 from gosgd.gossip.methods.gosgd_options import WIRES, GoSGDConfig
@@ -38,6 +39,9 @@ from gosgd.gossip.transports.base import Transport
 from gosgd.gossip.transports.cuda_ipc import ipc_of
 from gosgd.gossip.transports.remote.multi_host import MultiHost
 from gosgd.gossip.transports.shared_memory import SharedMemory
+
+if TYPE_CHECKING:
+    from gosgd.gossip.methods.group_gossip import GroupGossip
 
 _STAY_PERIOD_S = 0.002
 _WAIT_TO_BEGIN_S = 5.0
@@ -97,6 +101,14 @@ class GoSGD(Exchange):
         self._automatic: AutomaticRate | None = None
         self._rate_shown = False
         self._apply_rho()
+        if self.job.hosts is None and self.job.shard is None:
+            self._further.open_group = self._open_group
+
+    def _open_group(self, module: nn.Module, job: Job, announced: bool) -> GroupGossip:
+        from gosgd.gossip.methods.group_gossip import GroupGossip  # it is a subclass of this class
+
+        options = self.options.model_dump() | {"rho": self._pushes.rho}
+        return GroupGossip(module, job=job, seed=self.seed, leader=self, announced=announced, **options)
 
     def _policy(self, budget: ByteBudget) -> PushPolicy:
         options = self.options
@@ -297,6 +309,10 @@ class GoSGD(Exchange):
             return
         if self._watch.suspects and not self.check_weights():
             return
+        self.flat.synchronize()
+        self._further.follow()
+        for group in self._further.exchanges:
+            group.answer()
         self._pushes.push_next(self.steps)
         joining_and_leaving.maintain(self.queue, self.steps)
         # After deaths the living hold less than `TOTAL`. A third is added for what is in messages, which nobody holds:
@@ -335,6 +351,7 @@ class GoSGD(Exchange):
 
     def _merge(self, slot: Tensor, weight: float, step: int, message_id: MessageId) -> Event | None:
         event = self._copier.merge(slot, weight, self.steps, message_id.block)
+        self.flat.write_back(self.transport.spec.part(message_id.block))
         if message_id.block == 0:
             self._pushes.merged(weight, message_id.sender)
         self._record_message("merge", message_id, weight=weight)

@@ -104,6 +104,7 @@ class ServerBased(Exchange):
         the newest offered value.
         """
         check_socket_path(self.job.directory.path.parent)
+        self.flat.synchronize()
         address = RemoteAddress(self._remote) if self._remote else LocalAddress(self.transport, self._start_server())
         patient = self.options.server_loss == "restart"
         snapshot_s = self.options.snapshot_s

@@ -227,7 +227,7 @@ def test_what_is_not_exchanged_is_reported(alone, caplog):
     model, head = make_model("mlp"), nn.Linear(3, 3)
     model[0].requires_grad_(False)
     optimizer = torch.optim.SGD([*model.parameters(), *head.parameters()], 0.01)
-    with gosgd.attach(model, optimizer):
+    with gosgd.attach(model, optimizer, method="persyn", tau=2):
         assert "2 tensors of the optimizer are in no exchanged module, so each worker keeps its own" in caplog.text
         model[0].requires_grad_(True)
         step(model, optimizer)

@@ -154,10 +154,12 @@ def test_any_one_floating_type_will_do(dtype):
     assert flat.vector.dtype == dtype
 
 
-def test_mixed_types_are_refused_by_name():
+def test_mixed_types_share_a_vector_of_the_widest_and_keep_their_own():
     model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2).double())
-    with pytest.raises(ValueError, match=r"more than one dtype: torch.float32 \(0\.bias\), torch.float64 \(1\.bias\)"):
-        FlatParameters(model)
+    flat = FlatParameters(model)
+    flat.load(torch.ones_like(flat.vector))
+    assert (flat.vector.dtype, model[0].bias.dtype) == (torch.float64, torch.float32)
+    assert all(bool((parameter == 1).all()) for parameter in model.parameters())
 
 
 def test_mixed_devices_are_refused():

@@ -104,7 +104,7 @@ class IndependentTraining:
         """
         exchange = self.exchange
         assert exchange is not None
-        kept = exchange.flat.vector.clone() if own else None
+        kept = exchange.copy_weights() if own else []
         holds_consensus = exchange.leave(math.inf)  # a worker that left earlier would be missing in the process group
         # `leave` has waited until every worker had made its steps or died, so all survivors agree.
         complete = exchange.view.all_founders_completed()
@@ -114,11 +114,16 @@ class IndependentTraining:
             seed_all(self._seed)
         if complete and self._group is not None:
             dist.group.WORLD = self._group
-            if kept is not None:
-                dist.all_reduce(kept)
-                exchange.flat.vector.copy_(kept.div_(exchange.job.workers))
-                return complete
             holders: list[bool] = [False] * exchange.job.workers
             dist.all_gather_object(holders, holds_consensus)
-            dist.broadcast(exchange.flat.vector, holders.index(True))
+            weights = exchange.copy_weights()
+            for vector in weights:
+                dist.broadcast(vector, holders.index(True))
+            if own:
+                # A worker may have joined the exchange of further tensors only while it waited for the others.
+                weights[: len(kept)] = kept
+                for vector in weights:
+                    dist.all_reduce(vector)
+                    vector.div_(exchange.job.workers)
+            exchange.load_weights(weights)
         return complete

@@ -1,0 +1,206 @@
+"""Exchange of further tensors, for which the vector of a running job has no room.
+
+The first worker that finds such tensors announces them as a *group*, in a numbered file of the job directory. Each
+group is a gossip job of its own, in which that worker has all mass. Every other worker joins it without waiting, even
+if its script has not unfrozen or created the tensors yet, because it may be the one that ends with the consensus.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import torch
+from torch import Tensor, nn
+
+from gosgd.configs.atomic_files import publish_once
+from gosgd.gossip.further_tensors import Further, FurtherTensors
+from gosgd.gossip.job import Job
+from gosgd.gossip.membership.member import Member, State
+
+if TYPE_CHECKING:
+    from gosgd.gossip.methods.group_gossip import GroupGossip
+
+_log = logging.getLogger("gosgd")
+_SEARCHED_EVERY = 20
+_COMPARED_EVERY = 100
+"""Steps between two searches, and between two that compare frozen values. Both also follow steps 1, 2, 4, 8 and 16."""
+_FIRST_DIRECTORY = 1000
+"""Groups use the directories of shards with numbers that no sharded model reaches."""
+
+OpenGroup = Callable[[nn.Module, Job, bool], "GroupGossip"]
+"""Opens the exchange of a module in a job. The flag is true for the worker that has announced the group."""
+
+
+class Group:
+    """Further tensors that are exchanged together. The tensors of the script share the memory of its placeholders.
+
+    Args:
+        layout: name, shape and dtype of each tensor.
+        present: the tensors that this worker has already, by name.
+    """
+
+    exchange: GroupGossip
+
+    def __init__(
+        self, layout: Sequence[tuple[str, list[int], str]], present: dict[str, Further], device: torch.device
+    ) -> None:
+        self.module = nn.Module()
+        self.placeholders: dict[str, Tensor] = {}
+        self._bound: dict[str, Further] = {}
+        for name, shape, dtype in layout:
+            values = torch.zeros(shape, dtype=getattr(torch, dtype), device=device)
+            self.placeholders[name] = nn.Parameter(values, requires_grad=False)
+            self.module._parameters[name] = self.placeholders[name]  # type: ignore[assignment]
+        self._present = present
+
+    def open(self, open_group: OpenGroup, job: Job, announced: bool) -> None:
+        """Open the exchange with this worker's values, and start it."""
+        self.exchange = open_group(self.module, job, announced)
+        self.bind(self._present)
+        self._present = {}
+        self.exchange.start()
+
+    def unbound(self) -> list[str]:
+        """Return the names of the tensors that this worker's script does not have."""
+        return [name for name in self.placeholders if name not in self._bound]
+
+    def bind(self, present: dict[str, Further]) -> None:
+        """Connect tensors that have appeared. They take the values of the group if it has received any."""
+        for name in self.unbound():
+            tensor = present[name].find() if name in present else None
+            placeholder = self.placeholders[name]
+            if tensor is not None and _layout(tensor) == _layout(placeholder):
+                self._bound[name] = present[name]
+                if self.exchange.status.state == State.ACTIVE:
+                    tensor.data = placeholder.data
+        self.restore_views()
+
+    def restore_views(self) -> None:
+        """Take over the values of tensors that have new memory, as after `load_state_dict` of an optimizer."""
+        for name, further in self._bound.items():
+            tensor = further.find()
+            placeholder = self.placeholders[name]
+            if tensor is not None and tensor.data_ptr() != placeholder.data_ptr():
+                placeholder.data.copy_(tensor.detach())
+                tensor.data = placeholder.data
+
+
+def _layout(tensor: Tensor) -> tuple[object, ...]:
+    return tensor.shape, tensor.dtype, tensor.device
+
+
+class FurtherGroups:
+    """The groups of one worker. If they cannot be exchanged, this class warns about the tensors instead.
+
+    Args:
+        job: of this worker.
+        me: this worker.
+        tensors: finds the further tensors.
+        device: of the weights.
+
+    Attributes:
+        open_group: is set by methods that can exchange groups.
+        harmless: reasons for which tensors stay equal on all workers without an exchange.
+        groups: in the order of their announcements.
+    """
+
+    def __init__(self, job: Job, me: Member, tensors: FurtherTensors, device: torch.device) -> None:
+        self._job = job
+        self._me = me
+        self._device = device
+        self._reported: set[str] = set()
+        self.tensors = tensors
+        self.open_group: OpenGroup | None = None
+        self.harmless: set[str] = set()
+        self.groups: list[Group] = []
+
+    @property
+    def exchanges(self) -> list[GroupGossip]:
+        """The exchange of each group."""
+        return [group.exchange for group in self.groups]
+
+    def after_step(self, steps_made: int) -> None:
+        """Search for further tensors if it is due, and make a step in the exchange of each group."""
+        early = steps_made in (1, 2, 4, 8, 16)
+        if early or steps_made % _SEARCHED_EVERY == 0:
+            self.update(compare_values=early or steps_made % _COMPARED_EVERY == 0)
+        for group in self.groups:
+            group.restore_views()
+            group.exchange.step()
+
+    def follow(self) -> None:
+        """Join the groups that other workers have announced since the last call."""
+        if self.open_group is not None and self._announcement().exists():
+            self.update(compare_values=False)
+
+    def update(self, compare_values: bool) -> None:
+        """Join the groups of others, and announce the tensors that training changes and no group contains."""
+        if self._job.directory.capacity == 1:
+            return
+        present = {further.name: further for further in self.tensors.search(compare_values)}
+        for group in self.groups:
+            group.bind(present)
+        while True:
+            if self.open_group is not None and self._announcement().exists():
+                self._join(self.open_group, present)
+                continue
+            covered = {name for group in self.groups for name in group.placeholders}
+            missing = [further for name, further in present.items() if further.reason and name not in covered]
+            if not self._announce(missing):
+                return
+
+    def _announcement(self) -> Path:
+        return self._job.directory.path / f"group-{len(self.groups)}.json"
+
+    def _announce(self, missing: list[Further]) -> bool:
+        """Propose the next group, and return whether there was anything to propose. Another worker may be faster."""
+        layout = []
+        for further in missing:
+            tensor = further.find()
+            if tensor is not None and self.open_group is not None and tensor.device == self._device:
+                layout.append((further.name, list(tensor.shape), str(tensor.dtype).removeprefix("torch.")))
+            else:
+                self._warn(further)
+        if layout:
+            draft = self._job.directory.file(self._me, "group")
+            draft.write_text(json.dumps({"announcer": self._me, "layout": layout}))
+            publish_once(draft, self._announcement())
+        return bool(layout)
+
+    def _join(self, open_group: OpenGroup, present: dict[str, Further]) -> None:
+        announcement = json.loads(self._announcement().read_text())
+        directory = self._job.directory.of_shard(_FIRST_DIRECTORY + len(self.groups))
+        group = Group(announcement["layout"], present, self._device)
+        # The exchange of the vector removes the directory.
+        job = replace(self._job, directory=directory, supervised=True)
+        group.open(open_group, job, Member(*announcement["announcer"]) == self._me)
+        self.groups.append(group)
+        first, *others = group.placeholders
+        _log.info("worker %d: also exchanges %r and %d further tensors", self._me.rank, first, len(others))
+
+    def _warn(self, further: Further) -> None:
+        if further.reason not in self._reported and further.reason not in self.harmless:
+            self._reported.add(further.reason)
+            _log.warning(
+                "worker %d: %r %s. It is not exchanged, so each worker keeps its own; such tensors are exchanged only"
+                " by the method gosgd on one host, on the device of the weights, without sharding and without a trace",
+                self._me.rank,
+                further.name,
+                further.reason,
+            )
+
+    def warn_about_unbound(self) -> None:
+        """Warn if other workers have trained tensors that this worker's script has never created."""
+        names = [name for group in self.groups for name in group.unbound()]
+        if names:
+            _log.warning(
+                "worker %d: lacks %r and %d further tensors that other workers have trained; create them everywhere",
+                self._me.rank,
+                names[0],
+                len(names) - 1,
+            )

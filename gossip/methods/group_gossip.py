@@ -1,0 +1,92 @@
+"""Gossip for a group of further tensors, beside the exchange of the vector; see further_groups.py."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Any
+
+from gosgd.gossip.membership.member import JobPhase, State
+from gosgd.gossip.methods.gosgd import GoSGD
+from gosgd.gossip.queue import joining_and_leaving
+from gosgd.gossip.queue.mass import TOTAL
+
+_WAIT_FOR_ANNOUNCER_S = 5.0
+"""Time for which no worker may have the weights of a group before this one continues with its own."""
+
+
+class GroupGossip(GoSGD):
+    """Gossip that workers enter at any step, without waiting. Until a worker has received weights, it sends none.
+
+    Args:
+        leader: the exchange of the vector, whose rate this one follows.
+        announced: whether this worker has announced the group. It then has all mass.
+    """
+
+    def __init__(self, *arguments: Any, leader: GoSGD, announced: bool, **options: Any) -> None:
+        self._leader = leader
+        self._announced = announced
+        super().__init__(*arguments, **options)
+        self._further.open_group = None
+        self._recovery.optimizers = leader._recovery.optimizers
+        self._interrupted = leader._interrupted
+        self._others_had_weights = time.monotonic()
+
+    def _initial_mass(self) -> int:
+        return TOTAL if self._announced else 0
+
+    def start(self, steps: int = 0, interrupted: Callable[[], bool] = lambda: False) -> bool:
+        """Appear in the job of the group."""
+        self.flat.synchronize()
+        self.transport.reserve()
+        self._weights_ready()
+        if self._announced:
+            self.status.become_active()
+            self.status.set_job_phase(JobPhase.BEGUN)
+        else:
+            self.status.become_joining()
+        self.transport.appear()
+        return False
+
+    @property
+    def has_weights(self) -> bool:
+        """Whether this worker has the weights of the group."""
+        return self.status.state != State.JOINING
+
+    def step(self) -> None:
+        """Exchange after a local step, or look for the first weights."""
+        self.steps = self._leader.steps - 1
+        if self.has_weights or self._recovery.pending:
+            self._pushes.rho = self._leader._pushes.rho
+            super().step()
+        else:
+            self.flat.check()
+            self._look_for_weights()
+
+    def answer(self) -> None:
+        """Answer messages, or look for the first weights."""
+        if self.has_weights:
+            super().answer()
+        elif not self._recovery.pending and self._consensus_ranks is None:
+            self._look_for_weights()
+
+    def _look_for_weights(self) -> None:
+        joining_and_leaving.maintain(self.queue, self.steps)
+        now = time.monotonic()
+        if self.has_weights or not joining_and_leaving.weights_are_lost(self.queue):
+            self._others_had_weights = now
+        elif now - self._others_had_weights > _WAIT_FOR_ANNOUNCER_S:
+            self.status.begin_again()
+
+    @property
+    def job_step(self) -> int:
+        """Position of the whole job, which began before this group."""
+        return self._leader.job_step
+
+    def leave_with(self, last: bool, timeout_s: float) -> None:
+        """Leave after the exchange of the vector, so that its last worker gets the consensus of this group too."""
+        if last:
+            self.queue.discover()
+            self._answer_while(lambda: bool(self.queue.expected()), timeout_s)
+        self.holds_consensus = self._leave_queue(timeout_s)
+        self._left = True
