@@ -35,7 +35,8 @@ class Magnitude:
         if self._squared:
             self._result = torch.dot(vector, vector)  # several times as fast as the norm
             return
-        self._result = torch.linalg.vector_norm(vector).to("cpu", non_blocking=True)
+        wide = torch.float32 if vector.dtype == torch.float16 else None  # the norm may exceed the range of float16
+        self._result = torch.linalg.vector_norm(vector, dtype=wide).to("cpu", non_blocking=True)
         if not vector.is_cpu:
             self._event = Event(vector.device)
             self._event.record(torch.accelerator.current_stream(vector.device))
@@ -53,7 +54,7 @@ class Finding(NamedTuple):
 
     Attributes:
         text: names the parameter and what is wrong with it.
-        finite: whether all parameters are still finite.
+        finite: whether the norm of the parameters is still finite. If not, they can never be sent.
     """
 
     text: str
@@ -121,15 +122,14 @@ class DivergenceWatch:
         """Return what is wrong with the present parameters, if anything. This waits for the device."""
         self.suspects = False
         self._pending = None
-        if Magnitude(self._parameters).read() < self._limit:
+        size = Magnitude(self._parameters).read()
+        if size < self._limit:
             return None
         name = self._flat.nonfinite()
         if name is not None:
             return Finding(f"parameter {name!r} is not finite", finite=False)
-        if math.isinf(self._limit):
-            return None
         name, largest = self._flat.largest()
-        return Finding(f"parameter {name!r} has exploded to {largest:.3g}", finite=True)
+        return Finding(f"parameter {name!r} has exploded to {largest:.3g}", finite=math.isfinite(size))
 
     def accept(self) -> None:
         """Regard the present size of the parameters, which are finite, as normal."""

@@ -31,7 +31,8 @@ with gosgd.attach(model, optimizer, rho=0.5) as exchange:
     for step in range(200):
         if (exchange.job.rank, step) == (failing, at):
             raise ZeroDivisionError("of the user's own")
-        model(torch.randn(8, 4)).square().sum().backward()
+        optimizer.zero_grad()
+        model(torch.randn(8, 4)).square().mean().backward()
         optimizer.step()
         time.sleep(0.002)
 print("consensus on", exchange.job.rank, exchange.steps) if exchange.holds_consensus else None

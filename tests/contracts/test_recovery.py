@@ -163,6 +163,14 @@ def test_a_single_worker_keeps_large_weights_and_does_not_close_with_infinite_on
         exchange.close()
 
 
+def test_weights_whose_norm_overflows_are_never_accepted():
+    """No message with them is approved, so a peer would wait for them without end."""
+    model = make_model("mlp")
+    model[0].bias.data.fill_(1e25)
+    with pytest.raises(gosgd.DivergedError, match=r"'0\.bias' has exploded to 1e\+25 at step 1"):
+        gosgd.build("gosgd", model).step()
+
+
 @pytest.mark.parametrize("fused", [False, True])
 def test_a_step_that_loss_scaling_skips_is_no_divergence(fused, caplog):
     model = make_model("mlp")

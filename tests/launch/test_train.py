@@ -260,7 +260,19 @@ def test_a_run_with_an_infinite_loss_says_so_in_the_table_on_the_bar_and_on_its_
     """After a single step the weights are huge, but still finite."""
     where = job / "run"
     assert (
-        main(["train", "small.yaml", "optimizer.lr=1e30", "train.steps=1", "--workers", "1", f"run.dir={where}"]) == 0
+        main(
+            [
+                "train",
+                "small.yaml",
+                "optimizer.lr=1e16",
+                "model.hidden=[16, 16]",
+                "train.steps=1",
+                "--workers",
+                "1",
+                f"run.dir={where}",
+            ]
+        )
+        == 0
     )
     assert table_of(capsys.readouterr().out)["loss"].startswith("not finite: training has diverged; lower optimizer.lr")
     assert re.fullmatch(
@@ -272,7 +284,7 @@ def test_a_run_with_an_infinite_loss_says_so_in_the_table_on_the_bar_and_on_its_
 def test_a_run_whose_weights_are_not_finite_ends_without_a_restart_and_without_a_model(job, capsys):
     where = job / "run"
     assert main(["train", "small.yaml", "optimizer.lr=1e30", "--workers", "2", f"run.dir={where}"]) == 1
-    assert re.search(r"gosgd: training has diverged: worker \d: parameter '.*' is not finite", capsys.readouterr().err)
+    assert re.search(r"gosgd: training has diverged: worker \d: parameter '.*' has exploded", capsys.readouterr().err)
     assert {event["event"] for event in lines(where / "events.jsonl")} == {"failure"}
     assert not list(where.rglob("*.safetensors"))
 
