@@ -207,10 +207,11 @@ class OwnStatus(MemberStatus):
         blocks: number of blocks that the weights are split into.
     """
 
-    __slots__ = ("_missing_blocks",)
+    __slots__ = ("_blocks", "_missing_blocks")
 
     def __init__(self, words: Words, blocks: int = 1) -> None:
         super().__init__(words)
+        self._blocks = blocks
         self._missing_blocks = set(range(blocks))
 
     # ---- transitions
@@ -256,6 +257,13 @@ class OwnStatus(MemberStatus):
     def lacks(self, block: int) -> bool:
         """Return whether this member is joining and has not received a block of the weights yet."""
         return self.state == State.JOINING and block in self._missing_blocks
+
+    def join_again(self) -> None:
+        """Ask the peers for weights in place of this active member's own, which have diverged. It keeps its mass."""
+        if self.state != State.ACTIVE:
+            raise IllegalTransitionError(f"a member in state {State(self.state).name} cannot join again")
+        self._missing_blocks = set(range(self._blocks))
+        self._words[STATE] = State.JOINING
 
     def receive_block(self, block: int) -> None:
         """Record that a joining member has received a block. With the last block it becomes active."""

@@ -8,7 +8,6 @@ from collections.abc import Callable
 from torch import Tensor
 
 from gosgd.gossip.flat_parameters import FlatParameters
-from gosgd.gossip.membership import control_words
 from gosgd.gossip.membership.member import State
 from gosgd.gossip.queue import joining_and_leaving
 from gosgd.gossip.queue.protocol import MessageQueue
@@ -18,15 +17,6 @@ PATIENCE_S = 10.0
 """Time after which the worker returns to its script without weights, because the peers may be waiting for it there."""
 _ALL_LOST_S = 1.0
 """Time for which all peers must be without weights. One of them may just be receiving some."""
-
-
-def join_again(queue: MessageQueue) -> None:
-    """Make an active worker a joining one that lacks all blocks. This is the only transition to an earlier state."""
-    queue.finish()
-    status = queue.status
-    assert status.state == State.ACTIVE
-    status._missing_blocks = set(range(queue.transport.blocks))
-    status._words[control_words.STATE] = State.JOINING
 
 
 class WeightRequest:
@@ -48,7 +38,8 @@ class WeightRequest:
         if not queue.status.steps_made:  # the peers would take it for a new worker, which has had its message
             return Replacement.IMPOSSIBLE
         if queue.status.state == State.ACTIVE:
-            join_again(queue)
+            queue.finish()
+            queue.status.join_again()
         elif self._received is not None:  # the steps since the last call were computed with bad weights
             self._flat.load(self._received)
             self._received = None

@@ -7,7 +7,7 @@ from model_transport import Player, Scenario
 
 from gosgd.gossip.membership import control_words
 from gosgd.gossip.membership.control_words import Member, State
-from gosgd.gossip.queue import joining_and_leaving, weight_request
+from gosgd.gossip.queue import joining_and_leaving
 from gosgd.gossip.queue.mass import MINT, TOTAL
 from gosgd.gossip.queue.protocol import MessageQueue
 
@@ -168,7 +168,8 @@ def heal(player: Player):
 
 
 def join_again(player: Player):
-    weight_request.join_again(player.queue)
+    player.queue.finish()
+    player.queue.status.join_again()
 
 
 def finish(player: Player):
