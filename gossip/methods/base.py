@@ -112,7 +112,8 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
     averages_published: ClassVar[bool] = True
     """Whether the consensus is the mean of published weights, rather than a central variable or any worker's model."""
     holds_consensus = False
-    """Whether this worker's model is the consensus model. After `close` this is true on exactly one worker."""
+    """Whether this worker's model is the consensus model. After `close` this is true on exactly one worker, or
+    on one worker of every host if hosts can join the job (`--listen`)."""
     _masses: Sequence[int] = ()
     """Mass of every block of the weights. It is empty for methods without mass."""
 
@@ -347,7 +348,8 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
     def _resume(self, steps: int) -> None:
         self.flat.synchronize()
         self.continue_at(steps)
-        if self.me.generation == 0:
+        # A worker that joins may have read a checkpoint of this very job, whose steps are counted already.
+        if self.me.generation == 0 and self.me.rank < self.job.directory.founders:
             self.status.set_earlier_steps(self._steps_in_checkpoint())
 
     def _steps_in_checkpoint(self) -> int:

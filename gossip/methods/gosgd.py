@@ -16,9 +16,10 @@ from typing import TYPE_CHECKING, Any, Literal
 from torch import Event, Tensor, nn
 from torch.optim import Optimizer
 
+from gosgd.configs.errors import UserError
 from gosgd.gossip.divergence import Magnitude
 from gosgd.gossip.job import Job
-from gosgd.gossip.membership.member import JobPhase, Member, State
+from gosgd.gossip.membership.member import Finish, JobPhase, Member, State
 from gosgd.gossip.methods.base import METHODS, Exchange, log
 from gosgd.gossip.methods.gosgd_options import WIRES, GoSGDConfig
 from gosgd.gossip.queue import joining_and_leaving, weight_request
@@ -196,6 +197,8 @@ class GoSGD(Exchange):
             return False  # it was interrupted, and has no weights
         self.status.set_job_phase(JobPhase.BEGUN)
         joining_and_leaving.maintain(self.queue, self.steps)
+        if received and self.job.hosts is not None:
+            joining_and_leaving.pass_weights_on(self.queue, self.steps)
         self.flat.forget_gathered()
         return received
 
@@ -214,8 +217,14 @@ class GoSGD(Exchange):
             elif self.view.phase() == JobPhase.OVER:
                 raise joining_and_leaving.JobOverError(f"worker {self.me.rank} started after all others had left")
             elif now - others_had_weights > _WAIT_TO_BEGIN_S or self._is_first_to_begin():
-                self._continue_from_published()
-                break
+                if self.transport.may_begin_with_own_weights() or self.publishing.newest_weights() is not None:
+                    self._continue_from_published()
+                    break
+                if now - others_had_weights > 2 * _WAIT_TO_BEGIN_S:
+                    raise UserError(
+                        "got no worker that has weights and can be reached, expected a running job; if all its hosts"
+                        " are lost, resume it from the run directory of one of them"
+                    )
             if now - warned > 10:
                 warned = now
                 log.warning("worker %d: has waited %.0f s for its first message", self.me.rank, now - began)
@@ -433,6 +442,13 @@ class GoSGD(Exchange):
             self.publish()
 
     def _leave(self, timeout_s: float) -> bool:
+        if self.status.finish == Finish.ALL_STEPS_DONE:
+            self.transport.want_final_model()
+        is_last = self._hand_over(timeout_s)
+        return self.transport.share_final_model(self.flat.vector, is_last, timeout_s, lambda: self._interrupted())
+
+    def _hand_over(self, timeout_s: float) -> bool:
+        """Leave the queue, and return whether this worker has ended with the whole mass."""
         shard = self.job.shard
         if shard is None:
             return self._leave_queue(timeout_s)
@@ -457,7 +473,12 @@ class GoSGD(Exchange):
 
     def _leave_queue(self, timeout_s: float) -> bool:
         deadline = time.monotonic() + timeout_s
+        progress = None
         while (is_last := joining_and_leaving.leave(self.queue, self.steps)) is None:
+            present = self.queue.mass, sum(len(peer.pending) for peer in self.queue.peers)
+            if present != progress and self.status.finish == Finish.ALL_STEPS_DONE:
+                progress = present  # a slow link may need longer than `timeout_s` for all blocks
+                deadline = time.monotonic() + timeout_s
             if time.monotonic() > deadline:
                 log.warning("worker %d: left after %.0f s, although its messages were unread", self.me.rank, timeout_s)
                 break

@@ -1,0 +1,232 @@
+"""Hosts join and leave a running job: they learn its position, and leave nothing behind."""
+
+from pathlib import Path
+
+import pytest
+import torch
+from support.elastic_job import elastic_job
+from support.hosts import why_no_nixl
+from support.remote_objects import until
+from torch.distributed import HashStore
+
+from gosgd.configs.errors import UserError
+from gosgd.gossip.membership.job_history import JobHistory
+from gosgd.gossip.membership.member import Finish, Member
+from gosgd.gossip.queue.mass import TOTAL
+from gosgd.gossip.queue.mass_audit import audit
+from gosgd.gossip.transports.base import ReplacedError
+
+pytestmark = pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())
+
+REMOTE = "gosgd.gossip.transports.remote"
+
+
+@pytest.fixture(autouse=True)
+def prompt_updates(monkeypatch):
+    monkeypatch.setenv("UCX_TLS", "tcp")
+    monkeypatch.setenv("UCX_NET_DEVICES", "lo")
+    for name in ("_UPDATE_S", "_TRAINING_UPDATE_S", "_DEATHS_S", "_HISTORY_S"):
+        monkeypatch.setattr(f"{REMOTE}.network_thread.{name}", 0.05)
+    monkeypatch.setattr(f"{REMOTE}.multi_host.ABSENCE_S", 0.5)
+
+
+def test_a_host_learns_the_position_of_the_job_when_no_founder_is_left():
+    with elastic_job(founders=2, capacity=6) as job:
+        founders = job.start("A", 0, 1)
+        job.train(10)
+        (second,) = job.start("B", 2)
+        assert second.job_step == 10
+        job.train(10)
+        job.lose(*founders)
+        job.train(10)
+        (third,) = job.start("C", 3)
+        assert third.total_steps() == second.total_steps() == 60
+        assert third.view.has_begun()
+        job.leave(second)
+        (moved,) = job.start("D", 0)
+        assert moved.me == Member(0, 1)
+        assert moved.total_steps() == 60
+        assert torch.equal(moved.flat.vector, third.flat.vector)
+        until(lambda: JobHistory.read(job.directories["D"]).steps == 60)
+
+
+def test_a_worker_that_joins_with_a_checkpoint_of_the_job_does_not_count_its_steps_again():
+    with elastic_job(founders=1, capacity=2) as job:
+        (first,) = job.start("A", 0)
+        job.train(10)
+        second = job.build("B", 1)
+        second.load_state_dict(first.state_dict())
+        job.wait(job.begin(second.start, 10, job.ended.is_set))
+        assert (first.job_step, second.job_step) == (10, 10)
+
+
+def test_a_restarted_worker_finds_the_other_hosts_without_the_store():
+    with elastic_job(founders=1, capacity=2) as job:
+        (first,) = job.start("A", 0)
+        (second,) = job.start("B", 1)
+        job.train(5)
+        job.lose(second)
+        job.store = HashStore()
+        job.store.add("job/lives/1", 1)
+        (again,) = job.start("B", 1)
+        assert again.total_steps() == first.total_steps() == 10
+
+
+def footprint(job, worker):
+    transport = worker.transport
+    return {
+        "open files": len([*Path("/proc/self/fd").iterdir()]),
+        "files": sum(len([*directory.path.iterdir()]) for directory in job.directories.values()),
+        "members": len(transport.all_words()),
+        "remote members": len(transport._network.members),
+        "probes": len(transport._probes),
+    }
+
+
+def test_members_that_have_come_and_gone_leave_nothing_behind():
+    with elastic_job(founders=1, capacity=3) as job:
+        (first,) = job.start("A", 0)
+
+        def visit():
+            visitors = [*job.start("A", 1), *job.start("B", 2)]
+            job.train(2)
+            for visitor in visitors:
+                visitor.publish()
+            job.leave(*visitors)
+            until(lambda: job.answer() or not first.queue.peers)
+
+        for _ in range(3):
+            visit()
+        before = footprint(job, first)
+        for _ in range(3):
+            visit()
+        until(lambda: job.answer() or all(count <= before[name] for name, count in footprint(job, first).items()))
+        assert first.total_steps() == 6 * 3 * 2
+
+
+def test_a_worker_whose_rank_was_given_to_another_host_ends_when_it_returns(monkeypatch):
+    monkeypatch.setattr(f"{REMOTE}.network_thread.SILENCE_S", 0.5)
+    with elastic_job(founders=1, capacity=2) as job:
+        (first,) = job.start("A", 0)
+        (absent,) = job.start("B", 1)
+        network = absent.transport._network
+        network._exchange = lambda now: False
+        job.workers.remove(absent)
+        job.start("C", 1)
+        for _ in range(50):
+            absent.step()
+        del network._exchange
+        with pytest.raises(ReplacedError, match="the job has given its rank to another worker"):
+            until(absent.answer)
+        assert first.total_steps() == 0, "no weights of the job contain the steps that it has made alone"
+
+
+def test_a_new_host_never_trains_its_own_initial_weights(monkeypatch):
+    monkeypatch.setattr(f"{REMOTE}.multi_host._JOIN_S", 0.2)
+    with elastic_job(founders=1, capacity=2) as job:
+        job.lose(*job.start("A", 0))
+        with pytest.raises(UserError, match=r"got no answer from workers \[0\]"):
+            job.build("B", 1).start()
+
+
+def test_a_new_host_ends_if_the_last_worker_with_weights_is_lost_while_it_joins(monkeypatch):
+    monkeypatch.setattr(f"{REMOTE}.network_thread.SILENCE_S", 0.2)
+    monkeypatch.setattr("gosgd.gossip.methods.gosgd._WAIT_TO_BEGIN_S", 0.1)
+    with elastic_job(founders=1, capacity=2) as job:
+        (first,) = job.start("A", 0)
+        second = job.build("B", 1)
+        joining = job.begin(second.start, 0, job.ended.is_set)
+        until(lambda: second.view.has_joined(0))
+        job.lose(first)
+        with pytest.raises(UserError, match="got no worker that has weights and can be reached"):
+            job.wait(joining)
+
+
+def test_a_message_that_has_arrived_from_a_lost_host_does_not_keep_its_buffer(monkeypatch):
+    monkeypatch.setattr(f"{REMOTE}.network_thread.SILENCE_S", 0.5)
+    with elastic_job(founders=1, capacity=2) as job:
+        (first,) = job.start("A", 0)
+        (second,) = job.start("B", 1)
+        (peer,) = second.queue.peers
+        received = first.queue.counters.received
+        until(lambda: second.queue.push(peer, 1, step=1))
+        lanes = first.queue.peers[0].lanes
+        until(lambda: lanes.announcement(0, 0).sequence == peer.pending[0].id.sequence)
+        job.lose(second)
+        until(lambda: not first.transport.reachable(second.me))
+        first.answer()
+        assert first.queue.counters.received > received
+
+
+def ledger_of(worker):
+    until(worker.transport.auditable)
+    return audit(worker.transport, worker.job.directory.founders)
+
+
+def test_one_worker_of_every_host_ends_with_the_consensus_and_a_balanced_ledger():
+    with elastic_job(founders=2, capacity=6, rho=0.0) as job:
+        lost = job.start("A", 0, 1)
+        workers = [*job.start("B", 2, 3), *job.start("C", 4, 5)]
+        job.train(3)
+        job.lose(*lost)
+        assert [worker.evaluates() for worker in workers] == [True, False, True, False]
+        holds = job.finish()
+        assert (sum(holds[:2]), sum(holds[2:])) == (1, 1)
+        holders = [worker for worker in workers if worker.holds_consensus]
+        assert torch.equal(holders[0].flat.vector, holders[1].flat.vector)
+        for holder in holders:
+            ledger = ledger_of(holder)
+            assert ledger.balanced
+            assert sum(ledger.held.values()) == max(worker.mass for worker in workers)
+            assert 0 < ledger.lost < TOTAL
+
+
+def test_the_hosts_agree_on_a_final_model_if_the_last_worker_is_lost_with_it():
+    with elastic_job(founders=1, capacity=3) as job:
+        (last,) = job.start("A", 0)
+        others = [*job.start("B", 1), *job.start("C", 2)]
+        job.train(3)
+        last.status.set_finish(Finish.ALL_STEPS_DONE)
+        job.workers = [last]
+        leaving = [job.begin(worker.leave) for worker in others]
+        until(lambda: job.answer() or all(worker.status.gone for worker in others))
+        job.lose(last)
+        assert job.wait(*leaving) == [True, True]
+        assert torch.equal(others[0].flat.vector, others[1].flat.vector)
+
+
+def test_one_copy_of_the_weights_crosses_the_link_for_all_workers_of_a_new_host():
+    with elastic_job(founders=2, capacity=5, blocks=8, rho=0.0) as job:
+        founders = [*map(job.build, "AB", range(2))]
+        job.wait(*[job.begin(founder.start) for founder in founders])
+        new = [job.build("C", rank) for rank in (2, 3, 4)]
+        joining = [job.begin(worker.start, 0, job.ended.is_set) for worker in new]
+        until(lambda: all(worker.view.has_joined(rank) for worker in new for rank in range(5)))
+        until(lambda: sum(worker.status.sponsor is not None for worker in new) == 1)
+        until(lambda: sum(one.status.sponsor is not None for one in founders[0].transport._remotes()) == 1)
+        until(lambda: sum(one.status.sponsor is not None for one in founders[1].transport._remotes()) == 1)
+        until(lambda: max(founder.transport.slots() for founder in founders) >= 8)
+
+        def all_joined():
+            for worker in (*founders, *(one for one, call in zip(new, joining, strict=True) if call.done())):
+                worker.step()
+            return all(call.done() for call in joining)
+
+        until(all_joined)
+        assert sum(sum(founder.queue._sequence) for founder in founders) == 8
+        assert all(torch.equal(worker.flat.vector, founders[0].flat.vector) for worker in new)
+
+
+def listening_addresses():
+    """Return the addresses on which this process accepts TCP connections."""
+    links = [path.resolve().name for path in Path("/proc/self/fd").iterdir()]
+    rows = [line.split() for name in ("tcp", "tcp6") for line in Path("/proc/self/net", name).read_text().splitlines()]
+    return {row[1] for row in rows if row[3] == "0A" and f"socket:[{row[9]}]" in links}
+
+
+def test_a_worker_listens_only_on_the_interface_of_the_job(monkeypatch):
+    monkeypatch.delenv("UCX_NET_DEVICES")
+    before = listening_addresses()
+    with elastic_job(founders=1, capacity=2) as job:
+        job.start("A", 0)
+        assert {address.partition(":")[0] for address in listening_addresses() - before} == {"0100007F"}

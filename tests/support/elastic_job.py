@@ -1,0 +1,133 @@
+"""A gossip job in this process, whose hosts come and go. Each host has a job directory of its own."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Any
+
+import torch
+from support.hosts import KEY
+from support.remote_objects import PATIENCE_S, until
+from torch import nn
+from torch.distributed import HashStore
+
+import gosgd
+from gosgd.gossip.job import Job
+from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.methods.gosgd import GoSGD
+from gosgd.gossip.transports.rendezvous import Hosts
+
+
+class _LaunchersDirectory(JobDirectory):
+    """Outlives its workers. They are in the process that owns it, and would otherwise release the lock of the owner."""
+
+    def release(self) -> None:
+        pass
+
+
+class ElasticJob:
+    """Workers that the test moves step by step. Calls that wait for other workers run in threads.
+
+    Attributes:
+        workers: those that have neither left nor been lost.
+    """
+
+    def __init__(self, founders: int, capacity: int, stack: contextlib.ExitStack, **options: Any) -> None:
+        self._founders = founders
+        self._capacity = capacity
+        self._stack = stack
+        self._options = options
+        self._pool = stack.enter_context(ThreadPoolExecutor(capacity))
+        self.store = HashStore()
+        self.ended = threading.Event()
+        self.directories: dict[str, JobDirectory] = {}
+        self.workers: list[GoSGD] = []
+
+    def build(self, host: str, rank: int) -> GoSGD:
+        """Return a worker that has not started. Its weights differ from those of all others."""
+        if host not in self.directories:
+            self.directories[host] = _LaunchersDirectory.create(self._capacity, self._founders)
+            self._stack.callback(self.directories[host].remove)
+        hosts = Hosts(self.store, KEY, "job", (), (rank,), elastic=True, interface="lo")
+        job = Job(rank, self._founders, 0, self.directories[host], supervised=True, hosts=hosts)
+        worker = gosgd.build("gosgd", nn.Linear(15, 4), job=job, **self._options)
+        self._stack.callback(worker.abandon)
+        return worker
+
+    def begin(self, call: Callable[..., Any], *arguments: Any) -> Future:
+        """Begin a call in another thread."""
+        return self._pool.submit(call, *arguments)
+
+    def wait(self, *calls: Future) -> list[Any]:
+        """Return the results of calls, while the workers answer messages."""
+
+        def done() -> bool:
+            self.answer()
+            return all(call.done() for call in calls)
+
+        until(done)
+        return [call.result() for call in calls]
+
+    def start(self, host: str, *ranks: int) -> list[GoSGD]:
+        """Start workers on a host, and wait until they have weights and all workers know each other."""
+        new = [self.build(host, rank) for rank in ranks]
+        self.wait(*[self.begin(worker.start, 0, self.ended.is_set) for worker in new])
+        self.workers += new
+        members = {worker.me for worker in self.workers}
+
+        def acquainted(worker: GoSGD) -> bool:
+            return members <= {worker.me, *(peer.member for peer in worker.queue.available(worker.steps))}
+
+        until(lambda: self.answer() or all(map(acquainted, self.workers)))
+        return new
+
+    def answer(self) -> None:
+        """Let all workers read their messages."""
+        for worker in self.workers:
+            worker.answer()
+
+    def train(self, steps: int) -> None:
+        """Let every worker make steps that change its weights, and wait until all know of them."""
+        expected = max(worker.total_steps() for worker in self.workers) + steps * len(self.workers)
+        for _ in range(steps):
+            for worker in self.workers:
+                worker.flat.vector.add_(torch.randn_like(worker.flat.vector))
+                worker.step()
+        until(lambda: self.answer() or all(worker.total_steps() >= expected for worker in self.workers))
+
+    def leave(self, *workers: GoSGD) -> None:
+        """Let workers leave, as after a signal."""
+        for worker in workers:
+            self.workers.remove(worker)
+        assert not any(self.wait(*[self.begin(worker.close, PATIENCE_S, False) for worker in workers]))
+
+    def lose(self, *workers: GoSGD) -> None:
+        """End workers without a word to other hosts, like a crash of their host."""
+        for worker in workers:
+            worker.transport._network._exchange = lambda now: False
+            worker.transport._network._send_final_state = lambda: None
+        for worker in workers:
+            worker.transport._sharing = None
+            if worker in self.workers:
+                self.workers.remove(worker)
+            worker.abandon()
+
+    def finish(self, workers: Sequence[GoSGD] = ()) -> list[bool]:
+        """Let all workers do the first half of `close`, and return for each whether it holds the consensus."""
+        leaving = list(workers or self.workers)
+        self.workers = [worker for worker in self.workers if worker not in leaving]
+        return self.wait(*[self.begin(worker.leave, PATIENCE_S) for worker in leaving])
+
+
+@contextlib.contextmanager
+def elastic_job(founders: int, capacity: int, **options: Any) -> Iterator[ElasticJob]:
+    """Create a job without workers, and end all that it has at the end."""
+    with contextlib.ExitStack() as stack:
+        job = ElasticJob(founders, capacity, stack, **options)
+        try:
+            yield job
+        finally:
+            job.ended.set()
