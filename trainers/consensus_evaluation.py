@@ -149,7 +149,8 @@ class ConsensusEvaluation:
 
     def _ledger(self) -> dict[str, Any]:
         """Return where the mass is, as fractions. The result is empty for methods without mass."""
-        if not self._exchange.mass:
+        has_final_model = self._exchange.gossips and self._exchange.holds_consensus  # its mass may be on another host
+        if not (self._exchange.mass or has_final_model):
             return {}
         if not self._exchange.transport.auditable():  # workers of other hosts report their mass when they leave
             return {"held_here": self._exchange.mass / TOTAL}

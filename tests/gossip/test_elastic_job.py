@@ -159,7 +159,7 @@ def test_a_message_that_has_arrived_from_a_lost_host_does_not_keep_its_buffer(mo
 
 
 def ledger_of(worker):
-    until(worker.transport.auditable)
+    assert worker.transport.auditable()
     return audit(worker.transport, worker.job.directory.founders)
 
 

@@ -372,6 +372,8 @@ class MultiHost(SharedMemory):
 
     def auditable(self) -> bool:
         """Return whether every member of another host has sent all its control words, or never will."""
+        if self.status.final_model == FinalModel.HELD:  # the others have left, and their mass is with the last one
+            return True
         return all(one.complete or not self.is_present(one.member) for one in self._remotes() if one.serial)
 
     def words_known(self, member: Member) -> bool:
