@@ -12,7 +12,7 @@ import logging
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import Generic, Protocol, TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -21,9 +21,7 @@ from gosgd.configs.atomic_files import publish_once
 from gosgd.gossip.further_tensors import Further, FurtherTensors
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.member import Member, State
-
-if TYPE_CHECKING:
-    from gosgd.gossip.methods.group_gossip import GroupGossip
+from gosgd.gossip.membership.status import OwnStatus
 
 _log = logging.getLogger("gosgd")
 _SEARCHED_EVERY = 20
@@ -32,11 +30,23 @@ _COMPARED_EVERY = 100
 _FIRST_DIRECTORY = 1000
 """Groups use the directories of shards with numbers that no sharded model reaches."""
 
-OpenGroup = Callable[[nn.Module, Job, bool], "GroupGossip"]
+
+class GroupExchange(Protocol):
+    """The part of `Exchange` that a group uses."""
+
+    status: OwnStatus
+
+    def start(self) -> bool: ...
+
+    def step(self) -> None: ...
+
+
+E = TypeVar("E", bound=GroupExchange)
+OpenGroup = Callable[[nn.Module, Job, bool], E]
 """Opens the exchange of a module in a job. The flag is true for the worker that has announced the group."""
 
 
-class Group:
+class Group(Generic[E]):
     """Further tensors that are exchanged together. The tensors of the script share the memory of its placeholders.
 
     Args:
@@ -44,7 +54,7 @@ class Group:
         present: the tensors that this worker has already, by name.
     """
 
-    exchange: GroupGossip
+    exchange: E
 
     def __init__(
         self, layout: Sequence[tuple[str, list[int], str]], present: dict[str, Further], device: torch.device
@@ -58,7 +68,7 @@ class Group:
             self.module._parameters[name] = self.placeholders[name]  # type: ignore[assignment]
         self._present = present
 
-    def open(self, open_group: OpenGroup, job: Job, announced: bool) -> None:
+    def open(self, open_group: OpenGroup[E], job: Job, announced: bool) -> None:
         """Open the exchange with this worker's values, and start it."""
         self.exchange = open_group(self.module, job, announced)
         self.bind(self._present)
@@ -94,7 +104,7 @@ def _layout(tensor: Tensor) -> tuple[object, ...]:
     return tensor.shape, tensor.dtype, tensor.device
 
 
-class FurtherGroups:
+class FurtherGroups(Generic[E]):
     """The groups of one worker. If they cannot be exchanged, this class warns about the tensors instead.
 
     Args:
@@ -115,12 +125,12 @@ class FurtherGroups:
         self._device = device
         self._reported: set[str] = set()
         self.tensors = tensors
-        self.open_group: OpenGroup | None = None
+        self.open_group: OpenGroup[E] | None = None
         self.harmless: set[str] = set()
-        self.groups: list[Group] = []
+        self.groups: list[Group[E]] = []
 
     @property
-    def exchanges(self) -> list[GroupGossip]:
+    def exchanges(self) -> list[E]:
         """The exchange of each group."""
         return [group.exchange for group in self.groups]
 
@@ -172,10 +182,10 @@ class FurtherGroups:
             publish_once(draft, self._announcement())
         return bool(layout)
 
-    def _join(self, open_group: OpenGroup, present: dict[str, Further]) -> None:
+    def _join(self, open_group: OpenGroup[E], present: dict[str, Further]) -> None:
         announcement = json.loads(self._announcement().read_text())
         directory = self._job.directory.of_shard(_FIRST_DIRECTORY + len(self.groups))
-        group = Group(announcement["layout"], present, self._device)
+        group: Group[E] = Group(announcement["layout"], present, self._device)
         # The exchange of the vector removes the directory.
         job = replace(self._job, directory=directory, supervised=True)
         group.open(open_group, job, Member(*announcement["announcer"]) == self._me)

@@ -151,7 +151,8 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         self._consensus_ranks: list[int] | None = None  # set while the model has the consensus weights
         self._watch = DivergenceWatch(self.flat, self.job.shard or Shard())
         self._recovery = Recovery(self.job, self._watch, self._replace_weights if self.rejoins else None)
-        self._further = FurtherGroups(self.job, self.me, FurtherTensors(self.flat, models), self.flat.vector.device)
+        tensors = FurtherTensors(self.flat, models)
+        self._further: FurtherGroups[Exchange] = FurtherGroups(self.job, self.me, tensors, self.flat.vector.device)
         self._checks = WeightChecks(self.flat, self.me.rank)
 
         self.initial = self._initial_mass()
@@ -412,8 +413,12 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         good = [self._check_vector(), *(group.check_weights() for group in self._groups_with_weights())]
         return all(good)
 
+    @property
+    def _has_weights(self) -> bool:
+        return self.status.state != State.JOINING
+
     def _groups_with_weights(self) -> list[Exchange]:
-        return [group for group in self._further.exchanges if group.has_weights or group._recovery.pending]
+        return [group for group in self._further.exchanges if group._has_weights or group._recovery.pending]
 
     def _check_vector(self) -> bool:
         if self._consensus_ranks is not None:
@@ -505,7 +510,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
             return None, list(range(self.job.workers))
         if not self._reads_published:
             raise UserError(
-                f"got consensus_weights() for {self.options.method} on several hosts, expected one host or the method"
+                f"got consensus_weights() for {type(self).__name__} on several hosts, expected one host or the method"
                 " gosgd; here all workers have to call publish() together, and worker 0 then consensus()"
             )
         self._publications.request()
@@ -586,11 +591,14 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         self._further.follow()
         self.holds_consensus = self._leave(timeout_s)
         for group in self._further.exchanges:
-            group.leave_with(self.holds_consensus, timeout_s)
+            group._leave_with(self.holds_consensus, timeout_s)
         self._further.warn_about_unbound()
         self._left = True
         self.flat.forget_gathered()
         return self.holds_consensus
+
+    def _leave_with(self, last: bool, timeout_s: float) -> None:
+        """Leave as the exchange of a group of further tensors, after that of the vector."""
 
     def _stay(self, timeout_s: float) -> None:
         """Keep exchanging while others train."""

@@ -11,7 +11,7 @@ import random
 import time
 from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, ClassVar, Literal
 
 from torch import Event, Tensor, nn
 from torch.optim import Optimizer
@@ -41,9 +41,6 @@ from gosgd.gossip.transports.cuda_ipc import ipc_of
 from gosgd.gossip.transports.remote.multi_host import MultiHost
 from gosgd.gossip.transports.shared_memory import SharedMemory
 
-if TYPE_CHECKING:
-    from gosgd.gossip.methods.group_gossip import GroupGossip
-
 _STAY_PERIOD_S = 0.002
 _WAIT_TO_BEGIN_S = 5.0
 """If no worker has weights, a joining worker waits this long for the worker that should begin."""
@@ -58,6 +55,8 @@ class GoSGD(Exchange):
     rejoins = True
     shards = True
     gossips = True
+    _group_class: ClassVar[type[GoSGD]]
+    """The subclass for groups of further tensors. group_gossip.py sets it, because it imports this module."""
 
     def _open_transport(self) -> Transport:
         job = self.job
@@ -105,11 +104,9 @@ class GoSGD(Exchange):
         if self.job.hosts is None and self.job.shard is None:
             self._further.open_group = self._open_group
 
-    def _open_group(self, module: nn.Module, job: Job, announced: bool) -> GroupGossip:
-        from gosgd.gossip.methods.group_gossip import GroupGossip  # it is a subclass of this class
-
+    def _open_group(self, module: nn.Module, job: Job, announced: bool) -> Exchange:
         options = self.options.model_dump() | {"rho": self._pushes.rho}
-        return GroupGossip(module, job=job, seed=self.seed, leader=self, announced=announced, **options)
+        return self._group_class(module, job=job, seed=self.seed, leader=self, announced=announced, **options)
 
     def _policy(self, budget: ByteBudget) -> PushPolicy:
         options = self.options

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from gosgd.gossip.membership.member import JobPhase, State
+from gosgd.gossip.membership.member import JobPhase
 from gosgd.gossip.methods.gosgd import GoSGD
 from gosgd.gossip.queue import joining_and_leaving
 from gosgd.gossip.queue.mass import TOTAL
@@ -48,15 +48,10 @@ class GroupGossip(GoSGD):
         self.transport.appear()
         return False
 
-    @property
-    def has_weights(self) -> bool:
-        """Whether this worker has the weights of the group."""
-        return self.status.state != State.JOINING
-
     def step(self) -> None:
         """Exchange after a local step, or look for the first weights."""
         self.steps = self._leader.steps - 1
-        if self.has_weights or self._recovery.pending:
+        if self._has_weights or self._recovery.pending:
             self._pushes.rho = self._leader._pushes.rho
             super().step()
         else:
@@ -65,7 +60,7 @@ class GroupGossip(GoSGD):
 
     def answer(self) -> None:
         """Answer messages, or look for the first weights."""
-        if self.has_weights:
+        if self._has_weights:
             super().answer()
         elif not self._recovery.pending and self._consensus_ranks is None:
             self._look_for_weights()
@@ -73,7 +68,7 @@ class GroupGossip(GoSGD):
     def _look_for_weights(self) -> None:
         joining_and_leaving.maintain(self.queue, self.steps)
         now = time.monotonic()
-        if self.has_weights or not joining_and_leaving.weights_are_lost(self.queue):
+        if self._has_weights or not joining_and_leaving.weights_are_lost(self.queue):
             self._others_had_weights = now
         elif now - self._others_had_weights > _WAIT_FOR_ANNOUNCER_S:
             self.status.begin_again()
@@ -83,10 +78,13 @@ class GroupGossip(GoSGD):
         """Position of the whole job, which began before this group."""
         return self._leader.job_step
 
-    def leave_with(self, last: bool, timeout_s: float) -> None:
+    def _leave_with(self, last: bool, timeout_s: float) -> None:
         """Leave after the exchange of the vector, so that its last worker gets the consensus of this group too."""
         if last:
             self.queue.discover()
             self._answer_while(lambda: bool(self.queue.expected()), timeout_s)
         self.holds_consensus = self._leave_queue(timeout_s)
         self._left = True
+
+
+GoSGD._group_class = GroupGossip
