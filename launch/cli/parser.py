@@ -19,6 +19,7 @@ from gosgd.launch.cli import (
     replay,
     report,
     sample,
+    serve,
     train,
     validate,
 )
@@ -26,6 +27,7 @@ from gosgd.launch.cli import (
 COMMANDS = (
     train,
     launch,
+    serve,
     validate,
     explain,
     replay,

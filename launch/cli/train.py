@@ -5,6 +5,8 @@ examples:
   gosgd train digits exchange.rho=0.02 run.dir=runs/slow --workers 8
   gosgd train job.yaml --resume auto
   gosgd train --join runs/digits --workers 2
+  gosgd train job.yaml --listen 10.0.0.1:29400
+  gosgd train --join 10.0.0.1:29400 --workers 2 data.batch_size=8
   gosgd train job.yaml --hosts node1,node2:29500 --workers 8
   torchrun --nproc-per-node=4 -m gosgd train job.yaml
 """
@@ -13,16 +15,19 @@ from __future__ import annotations
 
 import os
 from argparse import ArgumentParser, Namespace
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from gosgd.configs import dump
 from gosgd.configs.deprecation import warn_deprecated
 from gosgd.configs.errors import UserError
 from gosgd.launch.argument_parser import NOT_RESUMED, add_config, add_resume
+from gosgd.launch.job.hosts.address import Address, is_address
 from gosgd.launch.process_setup import is_worker
 
 if TYPE_CHECKING:
     from gosgd.launch.job.create_or_join import JobMembership
+    from gosgd.launch.job.job_spec import JobSpec
     from gosgd.launch.job.plan import Plan
 
 
@@ -32,8 +37,13 @@ def add_arguments(parser: ArgumentParser) -> None:
     add_resume(parser)
     parser.add_argument(
         "--join",
-        metavar="RUN_DIR",
-        help="add workers (default: 1) to the running job with this run directory; takes no CONFIG",
+        metavar="RUN_DIR|HOST:PORT",
+        help="add workers (default: 1) to the running job with this run directory or address; takes no CONFIG",
+    )
+    parser.add_argument(
+        "--listen",
+        metavar="HOST:PORT",
+        help="let other hosts join at this address, which is one of this host or of `gosgd serve`",
     )
     parser.add_argument(
         "--hosts",
@@ -50,6 +60,9 @@ def run(given: Namespace) -> int:
     """Check and run the job; under torchrun, run one of its workers."""
     if given.config is None and given.join is None:
         given.parser.error("the following arguments are required: CONFIG")
+    joins_address = given.join is not None and is_address(given.join) and not Path(given.join).is_dir()
+    if joins_address or given.listen is not None:
+        return _run_with_other_hosts(given)
     if given.join is not None and (given.config is not None or given.overrides or given.resume != NOT_RESUMED):
         raise UserError(
             "got --join with CONFIG, key=value or --resume, expected --join RUN_DIR alone: the job has a configuration"
@@ -85,12 +98,46 @@ def run(given: Namespace) -> int:
     with ForkServer() as fork_server:
         plan, membership = _planned(given)
         if given.join is None and plan.is_finished():
-            length = "train.epochs" if plan.run.train.epochs else "train.steps"
-            print(f"{plan.directory.path}: the run is finished; raise {length} to continue it")
+            print(plan.describe_finished())
             return 0
         if background is not None:
             background.follow(plan)
         return Supervisor(plan, fork_server, background, membership).run()
+
+
+def _run_with_other_hosts(given: Namespace) -> int:
+    """Begin or join a job that has an address."""
+    if given.listen is not None and given.join is not None:
+        raise UserError("got --listen with --join, expected one of them: a job has one address")
+    option = "--join" if given.listen is None else "--listen"
+    if given.hosts is not None or given.run or given.detach or given.dry_run or given.print_config or is_worker():
+        raise UserError(
+            f"got {option} HOST:PORT with --hosts, --detach, --dry-run, --print-config or torchrun, expected it without"
+            " these"
+        )
+    address = Address.parse(given.join if given.listen is None else given.listen, option)
+    config, overrides = given.config, given.overrides
+    if given.listen is None:
+        overrides = overrides if config is None else [config, *overrides]  # argparse takes the first for CONFIG
+        config = None
+        if given.resume != NOT_RESUMED or not all("=" in override for override in overrides):
+            raise UserError(
+                "got --join with CONFIG or --resume, expected only settings of this host (key=value): the job has a"
+                " configuration"
+            )
+    from gosgd.launch.job.fork_server import ForkServer
+    from gosgd.launch.job.hosts import open_job
+    from gosgd.launch.job.hosts.log_echo import LogEcho
+    from gosgd.launch.job.hosts.train_command import TrainCommand
+    from gosgd.launch.job.supervisor import Supervisor
+
+    with ForkServer() as fork_server:
+
+        def supervise(plan: JobSpec, membership: JobMembership) -> int:
+            return Supervisor(plan, fork_server, LogEcho(everything=False), membership).run()
+
+        take_part = open_job.join if given.listen is None else open_job.listen
+        return take_part(address, TrainCommand(config, overrides, given.workers, given.resume), supervise)
 
 
 def _show(given: Namespace) -> int:

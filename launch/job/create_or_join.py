@@ -34,6 +34,11 @@ def find_running_job(folder: str) -> Running:
         raise UserError(
             f"--join: got {folder}, whose job {ended}; start it again with gosgd train CONFIG --resume {folder}"
         )
+    if hosts := directory.read_environment().get("hosts"):  # only the store knows which ranks are free
+        raise UserError(
+            f"--join: got {folder}, whose job has the address {hosts['address']}; expected --join {hosts['address']}"
+            " with a run directory of its own"
+        )
     return running
 
 

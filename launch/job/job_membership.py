@@ -33,7 +33,6 @@ class JobMembership:
     Attributes:
         ranks: ranks of this launcher's workers, which are known after `enter`.
         servers: number of server processes that this launcher runs.
-        shown_workers: number of workers whose steps the progress bar shows.
     """
 
     def __init__(self, plan: JobSpec, running: JobDirectory | None = None, added: int = 0) -> None:
@@ -43,7 +42,6 @@ class JobMembership:
         self._job: JobDirectory | None = None
         self.ranks: Sequence[int] = range(plan.workers) if running is None else []
         self.servers = plan.supervision.servers if running is None else 0
-        self.shown_workers = plan.workers
 
     def enter(self) -> JobDirectory:
         """Create the shared-memory directory and the run directory, or reserve ranks in the running job.

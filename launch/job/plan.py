@@ -147,6 +147,11 @@ class Plan:
             made = round(self.steps * summary["epochs"] / epochs)
         return self.resume and summary.get("interrupted") is False and made >= self.steps
 
+    def describe_finished(self) -> str:
+        """Return the line that says that there is nothing to do."""
+        length = "train.epochs" if self.run.train.epochs else "train.steps"
+        return f"{self.directory.path}: the run is finished; raise {length} to continue it"
+
     def describe(self) -> str:
         """Return one line for `gosgd train --dry-run`."""
         return (

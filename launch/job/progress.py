@@ -20,6 +20,7 @@ from tqdm import tqdm
 from typing_extensions import Self
 
 from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.membership.job_history import JobHistory
 from gosgd.gossip.membership.job_view import JobView
 from gosgd.launch.job.job_spec import JobSpec
 from gosgd.launch.output import figure_format, number, table
@@ -44,6 +45,7 @@ class Progress:
         self._workers = workers or plan.workers
         self._where = "" if self._workers == plan.workers else " on this host"
         self._total = self._workers * plan.steps
+        self._job = job
         self._view = JobView.open(job)
         self._bar: tqdm[Any] | None = None
         if sys.stderr.isatty():
@@ -68,6 +70,7 @@ class Progress:
 
     def follow(self, job: JobDirectory) -> None:
         """Show another job directory, after a restart of all workers."""
+        self._job = job
         self._view = JobView.open(job)
         self._history.clear()
 
@@ -97,10 +100,14 @@ class Progress:
 
     def _position(self) -> int:
         completed = self._plan.supervision.completed_steps(self._view, self._workers, self._plan.workers)
-        return min(completed, self._total)
+        on_all_hosts = JobHistory.read(self._job).contained_steps  # only gossip on several hosts has a history
+        return min(max(completed, on_all_hosts), self._total)
 
     def _draw(self, now: float) -> None:
-        self._history.append((now, self._view.total_steps()))
+        made = max(self._view.total_steps(), JobHistory.read(self._job).steps)
+        if self._history and not self._history[-1][1]:  # a host that joins learns of all earlier steps at once
+            self._history.clear()
+        self._history.append((now, made))
         while now - self._history[0][0] > _RATE_OVER_S and len(self._history) > 2:
             self._history.popleft()
         then, before = self._history[0]

@@ -149,7 +149,7 @@ class Supervisor:
         # Servers come last: if one fails and a worker fails as a result, one poll finds both.
         self._processes = [*self._workers, *servers]
         self._callback.prepare(self._job)
-        with Progress(self.plan, self._job, self._membership.shown_workers) as self._progress:
+        with Progress(self.plan, self._job) as self._progress:
             try:
                 self._watch()
             except Exception:

@@ -77,14 +77,19 @@ def started_by_lightning(arguments: Sequence[str]) -> int:
 
 
 def torchrun_inside(network: str, arguments: Sequence[str]) -> int:
-    """Run torchrun in a network namespace, like `ip netns exec`."""
+    """Run torchrun in a network namespace."""
+    return inside(network, torchrun, arguments)
+
+
+def inside(network: str, program: Callable[[Sequence[str]], int], arguments: Sequence[str]) -> int:
+    """Run a program in a network namespace, like `ip netns exec`."""
     libc = ctypes.CDLL(None, use_errno=True)
     with Path("/run/netns", network).open() as namespace:
         assert not libc.setns(namespace.fileno(), _CLONE_NEWNET), os.strerror(ctypes.get_errno())
     unshare_mounts()
     calls = [libc.umount2(b"/sys", _MNT_DETACH), libc.mount(network.encode(), b"/sys", b"sysfs", 0, None)]
     assert not any(calls), os.strerror(ctypes.get_errno())
-    return torchrun(arguments)
+    return program(arguments)
 
 
 def unshare_mounts() -> None:

@@ -18,6 +18,7 @@ from typing import Any
 from torch._C._distributed_c10d import Store
 
 from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.membership.job_history import JobHistory
 from gosgd.gossip.membership.job_view import JobView
 from gosgd.gossip.membership.members import JobMembers
 from gosgd.gossip.transports.relayed_store import RelayedStore
@@ -46,9 +47,10 @@ def _relayed_record(host: str) -> str:
     return f"records/{host}"
 
 
-def describe_host(name: str, ranks: Sequence[int]) -> str:
-    """Name a host and its workers in a message."""
-    return f"{name} (worker{'s' * (len(ranks) > 1)} {', '.join(map(str, ranks))})"
+def describe_ranks(ranks: Sequence[int]) -> str:
+    """Name workers in a message."""
+    noun = "workers" if len(ranks) > 1 else "worker"
+    return f"{noun} {', '.join(map(str, ranks))}"
 
 
 @dataclass
@@ -92,6 +94,7 @@ class Relay:
         self._ranks: Sequence[int] = ()
         self._others: dict[str, _OtherHost] = {}
         self._own_records: dict[str, str] = {}
+        self._generations: dict[int, int] = {}
         self._edition = 0
         self._beat = 0
         self._lost = False
@@ -187,12 +190,15 @@ class Relay:
             self._own_records = own_records
             self._edition += 1
         self._beat += 1
+        history = JobHistory.read(self._directory)
+        # A worker that was restarted while the store was lost may be known only to the workers of other hosts.
+        self._generations = history.generations()
         return HostStatus(
             beat=self._beat,
             time=time.time(),
             edition=self._edition,
             answers=[],
-            job_steps=self._view.total_steps(earlier=True),
+            job_steps=history.contained_steps,
             given_up=[rank for rank in self._ranks if self._directory.given_up(rank)],
             ending=self._view.is_ending(),
             workers=worker_statuses(self._view, self._members.blocks),
@@ -233,6 +239,7 @@ class Relay:
         if last_users - {self.host}:
             return
         roster.add(self.host, self._name, self._ranks)
+        roster.count_generations(self._generations)
         roster.count_generations({worker.rank: worker.generation + 1 for worker in status.workers})
         for host, other in self._others.items():
             if time.monotonic() - other.heard_at > LEASE_S:
@@ -240,7 +247,7 @@ class Relay:
 
     def _read(self, records: SealedRecords, host: str, is_new: bool) -> None:
         if host not in self._others:
-            description = describe_host(self.roster.hosts[host], self.roster.ranks_of(host))
+            description = f"{self.roster.hosts[host]} ({describe_ranks(self.roster.ranks_of(host))})"
             self._others[host] = _OtherHost(description, time.monotonic())
             if is_new:
                 self.news.append(f"host {description} has joined")

@@ -5,9 +5,10 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import errno
+import ipaddress
 import socket
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent import futures
 from datetime import timedelta
 from pathlib import Path
@@ -35,8 +36,9 @@ class AddressTakenError(UserError):
     """An address belongs to another host, or another process listens at it."""
 
 
-def serve(address: Address) -> Store:
-    """Serve a store in a thread, as long as the returned object exists. It listens at this address only.
+@contextlib.contextmanager
+def serve(address: Address) -> Iterator[None]:
+    """Serve a store in a thread, until the end of the block. It listens at this address only.
 
     Raises:
         AddressTakenError: another host or another process has the address.
@@ -53,8 +55,19 @@ def serve(address: Address) -> Store:
         if number == errno.EADDRNOTAVAIL:
             raise AddressTakenError(f"got {address}, expected an address of this host (ip -brief address)") from None
         raise UserError(f"got {address}, at which this host cannot listen ({_reason(error)})") from None
+    bound = str(place[0])
+    if ipaddress.ip_address(bound).is_loopback and address.host not in (bound, "localhost"):
+        listener.close()
+        raise UserError(
+            f"got {address}, whose name means {bound} on this host; expected an address that other hosts can reach"
+            " (ip -brief address lists them)"
+        )
     # Given only a port, the store would listen on all interfaces.
-    return TCPStore(str(place[0]), address.port, is_master=True, master_listen_fd=listener.detach())
+    store = TCPStore(bound, address.port, is_master=True, master_listen_fd=listener.detach())
+    try:
+        yield
+    finally:
+        del store  # this ends its thread
 
 
 class StoreClient:

@@ -70,7 +70,6 @@ class TorchrunMembership(HostMembership):
         self._of_torchrun = job
         self._running = job.directory  # another torchrun on this machine may share it
         self.ranks = node_ranks()
-        self.shown_workers = len(job.local_ranks)
         self._placements: dict[int, Placement] = {}
 
     def enter(self) -> JobDirectory:

@@ -1,0 +1,34 @@
+"""`gosgd serve`: serve the address of a job on a machine that does not train.
+
+examples:
+  gosgd serve 10.0.0.1:29400
+  gosgd train job.yaml --listen 10.0.0.1:29400    on the first host that trains
+  gosgd train --join 10.0.0.1:29400               on the others
+"""
+
+from __future__ import annotations
+
+import time
+from argparse import ArgumentParser, Namespace
+
+from gosgd.launch.errors import DONE
+
+_POLL_S = 0.2
+
+
+def add_arguments(parser: ArgumentParser) -> None:
+    parser.add_argument("address", metavar="HOST:PORT", help="an address of this machine that all hosts can reach")
+
+
+def run(given: Namespace) -> int:
+    """Serve torch's store until a stop signal. The records in it are encrypted, so this machine needs no secret."""
+    from gosgd.launch.job.hosts.address import Address
+    from gosgd.launch.job.hosts.tcp_store import serve
+    from gosgd.launch.job.interruption import Interruption
+
+    address = Address.parse(given.address, "gosgd serve")
+    with Interruption() as interruption, serve(address):
+        print(f"serving {address}; start a job with --listen {address}", flush=True)
+        while not interruption.signal:
+            time.sleep(_POLL_S)
+    return DONE

@@ -1,0 +1,168 @@
+"""The record with which a job describes itself to hosts that want to join, and the proof that the job is running."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import time
+from typing import Any
+
+from pydantic import BaseModel
+from torch._C._distributed_c10d import Store
+
+from gosgd.configs.errors import UserError
+from gosgd.gossip.membership.signed_records import SECRET, job_key, secret_file
+from gosgd.launch.job.hosts.relay import CHALLENGES, ROSTER, status_record
+from gosgd.launch.job.hosts.roster import Roster
+from gosgd.launch.job.hosts.sealed_records import Encryption, SealedRecords
+from gosgd.launch.job.hosts.tcp_store import StoreClient, StoreLostError
+from gosgd.trainers.run_directory import packages
+
+_PREFIX = "gosgd-job"
+_JOB = "job"
+_COMPARED_PACKAGES = ("gosgd", "torch")
+_ANSWER_S = 10.0
+"""Time in which a host of a running job answers a challenge."""
+_CHALLENGES_KEPT = 32
+_POLL_S = 0.05
+
+
+class JobRecord(BaseModel):
+    """A job that hosts can join. It does not change while the job runs.
+
+    Attributes:
+        id: random name of the job.
+        run: random name of the run, which stays the same when it is resumed.
+        versions: of the packages that must be equal on all hosts.
+        command: `train` or `run`.
+        description: what this command needs to plan the job on another host.
+        capacity: number of ranks.
+        workers, steps, samples, parameters: see `JobSpec`.
+    """
+
+    id: str
+    run: str
+    versions: dict[str, str]
+    command: str
+    description: Any
+    capacity: int
+    workers: int
+    steps: int
+    samples: int
+    parameters: int
+
+
+class NoJobError(UserError):
+    """No job that can be joined runs at an address."""
+
+
+def own_versions() -> dict[str, str]:
+    """Return the versions that all hosts must share. The build, as in +cpu, may differ."""
+    return {name: packages()[name].partition("+")[0] for name in _COMPARED_PACKAGES}
+
+
+def key_for(purpose: str) -> bytes:
+    """Derive a key from the user's secret. It does not depend on the address, for which hosts may have other names."""
+    return job_key({**os.environ, "TORCHELASTIC_RUN_ID": purpose, "MASTER_ADDR": "", "MASTER_PORT": ""})
+
+
+class JobAddress:
+    """The records at the address of a job, all of which are encrypted.
+
+    Raises:
+        UserError: the secret is unusable, or a package is missing.
+    """
+
+    def __init__(self, client: StoreClient) -> None:
+        self.client = client
+        self._seal = Encryption(key_for("records at the address of a job"))
+
+    def announce(self, job: JobRecord) -> None:
+        """Make a new job the one at this address.
+
+        Raises:
+            StoreLostError: the store does not answer.
+        """
+        self.client.use(lambda store: self._records(store).put(_JOB, job.model_dump(mode="json")))
+
+    def records_of(self, job: JobRecord, store: Store) -> SealedRecords:
+        """Return the records of a job that this host is a part of, and announce the job again if the store is new.
+
+        Raises:
+            StoreLostError: the store has begun to serve another job.
+        """
+        records = self._records(store)
+        stored = records.get(_JOB)
+        if stored is None:
+            records.put(_JOB, job.model_dump(mode="json"))
+        elif stored["id"] != job.id:
+            raise StoreLostError("it serves another job")
+        return self._records(store, job)
+
+    def find_job(self, patience_s: float) -> JobRecord:
+        """Return the job at this address, after one of its hosts has proven that it is running now.
+
+        Args:
+            patience_s: time in which the hosts of a running job may fill a store that is new.
+
+        Raises:
+            NoJobError: there is none, or it has ended.
+            UserError: it has another secret or another version.
+            StoreLostError: the store does not answer.
+        """
+        deadline = time.monotonic() + patience_s
+        while (job := self.client.use(self._read_job)) is None:
+            if time.monotonic() > deadline:
+                raise NoJobError(f"got {self.client.address}, at which no job has begun; start one with --listen")
+            time.sleep(_POLL_S)
+        challenge = secrets.token_hex(8)
+        deadline = time.monotonic() + _ANSWER_S
+        while not self.client.use(lambda store: self._is_answered(self._records(store, job), challenge)):
+            if time.monotonic() > deadline:
+                raise self._ended(f"has no host that answers within {_ANSWER_S:.0f} s")
+            time.sleep(_POLL_S)
+        return job
+
+    def _records(self, store: Store, job: JobRecord | None = None) -> SealedRecords:
+        return SealedRecords(store, self._seal, _PREFIX if job is None else f"{_PREFIX}/{job.id}")
+
+    def _read_job(self, store: Store) -> JobRecord | None:
+        records = self._records(store)
+        if not records.exists(_JOB):
+            return None
+        stored = records.get(_JOB)
+        if stored is None:
+            source = SECRET if SECRET in os.environ else f"{secret_file()} (or set {SECRET})"
+            raise UserError(f"got {self.client.address}, whose job has another secret; expected its secret in {source}")
+        for name, here in own_versions().items():  # first, because other versions may have other records
+            if (there := stored["versions"].get(name)) != here:
+                raise UserError(f"got {name} {here} on this host and {there} in the job, expected one version")
+        return JobRecord.model_validate(stored)
+
+    def _is_answered(self, records: SealedRecords, challenge: str) -> bool:
+        """Return whether a host has repeated a random number. Old records that somebody has copied cannot."""
+
+        def add(challenges: list[str] | None) -> list[str]:
+            if challenges and challenge in challenges:
+                return challenges
+            return [*(challenges or []), challenge][-_CHALLENGES_KEPT:]
+
+        records.update(CHALLENGES, add)
+        stored = records.get(ROSTER)
+        if stored is None:
+            return False
+        roster = Roster.model_validate(stored)
+        if roster.finished:
+            raise self._ended("has ended")
+        if not roster.hosts:
+            raise self._ended("has been stopped on all hosts")
+        statuses = [status for host in roster.hosts if (status := records.get(status_record(host)))]
+        answering = [status for status in statuses if challenge in status["answers"]]
+        if any(status["ending"] for status in answering):
+            raise UserError(f"got {self.client.address}, whose job has made all its steps and is ending")
+        return bool(answering)
+
+    def _ended(self, what: str) -> NoJobError:
+        return NoJobError(
+            f"got {self.client.address}, whose job {what}; expected a running job (continue it with --resume)"
+        )

@@ -1,0 +1,240 @@
+"""A job that hosts join and leave while it runs: `--listen HOST:PORT` and `--join HOST:PORT`."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import secrets
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, Protocol
+
+from gosgd.configs.errors import UserError
+from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.membership.signed_records import SECRET, secret_file
+from gosgd.gossip.transports.remote.nixl import check_installed
+from gosgd.gossip.transports.rendezvous import interface
+from gosgd.launch.errors import DONE, say
+from gosgd.launch.job.hosts.address import Address
+from gosgd.launch.job.hosts.host_membership import HostMembership, RanksLostError
+from gosgd.launch.job.hosts.job_record import JobAddress, JobRecord, NoJobError, key_for, own_versions
+from gosgd.launch.job.hosts.relay import Relay, describe_ranks
+from gosgd.launch.job.hosts.roster import Roster
+from gosgd.launch.job.hosts.tcp_store import AddressTakenError, StoreClient, StoreLostError, serve
+from gosgd.launch.job.job_membership import JobMembership, Placement
+from gosgd.launch.job.job_spec import JobSpec
+from gosgd.trainers.run_directory import RunDirectory
+
+_REFILL_S = 3.0
+"""Time in which the hosts of a running job notice that its store is back, and fill it."""
+
+Supervise = Callable[[JobSpec, JobMembership], int]
+"""Runs a `Supervisor`, and returns its exit code."""
+
+
+class JobCommand(Protocol):
+    """The command line of `gosgd train` or `gosgd run`, as far as it concerns a job on several hosts."""
+
+    @property
+    def name(self) -> str:
+        """`train` or `run`."""
+
+    def plan_new_job(self) -> tuple[JobSpec, Any] | None:
+        """Return the job of the command line, and its description for other hosts, which JSON must be able to hold.
+
+        Return None if there is nothing to do, after saying so.
+        """
+
+    def plan_to_join(self, job: JobRecord) -> tuple[JobSpec, int]:
+        """Return a running job with the settings of this host, and the number of workers to start here.
+
+        The `workers` of the result are those of `job`, and its workers do not resume from checkpoints.
+
+        Raises:
+            UserError: the command line does not fit the job.
+        """
+
+
+def listen(address: Address, command: JobCommand, supervise: Supervise) -> int:
+    """Run a job that other hosts can join, and return the exit code. If the job is running already, join it.
+
+    This process serves the address, unless another one does.
+
+    Raises:
+        UserError: the address cannot be used, or another job runs there.
+    """
+    place = _open(address)
+    with contextlib.ExitStack() as serving:
+        taken = None
+        try:
+            serving.enter_context(serve(address))
+        except AddressTakenError as error:
+            taken = error
+        try:
+            running = place.find_job(_REFILL_S)
+        except NoJobError:
+            running = None
+        except StoreLostError as error:
+            if taken is None:
+                raise _unreachable(address, error) from None
+            raise UserError(f"--listen: {taken}, or an address at which `gosgd serve` answers ({error})") from None
+        if running is not None:
+            return _take_part(place, running, command, supervise)
+        planned = command.plan_new_job()
+        if planned is None:
+            return DONE
+        plan, description = planned
+        if not plan.supervision.survives_any_loss:
+            raise UserError(
+                f"--listen: got a job with the method {plan.supervision.method}, whose hosts are fixed; expected gosgd"
+            )
+        try:
+            return supervise(plan, ElasticMembership(plan, place, _record(plan, command.name, description)))
+        except RanksLostError as error:
+            say(f"{error}; it joins again")
+        return _take_part(place, _find_job(place), command, supervise)
+
+
+def join(address: Address, command: JobCommand, supervise: Supervise) -> int:
+    """Add this host to the job at an address, and return the exit code.
+
+    Raises:
+        UserError: there is no job that this host can join.
+    """
+    place = _open(address)
+    return _take_part(place, _find_job(place), command, supervise)
+
+
+def has_taken_part(directory: RunDirectory, job: JobRecord) -> bool:
+    """Return whether a run directory is that of a host of this job, or of an earlier job of the same run."""
+    return _earlier_part(directory).get("run") == job.run
+
+
+def _earlier_part(directory: RunDirectory) -> dict[str, str]:
+    return dict(directory.read_environment().get("hosts", {}))
+
+
+def _open(address: Address) -> JobAddress:
+    check_installed()
+    return JobAddress(StoreClient(address))
+
+
+def _find_job(place: JobAddress) -> JobRecord:
+    try:
+        return place.find_job(_REFILL_S)
+    except StoreLostError as error:
+        raise _unreachable(place.client.address, error) from None
+
+
+def _unreachable(address: Address, error: StoreLostError) -> UserError:
+    return UserError(
+        f"got {address}, where no job can be reached ({error}); expected the address of --listen or `gosgd serve`"
+    )
+
+
+def _record(plan: JobSpec, command: str, description: Any) -> JobRecord:
+    return JobRecord(
+        id=secrets.token_hex(8),
+        run=_earlier_part(plan.directory).get("run") or secrets.token_hex(8),
+        versions=own_versions(),
+        command=command,
+        description=description,
+        capacity=plan.limits.max_workers,
+        workers=plan.workers,
+        steps=plan.steps,
+        samples=plan.samples,
+        parameters=plan.parameters,
+    )
+
+
+def _take_part(place: JobAddress, job: JobRecord, command: JobCommand, supervise: Supervise) -> int:
+    """Run workers in a running job. If their ranks are given away while this host is cut off, run others."""
+    while True:
+        if job.command != command.name:
+            address = place.client.address
+            raise UserError(f"got {address} with a job of `gosgd {job.command}`, expected gosgd {job.command} --join")
+        plan, workers = command.plan_to_join(job)
+        try:
+            return supervise(plan, ElasticMembership(plan, place, job, workers))
+        except RanksLostError as error:
+            say(f"{error}; it joins again")
+        job = _find_job(place)
+
+
+class ElasticMembership(HostMembership):
+    """The workers of one host in a job that hosts join and leave. The host has a run directory of its own.
+
+    Args:
+        place: the address of the job.
+        job: its record.
+        joining: number of workers with which this host joins. With 0 it begins the job, with its founders.
+    """
+
+    def __init__(self, plan: JobSpec, place: JobAddress, job: JobRecord, joining: int = 0) -> None:
+        self._own_relay = Relay(place.client, partial(place.records_of, job))
+        super().__init__(plan, self._own_relay)
+        self._place = place
+        self._record = job
+        self._joining = joining
+
+    def enter(self) -> JobDirectory:
+        """Create the run directory and the job directory of this host, and get ranks for its workers.
+
+        Raises:
+            UserError: the run directory cannot be used, the job is full, or its address is lost.
+        """
+        plan, record, relay = self._plan, self._record, self._own_relay
+        address = self._place.client.address
+        network = _interface(address)
+        earlier_host = _earlier_part(plan.directory).get("host")
+        plan.prepare_directory()  # its lock proves that the earlier host with this directory has ended
+        try:
+            self._job = JobDirectory.create(record.capacity, record.workers)
+            if not self._joining:
+                self._place.announce(record)
+            self.ranks = relay.claim(lambda roster: self._choose_ranks(roster, earlier_host))
+        except (UserError, StoreLostError) as error:
+            plan.directory.discard()
+            raise _unreachable(address, error) if isinstance(error, StoreLostError) else error from None
+        plan.directory.add_to_environment(hosts={"address": str(address), "run": record.run, "host": relay.host})
+        plan.directory.write_job_file(self._job)
+        if self._joining:
+            relay.news.append(f"joining the job at {address} with {describe_ranks(self.ranks)}")
+        else:
+            source = f"the same {SECRET}" if SECRET in os.environ else f"a copy of {secret_file()}"
+            relay.news.append(f"other hosts need {source}, and join with: gosgd {record.command} --join {address}")
+        self._connect(self._job, key_for(f"workers of job {record.id}"), elastic=True, interface=network)
+        return self._job
+
+    def _choose_ranks(self, roster: Roster, earlier_host: str | None) -> Sequence[int]:
+        """Return the ranks of the founders, or the lowest free ones. A host that returns prefers its earlier ranks."""
+        if not self._joining:
+            return range(self._record.workers)
+        if roster.finished:
+            raise UserError(f"got {self._place.client.address}, whose job has just ended")
+        earlier = []
+        if earlier_host is not None:
+            earlier = roster.ranks_of(earlier_host)
+            roster.remove(earlier_host)
+        capacity = self._record.capacity
+        free = sorted(roster.free_ranks(capacity), key=lambda rank: rank not in earlier)
+        if len(free) < self._joining:
+            raise UserError(
+                f"got --workers {self._joining}, expected at most {len(free)}: of the job's {capacity} ranks"
+                f" ({self._plan.setting('max_workers')}) {capacity - len(free)} are taken"
+            )
+        return free[: self._joining]
+
+    def placement(self, rank: int) -> Placement:
+        """Return the local rank, which counts the workers of this host from 0."""
+        return Placement({"LOCAL_RANK": str(self.ranks.index(rank)), "LOCAL_WORLD_SIZE": str(len(self.ranks))})
+
+
+def _interface(address: Address) -> str | None:
+    """Return the network interface that leads to the address of a job. Only this one carries weights."""
+    found = interface(address.host)
+    if found is None and "UCX_NET_DEVICES" not in os.environ:
+        raise UserError(
+            f"got {address}, for which the network interface is unknown; name it with UCX_NET_DEVICES, as in eth0"
+        )
+    return found

@@ -1,0 +1,273 @@
+"""Hosts that join and leave a running job: `--listen`, `--join HOST:PORT` and `gosgd serve`."""
+
+import contextlib
+import json
+import os
+import shutil
+import signal
+import socket
+import subprocess
+import tempfile
+from functools import partial
+from pathlib import Path
+
+import pytest
+from launching import OWN, PARTS, environment, kill_all, processes, until
+from safetensors.torch import load_file
+from support.commands import Command, gosgd
+from support.hosts import why_no_network, why_no_nixl
+from support.interpreters import inside
+from support.ports import free_port
+from support.run_files import lines
+from torch.distributed import TCPStore
+
+from benchmarks.common.network_namespaces import network
+from gosgd.gossip.membership.job_directory import PREFIX, JobDirectory, root
+from gosgd.gossip.membership.job_view import JobView
+from gosgd.launch.cli.main import main as in_this_process
+from gosgd.launch.job.hosts import job_record, relay
+
+pytestmark = pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())
+SECRET = "the secret of these hosts"
+
+
+class Host:
+    """A host with its own folder, home, shared memory and copy of the data. Its workers are slow until `hurry`."""
+
+    def __init__(self, folder, namespace=None):
+        self.folder = folder
+        self.run = folder / "runs" / "own"
+        self.room = Path(tempfile.mkdtemp(prefix="host-", dir=root()))
+        self.program = partial(inside, namespace, gosgd) if namespace else gosgd
+        self.commands = contextlib.ExitStack()
+        (folder / "home").mkdir(parents=True)
+        (folder / "parts.py").write_text(PARTS.replace("sleep(0.02)", "sleep(0.1)"))
+        (folder / "slowly").touch()
+
+    def start(self, *arguments, **variables):
+        own = {"HOME": str(self.folder / "home"), "GOSGD_SHM_DIR": str(self.room)}
+        own |= {"GOSGD_SECRET": SECRET, "UCX_TLS": "tcp"}
+        command = Command(self.folder, arguments, environment() | own | variables, self.program)
+        self.command = self.commands.enter_context(command)
+
+    def begin(self, address, *arguments):
+        (self.folder / "own.yaml").write_text(OWN)
+        self.start("train", "own.yaml", "--listen", address, *arguments)
+
+    def errors(self):
+        return self.command.output(1)
+
+    def wait_until(self, condition):
+        until(lambda: condition() or self.command.poll() is not None)
+        assert condition(), self.errors()
+
+    def says(self, text):
+        self.wait_until(lambda: text in self.errors())
+
+    def members(self):
+        """Steps of the living members of this host."""
+        with contextlib.suppress(OSError, ValueError):
+            for path in self.room.glob(f"{PREFIX}*"):
+                view = JobView.open(JobDirectory.open(path))
+                return {member: view.status(member).steps_made for member in view.members() if not view.dead(member)}
+        return {}
+
+    def trains(self, *members):
+        """Wait until exactly these members are here, and each has made further steps."""
+        before = self.members()
+        self.wait_until(lambda: all(self.members().get(one, 0) > before.get(one, 0) + 2 for one in members))
+        assert sorted(self.members()) == sorted(members)
+
+    def hurry(self):
+        (self.folder / "slowly").unlink()
+
+    def ends(self):
+        assert self.command.wait() == 0, self.errors()
+        assert [*self.room.iterdir()] == []
+
+    def stop(self):
+        self.command.terminate()
+        self.ends()
+
+    def kill(self):
+        kill_all(processes(self.folder))
+        self.command.wait()
+
+    def summary(self):
+        return json.loads((self.run / "final" / "summary.json").read_text())
+
+    def remove(self):
+        kill_all(processes(self.folder))
+        self.commands.close()
+        shutil.rmtree(self.room)
+
+
+@pytest.fixture
+def host(tmp_path):
+    """Creates hosts."""
+    with contextlib.ExitStack() as stack:
+
+        def make(name, namespace=None):
+            made = Host(tmp_path / name, namespace)
+            stack.callback(made.remove)
+            return made
+
+        yield make
+
+
+@pytest.fixture
+def address():
+    with free_port() as port:
+        yield f"127.0.0.1:{port}"
+
+
+@pytest.mark.skipif(bool(why_no_network()), reason=why_no_network())
+def test_a_job_ends_on_the_hosts_that_have_joined_although_its_first_host_is_killed(host):
+    with network(4) as net:
+        a, b, c, small = (host(name, namespace) for name, namespace in zip("abcs", net.names, strict=True))
+        address = f"{net.addresses[3]}:29400"
+        small.start("serve", address, GOSGD_SECRET="")
+        until(lambda: "serving" in small.command.output(0))
+        listening = subprocess.run([*net.inside(3), "ss", "-Hltn"], capture_output=True, text=True, check=True).stdout
+        assert [line.split()[3] for line in listening.splitlines()] == [address]
+
+        a.begin(address, "--workers", "1", "train.steps=3000", "run.eval_every=0", "run.log_every=500")
+        a.says(f"join with: gosgd train --join {address}\n")
+        a.trains((0, 0))
+        b.start("train", "--join", address)
+        b.trains((1, 0))
+        c.start("train", "--join", address, "data.batch_size=4")
+        c.trains((2, 0))
+        a.says("(worker 2) has joined")
+        a.kill()
+        c.stop()
+        b.says("(worker 2) has left")
+
+        small.kill()
+        b.says("is lost")
+        b.trains((1, 0))
+        small.start("serve", address)
+        b.says("is back: hosts can join again")
+        c.start("train", "--join", address, "data.batch_size=4")
+        c.trains((2, 1))
+
+        b.hurry()
+        c.hurry()
+        b.ends()
+        c.ends()
+        c.start("train", "--join", address)
+        assert c.command.wait() == 2
+        assert c.errors().startswith(f"gosgd: got {address}, whose job has ended; ")
+        small.stop()
+    for one in (b, c):
+        summary = one.summary()
+        assert (summary["interrupted"], summary["steps"] >= 3000) == (False, True)
+        assert summary["accuracy"] > 0.93, "an undisturbed job has about 0.97"
+        assert lines(one.run / "metrics.jsonl")[-1]["ledger"]["balanced"]
+        assert SECRET not in one.errors()
+    models = [load_file(one.run / "final" / "model.safetensors") for one in (b, c)]
+    assert all(models[0][name].equal(models[1][name]) for name in models[0])
+    assert "grad_accum_steps: 4" in (c.run / "config.resolved.yaml").read_text()
+
+
+def test_the_first_host_returns_with_its_command_and_any_host_resumes_the_run(host, address):
+    a, b = host("a"), host("b")
+    command = ["--workers", "1", "train.steps=1000000", "--resume", "auto"]
+    a.begin(address, *command)
+    a.trains((0, 0))
+    b.start("train", "--join", address)
+    b.trains((1, 0))
+    a.kill()
+    b.says("is lost")
+    a.begin(address, *command)
+    a.trains((0, 1))
+    b.says("is back")
+    a.stop()
+    b.stop()
+    stopped_at = b.summary()["steps"]
+
+    b.start("train", "runs/own/config.resolved.yaml", "--resume", "auto", f"train.steps={stopped_at + 20}")
+    b.ends()
+    assert (b.summary()["steps"], b.summary()["interrupted"]) == (stopped_at + 20, False)
+    assert "resumes from step" in (b.run / "logs/worker-0/attempt-0/stderr.log").read_text()
+
+
+def with_short_lease(arguments):
+    relay.LEASE_S = 2.0
+    return gosgd(arguments)
+
+
+def test_a_host_whose_rank_was_given_away_while_it_was_silent_joins_again(host, address):
+    a, b, c = host("a"), host("b"), host("c")
+    a.program = with_short_lease
+    a.begin(address, "--workers", "1", "train.steps=1000000")
+    a.trains((0, 0))
+    b.start("train", "--join", address)
+    b.trains((1, 0))
+    silent = processes(b.folder)
+    for pid in silent:
+        os.kill(pid, signal.SIGSTOP)
+    a.says("its ranks are free")
+    c.start("train", "--join", address)
+    c.trains((1, 1))
+    for pid in silent:
+        os.kill(pid, signal.SIGCONT)
+    b.says("the job has given its ranks to another one; it joins again")
+    b.trains((2, 0))
+    c.trains((1, 1))
+
+
+def test_a_host_that_does_not_fit_ends_with_one_line_and_the_job_goes_on(host, address, monkeypatch, capsys):
+    a, b = host("a"), host("b")
+    a.begin(address, "--workers", "1", "train.steps=1000000", "run.max_workers=2")
+    a.trains((0, 0))
+
+    def refused(*arguments, **variables):
+        b.start("train", "--join", address, *arguments, **variables)
+        assert b.command.wait() == 2, b.errors()
+        assert not b.run.exists()
+        (line,) = b.errors().splitlines()
+        return line
+
+    assert "whose job has another secret; expected its secret in GOSGD_SECRET" in refused(GOSGD_SECRET=SECRET + "?")
+    assert "got --workers 2, expected at most 1: of the job's 2 ranks (run.max_workers)" in refused("--workers", "2")
+    assert "optimizer.lr: got 0.5 on this host and 0.1 in the running job" in refused("optimizer.lr=0.5")
+    assert "got 5, expected a divisor of the job's 16 samples per step" in refused("data.batch_size=5")
+    (b.folder / "parts.py").write_text(PARTS.replace("count, 4,", "count, 14,"))
+    assert "got a model with 48 parameters on this host and 32 in the job" in refused()
+    (b.folder / "parts.py").unlink()
+    assert refused().startswith("gosgd: the job: data: ")
+
+    monkeypatch.setenv("GOSGD_SECRET", SECRET)
+    monkeypatch.setattr(job_record, "own_versions", lambda: {"gosgd": "9.9.9"})
+    assert in_this_process(["train", "--join", address]) == 2
+    assert capsys.readouterr().err.startswith("gosgd: got gosgd 9.9.9 on this host and ")
+
+    store = TCPStore("127.0.0.1", int(address.partition(":")[2]))
+    assert b"parts:" not in store.get("gosgd-job/job"), "the configuration is encrypted"
+    store.set("gosgd-job/job", "damaged")
+    until(lambda: store.get("gosgd-job/job") != b"damaged")
+    a.trains((0, 0))
+
+
+@pytest.mark.parametrize(
+    ("arguments", "said"),
+    [
+        (["--join", "{address}"], "where no job can be reached (connection refused); expected the address of --listen"),
+        (["own.yaml", "--listen", "0.0.0.0:29400"], "which stands for all networks"),
+        (["own.yaml", "--listen", "29400"], "--listen: got 29400, expected HOST:PORT"),
+        (["own.yaml", "--join", "{address}"], "expected only settings of this host"),
+        (["--join", "{address}", "--listen", "{address}"], "got --listen with --join"),
+    ],
+)
+def test_wrong_addresses_and_options_are_refused(job, address, monkeypatch, capsys, arguments, said):
+    monkeypatch.setenv("GOSGD_SECRET", SECRET)
+    assert in_this_process(["train", *(word.format(address=address) for word in arguments)]) == 2
+    (line,) = capsys.readouterr().err.splitlines()
+    assert said in line
+
+
+def test_a_port_that_is_in_use_is_not_served(capsys):
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        assert in_this_process(["serve", f"127.0.0.1:{other.getsockname()[1]}"]) == 2
+    assert "whose port is in use" in capsys.readouterr().err
