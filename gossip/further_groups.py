@@ -134,6 +134,17 @@ class FurtherGroups(Generic[E]):
         """The exchange of each group."""
         return [group.exchange for group in self.groups]
 
+    def values_by_name(self) -> dict[str, Tensor]:
+        """Return the tensors of all groups, for a checkpoint."""
+        return {name: tensor.data for group in self.groups for name, tensor in group.placeholders.items()}
+
+    def load_by_name(self, values: dict[str, Tensor]) -> None:
+        """Restore `values_by_name` of any worker, also in tensors that this worker's script has not unfrozen yet."""
+        present = {further.name: further.find() for further in self.tensors.search(compare_values=False)}
+        for name, tensor in (present | self.values_by_name()).items():
+            if tensor is not None and name in values:
+                tensor.data.copy_(values[name])
+
     def after_step(self, steps_made: int) -> None:
         """Search for further tensors if it is due, and make a step in the exchange of each group."""
         early = steps_made in (1, 2, 4, 8, 16)

@@ -29,6 +29,7 @@ from gosgd.gossip.flat_parameters import FlatParameters
 from gosgd.gossip.further_groups import FurtherGroups
 from gosgd.gossip.further_tensors import FurtherTensors
 from gosgd.gossip.job import Job
+from gosgd.gossip.listener import Listener
 from gosgd.gossip.membership.job_view import JobView
 from gosgd.gossip.membership.member import Finish, JobPhase, Member, State
 from gosgd.gossip.membership.published_weights import Published, Publisher
@@ -96,6 +97,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         publishing: published weights and their consensus.
         tracer: records the changes of the weights for `gosgd replay`.
         coordination: how a trainer resumes, evaluates and stops with this method.
+        listener: follows the exchange for `gosgd run`.
     """
 
     Options: ClassVar[type[MethodConfig]]
@@ -111,6 +113,8 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
     """Whether the method exchanges models that FSDP2 shards over the ranks of a worker."""
     averages_published: ClassVar[bool] = True
     """Whether the consensus is the mean of published weights, rather than a central variable or any worker's model."""
+    make_listener: ClassVar[Callable[[Exchange, nn.Module], Listener]] = lambda exchange, model: Listener()
+    """Returns the `listener` of a new exchange and its model. `gosgd run` replaces it."""
     holds_consensus = False
     """Whether this worker's model is the consensus model. After `close` this is true on exactly one worker, or
     on one worker of every host if hosts can join the job (`--listen`)."""
@@ -126,6 +130,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         self.seed = seed
         models = [model] if isinstance(model, nn.Module) else list(model)
         self.job = self._find_job(job, find_shard(models))
+        self.listener = Exchange.make_listener(self, models[0])
         try:
             self.options.check(self.job.workers)
             self.flat = FlatParameters(model)
@@ -348,7 +353,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
 
     def _resume(self, steps: int) -> None:
         self.flat.synchronize()
-        self.continue_at(steps)
+        self.continue_at(self.listener.begins_at(steps))
         # A worker that joins may have read a checkpoint of this very job, whose steps are counted already.
         if self.me.generation == 0 and self.me.rank < self.job.directory.founders:
             self.status.set_earlier_steps(self._steps_in_checkpoint())
@@ -397,6 +402,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
             self._check_vector()
         self._further.after_step(self._done)
         self._publish_if_due()
+        self.listener.stepped()
 
     def check_weights(self) -> bool:
         """Make sure that the weights have not diverged, for example before they are saved. This waits for the device.
@@ -532,6 +538,11 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
     def _publish_if_due(self) -> None:
         self._publications.after_step(lambda: self.job_step, self._publish)
 
+    @property
+    def further_groups(self) -> FurtherGroups:
+        """The exchanged tensors that are not in `flat`."""
+        return self._further
+
     def copy_weights(self) -> list[Tensor]:
         """Return a copy of all exchanged weights as vectors, which have the same layout on all workers."""
         self.flat.check()
@@ -611,6 +622,8 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         """Do the second half of `close`: release the shared memory. Without a launcher, the last worker removes it."""
         if self._closed:
             return
+        if self._left:
+            self.listener.ends(last)
         self._closed = True
         for group in self._further.exchanges:
             group.release(last=False)
@@ -691,6 +704,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         """
         if total_steps < 1:
             raise UserError(f"got total_steps={total_steps}, expected at least 1: the steps of all workers together")
+        self.listener.plans(total_steps)
         done = min(1.0, self.total_steps(earlier=True) / total_steps)
         shard = self.job.shard
         if shard is None or shard.count == 1:
