@@ -1,0 +1,1 @@
+"""What users' own scripts need to follow a job, whichever training loop they have."""
