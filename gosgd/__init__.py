@@ -28,6 +28,7 @@ if TYPE_CHECKING:
         consensus_of,
     )
     from gosgd.trainers.optim.muon import MuonAdamW
+    from gosgd.trainers.scripts.job_sampler import JobSampler
 
 __version__ = "0.2.0"
 
@@ -40,6 +41,7 @@ __all__ = [
     "FullySync",
     "GoSGD",
     "Job",
+    "JobSampler",
     "MatrixExchange",
     "MuonAdamW",
     "NoExchange",
@@ -57,6 +59,8 @@ def __getattr__(name: str) -> Any:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     if name == "regularizers":
         return importlib.import_module("gosgd.regularizers")
+    if name == "JobSampler":
+        return importlib.import_module("gosgd.trainers.scripts.job_sampler").JobSampler
     if name == "MuonAdamW":
         return importlib.import_module("gosgd.trainers.optim").MuonAdamW
     return getattr(importlib.import_module("gosgd.gossip"), name)

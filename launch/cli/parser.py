@@ -18,6 +18,7 @@ from gosgd.launch.cli import (
     recipes,
     replay,
     report,
+    run,
     sample,
     serve,
     train,
@@ -26,6 +27,7 @@ from gosgd.launch.cli import (
 
 COMMANDS = (
     train,
+    run,
     launch,
     serve,
     validate,

@@ -51,7 +51,7 @@ class Progress:
         if sys.stderr.isatty():
             wide = os.get_terminal_size(sys.stderr.fileno()).columns  # 0 in terminals of unknown size
             self._bar = tqdm(
-                total=self._total,
+                total=self._total or None,
                 unit="step",
                 desc=f"{plan.supervision.method} x{self._workers}{self._where}",
                 dynamic_ncols=wide > 0,
@@ -91,6 +91,7 @@ class Progress:
     def _show_news(self) -> None:
         """Show what the workers have added to `env.json`: their devices, if they have accelerators, and their rate."""
         self._last_read = time.monotonic()
+        self._total = self._workers * self._plan.steps  # a script tells its length when it has started
         known = self._plan.directory.read_environment()
         has_accelerators = known.get("devices") or known.get("unusable_devices")
         for key in ("setup", "rate") if has_accelerators else ("rate",):
@@ -101,7 +102,8 @@ class Progress:
     def _position(self) -> int:
         completed = self._plan.supervision.completed_steps(self._view, self._workers, self._plan.workers)
         on_all_hosts = JobHistory.read(self._job).contained_steps  # only gossip on several hosts has a history
-        return min(max(completed, on_all_hosts), self._total)
+        completed = max(completed, on_all_hosts)
+        return min(completed, self._total) if self._total else completed
 
     def _draw(self, now: float) -> None:
         made = max(self._view.total_steps(), JobHistory.read(self._job).steps)
@@ -116,8 +118,10 @@ class Progress:
         figures = ", ".join(part for part in (f"{rate:,.0f} samples/s" if rate else "", self._evaluation()) if part)
         position = self._position()
         if self._bar is None:
-            self.say(f"{position:,} of {self._total:,} steps{self._where}, {figures}".rstrip(", "))
+            of_all = f" of {self._total:,}" if self._total else ""
+            self.say(f"{position:,}{of_all} steps{self._where}, {figures}".rstrip(", "))
             return
+        self._bar.total = self._total or None
         self._bar.n = position
         self._bar.set_postfix_str(figures, refresh=True)
 
@@ -161,7 +165,7 @@ class Progress:
         with contextlib.suppress(OSError):
             self._draw(time.monotonic())
             summary = self._plan.directory.read_summary()
-            if summary is not None and not summary["interrupted"]:
+            if summary is not None and not summary["interrupted"] and self._total:
                 self._bar.n = self._total  # the counters may have been removed with the job's directory
                 self._bar.refresh()
             self._bar.close()
@@ -194,10 +198,11 @@ def format_summary(summary: dict[str, Any], where: Path) -> str:
         ("workers", str(summary["workers"])),
         ("steps/worker", f"{summary['steps']:,}"),
         *figures.items(),
-        ("samples/s", f"{summary['samples_per_second']:,.0f}"),
+        ("samples/s", number(summary["samples_per_second"] or None, ",.0f")),
         ("seconds", f"{summary['seconds']:.1f}"),
         ("mass", number(summary["mass_total"], ".6f")),
         ("consensus error", number(summary["consensus_error"], ".3e")),
         ("run directory", str(where)),
     ]
-    return "consensus model on held-out data\n" + textwrap.indent(table(rows, left=2), "  ")
+    title = "consensus model on held-out data" if figures else "consensus model"
+    return f"{title}\n" + textwrap.indent(table(rows, left=2), "  ")

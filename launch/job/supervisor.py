@@ -47,7 +47,7 @@ _REPEATABLE_S = 60.0
 """A job without checkpoints starts again from the beginning only if it has run for less than this."""
 
 
-class _Exit(NamedTuple):
+class Exit(NamedTuple):
     """A process that has ended, and its exit code, which is negative for a signal."""
 
     process: WorkerProcess
@@ -190,9 +190,9 @@ class Supervisor:
                 if process.attempt:
                     self._log_event("restart", process)
 
-    def _collect_exits(self) -> list[_Exit]:
+    def _collect_exits(self) -> list[Exit]:
         """Mark the processes that have ended in order as done, and return those that have failed."""
-        exits = [_Exit(process, code) for process in self._processes if (code := process.poll()) is not None]
+        exits = [Exit(process, code) for process in self._processes if (code := process.poll()) is not None]
         if os.getpid() == 1:
             reap_orphans({self._fork_server.pid, *(process.pid for process in self._processes)})
         for process, code in exits:
@@ -234,7 +234,7 @@ class Supervisor:
 
     # ---- failures
 
-    def _handle_failures(self, failures: list[_Exit]) -> None:
+    def _handle_failures(self, failures: list[Exit]) -> None:
         """Restart the processes that failed, or end the job."""
         for process, code in failures:
             cause = {"signal": -code} if code < 0 else {"exit_code": code}
@@ -265,7 +265,7 @@ class Supervisor:
             for failure in failures:
                 self._restart(failure)
 
-    def _check_refusals(self, failures: list[_Exit]) -> None:
+    def _check_refusals(self, failures: list[Exit]) -> None:
         """End the job if a process has found a mistake of the user at its first start."""
         for process, code in failures:
             if code == INVALID_INPUT and process.attempt == 0:  # later attempts had valid input before
@@ -273,18 +273,18 @@ class Supervisor:
                 self._refused = bool(reason) and not self._progress.step()  # the corrected job can use the directory
                 raise UserError(reason or f"{process.name} refused to start")
 
-    def _finish(self, failure: _Exit) -> None:
+    def _finish(self, failure: Exit) -> None:
         self._progress.say(f"{failure} after the end of training")
         self._stop(_STOP_S)
         for process in self._processes:
             process.done = True
 
-    def _postpone_restart(self, failure: _Exit) -> None:
+    def _postpone_restart(self, failure: Exit) -> None:
         failure.process.done = True
         self._not_restarted.append(failure.process)
         self._progress.say(f"{failure} while the job was ending; it is not restarted")
 
-    def _restart_all(self, failure: _Exit) -> None:
+    def _restart_all(self, failure: Exit) -> None:
         """Restart all workers from the newest step of which all have a checkpoint, or from the beginning."""
         policy = self._workers[0].restart_policy
         now = time.monotonic()
@@ -307,7 +307,7 @@ class Supervisor:
         self._progress.follow(self._job)
         self._callback.prepare(self._job)
 
-    def _restart(self, failure: _Exit) -> None:
+    def _restart(self, failure: Exit) -> None:
         """Schedule the restart of one process, unless it has failed too often."""
         process = failure.process
         now = time.monotonic()
@@ -325,7 +325,7 @@ class Supervisor:
                 text += f", {process.fallback.description}"
         self._progress.say(text)
 
-    def _was_killed_in_training(self, failure: _Exit) -> bool:
+    def _was_killed_in_training(self, failure: Exit) -> bool:
         """Return whether a signal has ended a worker's process after it had made steps. Call it once for a failure."""
         rank = failure.process.rank
         member = None if rank is None else self._view.newest(rank)
@@ -352,7 +352,7 @@ class Supervisor:
         why = " ".join(last_message("\n".join(worker.output())).split())
         self._progress.say(f"{worker.name} refused to start, the others continue without it: {why}")
 
-    def _run_failed(self, failure: _Exit, why: str) -> RunFailedError:
+    def _run_failed(self, failure: Exit, why: str) -> RunFailedError:
         """Show the end of a process's log, and return the error that ends the job."""
         process = failure.process
         assert process.logs is not None
@@ -385,7 +385,7 @@ class Supervisor:
         for process, code in codes.items():
             joined = process.rank is not None and self._view.has_joined(process.rank)  # others have nothing to save
             if joined and code and code != -signal.SIGTERM:
-                self._unsaved.append(f"{_Exit(process, code)} before it had saved, see its log")
+                self._unsaved.append(f"{Exit(process, code)} before it had saved, see its log")
 
     def _stop(self, timeout_s: float) -> dict[WorkerProcess, int | None]:
         """Send SIGTERM to all processes, then SIGKILL to those still running after the timeout or a second signal.
@@ -416,7 +416,7 @@ class Supervisor:
         return codes
 
 
-def _order_of_causes(failure: _Exit) -> tuple[bool, float]:
+def _order_of_causes(failure: Exit) -> tuple[bool, float]:
     """Order failures so that the likely cause comes first: killed processes, then those whose log ends earliest."""
     logs = failure.process.logs
     last_output = logs.stderr.stat().st_mtime if logs is not None and logs.stderr.exists() else 0.0

@@ -69,6 +69,8 @@ def render(runs: Sequence[RunData], pictures: Iterable[tuple[str, bytes]]) -> st
 
 def _summary(run: RunData) -> str:
     workers = run.environment.get("workers", len(run.workers))
+    if "script.path" in run.config:
+        return f"{run.method} with {workers} workers, script {run.config['script.path']}"
     return f"{run.method} with {workers} workers, {run.config.get('model.name')} on {run.config.get('data.name')}"
 
 

@@ -48,7 +48,7 @@ class RunData:
     @property
     def method(self) -> str:
         """Name of the exchange method."""
-        return str(self.config.get("exchange.method", "?"))
+        return str(self.config.get("exchange.method", "gosgd" if "script.path" in self.config else "?"))
 
     @property
     def elapsed(self) -> float:

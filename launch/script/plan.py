@@ -1,0 +1,172 @@
+"""The job of a user's script, as the supervisor runs it."""
+
+from __future__ import annotations
+
+import importlib.util
+import itertools
+import os
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import torch
+from typing_extensions import Self
+
+from gosgd.configs import Loaded, dump, load
+from gosgd.configs.errors import UserError
+from gosgd.configs.usable_processors import usable_processors
+from gosgd.gossip.supervision import GossipSupervision, Supervision
+from gosgd.launch.argument_parser import NOT_RESUMED
+from gosgd.launch.job.job_spec import Command, Fallback, Limits
+from gosgd.trainers.run_directory import RunDirectory
+from gosgd.trainers.scripts.config import Script, ScriptOptions, ScriptRun
+
+_SETTINGS = {"grace_s": "--grace"}
+
+
+@dataclass(frozen=True)
+class ScriptPlan:
+    """`JobSpec` of a script. Its workers tell the length of the job when they have started.
+
+    Attributes:
+        run: the configuration.
+        directory: run directory.
+    """
+
+    run: ScriptRun
+    directory: RunDirectory
+
+    @property
+    def supervision(self) -> Supervision:
+        """Scripts always gossip."""
+        return GossipSupervision("gosgd")
+
+    @property
+    def limits(self) -> Limits:
+        """The limits for the processes. As under torchrun, each of several workers has one thread."""
+        options = self.run.run
+        threads = usable_processors() if options.workers == 1 else 1
+        return Limits(options.max_workers, options.restarts, options.grace_s, threads)
+
+    @property
+    def workers(self) -> int:
+        """The number of workers with which the job starts."""
+        return self.run.run.workers
+
+    @property
+    def steps(self) -> int:
+        """The steps of the job, or 0 while they are unknown."""
+        return int(self.directory.read_environment().get("steps", 0))
+
+    @property
+    def samples(self) -> int:
+        """The samples in one local step, or 0 while they are unknown."""
+        return int(self.directory.read_environment().get("samples_per_step", 0))
+
+    @property
+    def parameters(self) -> int:
+        """Always 0, because the script saves its model itself."""
+        return 0
+
+    @property
+    def accelerators(self) -> bool:
+        """Whether the host has accelerators."""
+        return torch.accelerator.device_count() > 0
+
+    def setting(self, name: str) -> str:
+        """Return the option of `gosgd run` that sets a limit."""
+        return _SETTINGS.get(name, f"--{name.replace('_', '-')}")
+
+    def prepare_directory(self) -> None:
+        """Create the run directory, and write the configuration that the workers read."""
+        loaded = Loaded(self.run, self.directory.resolved, dump(self.run), {}, {})
+        self.directory.prepare(loaded, self.workers)
+
+    def worker_command(self, further_arguments: Sequence[str]) -> Command:
+        """Return the command that runs the script of the run directory."""
+        return Command("gosgd.launch.script.worker_main", [str(self.directory.path.absolute())])
+
+    def fallback(self, output: Sequence[str]) -> Fallback | None:
+        """Return None: a script is restarted as it was."""
+        return None
+
+    def newest_common_step(self) -> int | None:
+        """Return None: gossip workers never restart together."""
+        return None
+
+    def resumed(self) -> Self:
+        """Return this plan. Workers continue from the checkpoint whenever the run directory has one."""
+        return self
+
+
+def plan_script(script: Script, folder: str | None, resume: str, **options: float) -> ScriptPlan:
+    """Check a new or resumed job of a script.
+
+    Args:
+        folder: the run directory that the user has named.
+        resume: `never`, `auto`, or the run directory to continue.
+        options: see `ScriptOptions`.
+
+    Raises:
+        UserError: the script does not exist, an option is out of range, or the run directory cannot be used.
+    """
+    check_script(script)
+    name = script.path.rpartition(".")[2] if script.is_module else Path(script.path).stem
+    resumes = resume != NOT_RESUMED
+    if resume not in (NOT_RESUMED, "auto"):
+        folder = resume
+        if not RunDirectory(folder).resolved.is_file():
+            raise UserError(f"--resume: got {resume}, expected auto, never or the directory of an earlier run")
+    directory = RunDirectory(folder or _default_folder(name, resumes))
+    if not resumes and directory.path.is_dir() and any(directory.path.iterdir()):
+        raise UserError(f"--run-dir: got {folder}, which is not empty; expected a new directory or --resume auto")
+    directory.check(resumes)
+    if resumes and directory.resolved.exists():
+        stored_plan(directory)
+    checked = ScriptOptions.of(dir=str(directory.path), **options)
+    if checked.workers > checked.max_workers:
+        checked = ScriptOptions.of(**checked.model_dump() | {"max_workers": checked.workers})
+    return ScriptPlan(ScriptRun(name=name, script=script, run=checked), directory)
+
+
+def stored_plan(directory: RunDirectory) -> ScriptPlan:
+    """Return the plan of an existing run.
+
+    Raises:
+        UserError: the run is not one of a script.
+    """
+    if "\nscript:" not in directory.resolved.read_text():
+        raise UserError(f"got {directory.path}, a run of gosgd train; expected one of gosgd run, or use gosgd train")
+    return ScriptPlan(load(directory.resolved, [], ScriptRun).config, directory)
+
+
+def check_script(script: Script) -> None:
+    """Check that the program exists, without running any of it.
+
+    Raises:
+        UserError: it does not.
+    """
+    if not script.is_module:
+        if not Path(script.path).is_file() or not os.access(script.path, os.R_OK):
+            raise UserError(f"got the script {script.path}, expected a readable file; for a module use -m MODULE")
+        return
+    package = script.path.partition(".")[0]
+    sys.path.insert(0, str(Path.cwd()))
+    try:
+        found = package.isidentifier() and importlib.util.find_spec(package) is not None
+    finally:
+        sys.path.pop(0)
+    if not found:
+        raise UserError(f"-m: got {script.path}, expected a module that is installed or in the working directory")
+
+
+def _default_folder(name: str, resumes: bool) -> Path:
+    """Return the first free one of runs/NAME, runs/NAME-2 ..., or the last one that exists to resume it."""
+    folder = Path("runs", name)
+    for number in itertools.count(2):
+        following = Path("runs", f"{name}-{number}")
+        if not (following if resumes else folder).exists():
+            break
+        folder = following
+    return folder

@@ -1,0 +1,49 @@
+"""Configuration of a job that runs a user's script, as it is stored in the run directory."""
+
+from __future__ import annotations
+
+from gosgd.configs.schema_base import Config, Field
+
+
+class Script(Config):
+    """The program of every worker.
+
+    Attributes:
+        path: the file of the script, or the name of a module.
+        is_module: whether `path` names a module, as after `python -m`.
+        arguments: the further words of its command line.
+    """
+
+    path: str
+    is_module: bool = False
+    arguments: tuple[str, ...] = ()
+
+
+class ScriptOptions(Config):
+    """Options of `gosgd run`.
+
+    Attributes:
+        dir: run directory.
+        workers: number of workers with which the job starts.
+        max_workers: number of workers that can be in the job at once.
+        restarts: number of times in a row that a worker is restarted.
+        grace_s: seconds that workers have to save and leave after a stop signal.
+        log_every: local steps between lines of metrics.
+        checkpoint_every_s: seconds between checkpoints of the consensus model; 0: only at the end.
+    """
+
+    dir: str
+    workers: int = Field(ge=1)
+    max_workers: int = Field(default=64, ge=1, le=1024)
+    restarts: int = Field(default=3, ge=0)
+    grace_s: float = Field(default=30.0, gt=0)
+    log_every: int = Field(default=50, ge=1)
+    checkpoint_every_s: float = Field(default=600.0, ge=0)
+
+
+class ScriptRun(Config):
+    """A job of `gosgd run`."""
+
+    name: str
+    script: Script
+    run: ScriptOptions
