@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Iterator
 from typing import Any
 
 from gosgd.configs.errors import UserError
@@ -29,3 +31,16 @@ def patch(package: str, target: object, /, **attributes: Any) -> None:
             )
     for name, value in attributes.items():
         setattr(target, name, value)
+
+
+@contextlib.contextmanager
+def patched(package: str, target: object, /, **attributes: Any) -> Iterator[None]:
+    """Replace attributes of an instance like `patch`, until the end of the block."""
+    own = {name: vars(target)[name] for name in attributes if name in vars(target)}
+    patch(package, target, **attributes)
+    try:
+        yield
+    finally:
+        for name in attributes:
+            vars(target).pop(name, None)  # uncovers the methods of the class
+        vars(target).update(own)

@@ -1,0 +1,33 @@
+"""Lightning has two packages with the same content, `lightning.pytorch` and `pytorch_lightning`."""
+
+from __future__ import annotations
+
+import importlib
+from types import ModuleType
+from typing import TYPE_CHECKING, Any
+
+from gosgd.configs.installed_packages import installed_version
+from gosgd.trainers.integrations.callback_base import require
+
+_MODULES = {"lightning": "lightning.pytorch", "pytorch-lightning": "pytorch_lightning"}
+
+
+def _import_installed() -> list[ModuleType]:
+    installed = [package for package in _MODULES if installed_version(package)]
+    require(installed[0] if installed else "lightning", ">=2.6,<3")
+    return [importlib.import_module(_MODULES[package]) for package in installed]
+
+
+PACKAGES = _import_installed()
+
+if TYPE_CHECKING:
+    from lightning.pytorch import Callback as Callback
+else:
+    Callback = type(
+        "Callback", tuple(package.Callback for package in PACKAGES), {}
+    )  # each Trainer accepts only its own
+
+
+def package_of(trainer: Any) -> Any:
+    """Return the package that a Trainer belongs to."""
+    return next(package for package in PACKAGES if isinstance(trainer, package.Trainer))
