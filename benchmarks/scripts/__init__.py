@@ -1,0 +1,1 @@
+"""Users' scripts under `gosgd run`, beside DDP: unequal workers, and killed ones."""
