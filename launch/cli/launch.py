@@ -2,6 +2,7 @@
 
 examples:
   gosgd launch slurm job.yaml --nodes 4 --gpus-per-node 8 --time 12:00:00
+  gosgd launch slurm train.py --nodes 4 --gpus-per-node 8 -- --epochs 3
   gosgd launch kubernetes job.yaml --nodes 4 --gpus-per-node 8 --image registry.example/team/train:1
 
 `gosgd launch slurm --help` and `gosgd launch kubernetes --help` show every option; see docs/clusters.md.
@@ -11,24 +12,55 @@ from __future__ import annotations
 
 import math
 from argparse import ArgumentParser, Namespace
+from typing import Any
 
-from gosgd.launch.argument_parser import add_config, add_value, duration
+from gosgd.launch.argument_parser import Parser, add_value, duration
+
+
+class _TargetParser(Parser):
+    """Gives the words after `--` to the script, if one stands before it."""
+
+    def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
+        words, script_arguments = list(args), []
+        if "--" in words:
+            end = words.index("--")
+            if any(word == "-m" or (word.endswith(".py") and "=" not in word) for word in words[:end]):
+                words, script_arguments = words[:end], words[end + 1 :]
+        given, rest = super().parse_known_args(words, namespace)
+        given.script_arguments = script_arguments
+        return given, rest
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    targets = parser.add_subparsers(dest="target", required=True, metavar="slurm|kubernetes")
+    targets = parser.add_subparsers(
+        dest="target", required=True, metavar="slurm|kubernetes", parser_class=_TargetParser
+    )
     for name, file, node, add_options in (
         ("slurm", "a script for sbatch", "node", _add_slurm),
         ("kubernetes", "a manifest for kubectl", "pod", _add_kubernetes),
     ):
         options = targets.add_parser(name, help=f"write {file}", description=f"Write {file}.")
-        add_config(options)
+        options.add_argument("config", metavar="CONFIG|SCRIPT", help="a YAML file, a recipe, or a script (.py)")
+        options.add_argument("overrides", nargs="*", default=[], metavar="key=value", help="replaces a value of CONFIG")
         options.add_argument("--nodes", type=int, required=True, metavar="N", help=f"number of {node}s")
         each = options.add_mutually_exclusive_group(required=True)
         each.add_argument("--gpus-per-node", type=int, metavar="G", help=f"GPUs of a {node}, with one worker for each")
         each.add_argument("--workers-per-node", type=int, metavar="W", help=f"workers of a {node}, on CPUs")
         add_options(options)
+        _add_script(options)
         options.set_defaults(parser=options)
+
+
+def _add_script(parser: ArgumentParser) -> None:
+    group = parser.add_argument_group("for a script, as in gosgd run; its own arguments follow at the end, after --")
+    add = group.add_argument
+    add("-m", dest="is_module", action="store_true", help="SCRIPT names a module, as after python -m")
+    add("--run-dir", dest="dir", metavar="DIR", help="run directory (default: runs/NAME)")
+    add("--restarts", type=int, metavar="N", help="restarts of a worker in a row")
+    add("--max-workers", type=int, metavar="N", help="workers that can be in the job at once")
+    add("--grace", dest="grace_s", type=duration, metavar="T", help="time for the workers to save after a signal")
+    add("--checkpoint-every", dest="checkpoint_every_s", type=duration, metavar="T", help="time between checkpoints")
+    add("--log-every", type=int, metavar="N", help="steps between lines of metrics")
 
 
 def _whole_seconds(text: str) -> int:

@@ -12,7 +12,9 @@ import yaml
 
 from gosgd.configs.atomic_files import write_atomically
 from gosgd.configs.errors import UserError
-from gosgd.launch.cluster.torchrun import PORT, ClusterJob, check_job, prepare_directory, resolved_config
+from gosgd.launch.cluster.job_of_command import job_of_command
+from gosgd.launch.cluster.node_job import NodeJob
+from gosgd.launch.cluster.torchrun import PORT, ClusterJob
 from gosgd.launch.errors import DONE
 from gosgd.launch.job.memory_check import shared_memory
 from gosgd.launch.load_config import exchanged_weights, locate_errors
@@ -43,7 +45,7 @@ def run(given: argparse.Namespace) -> int:
     Raises:
         UserError: the configuration or an option is invalid.
     """
-    job = check_job(given.config, given.overrides, given.nodes, given.workers_per_node, given.gpus_per_node)
+    job = job_of_command(given)
     kind = given.kind or ("statefulset" if job.supervision.survives_any_loss else "trainjob")
     _check(given, job, kind)
     shared = node_memory(job) if given.shared_memory is None else size("--shared-memory", given.shared_memory)
@@ -51,7 +53,7 @@ def run(given: argparse.Namespace) -> int:
         raise UserError(
             f"--memory: got {given.memory}, of which {math.ceil(shared / MIB)}Mi are shared memory; expected more"
         )
-    directory = prepare_directory(job)
+    directory = job.prepare_directory()
     path = directory.path / MANIFEST
     text = manifest(job, kind, given, math.ceil(shared / MIB), path)
     write_atomically(path, lambda draft: draft.write_text(text))
@@ -60,7 +62,7 @@ def run(given: argparse.Namespace) -> int:
     return DONE
 
 
-def manifest(job: ClusterJob, kind: str, given: argparse.Namespace, shared_mib: int, path: Path) -> str:
+def manifest(job: NodeJob, kind: str, given: argparse.Namespace, shared_mib: int, path: Path) -> str:
     """The YAML file for kubectl, with instructions as comments.
 
     Args:
@@ -69,9 +71,10 @@ def manifest(job: ClusterJob, kind: str, given: argparse.Namespace, shared_mib: 
         shared_mib: size of /dev/shm in MiB.
         path: of the file.
     """
-    name = name_of(job.run.name)
+    name = name_of(job.name)
     address, port, rank = _NODES[kind]
     start = ["python", "-m", "torch.distributed.run", *job.arguments(name, address.format(name), port, rank)]
+    command = ["-m", "gosgd", *job.command("/etc/gosgd/launch.yaml", job.folder)]
     text = fill_template(
         Path(__file__).with_name("kubernetes.yaml"),
         job=job,
@@ -82,10 +85,11 @@ def manifest(job: ClusterJob, kind: str, given: argparse.Namespace, shared_mib: 
         name=name,
         secret=given.secret or f"{name}-secret",
         cpus=given.cpus or job.cpus,
-        grace_s=math.ceil(job.run.run.grace_s),
+        grace_s=math.ceil(job.limits.grace_s),
         port=PORT,
-        torchrun=[*start, "-m", "gosgd", "train", "/etc/gosgd/launch.yaml", "--resume", "auto"],
-        configuration=resolved_config(job, job.run.run.dir or f"runs/{job.run.name}"),
+        torchrun=[*start, *(word.replace("$", "$$") for word in command)],  # Kubernetes would expand $(NAME)
+        shell_command=f"{' '.join(start)} {shlex.join(command)}",
+        configuration=job.configuration(job.folder),
     )
     comments, documents = text.split("---\n", 1)
     found = yaml.safe_load_all(documents)
@@ -120,12 +124,17 @@ def size(option: str, given: str) -> int:
     return math.ceil(count)
 
 
-def node_memory(job: ClusterJob) -> int:
+def node_memory(job: NodeJob) -> int:
     """Size of /dev/shm in a pod: 1.5 times the need of its workers, because queues can grow, and 64 MiB.
 
     Raises:
-        UserError: the data or the model cannot be built on this machine.
+        UserError: the data or the model cannot be built on this machine, or the job is that of a script.
     """
+    if not isinstance(job, ClusterJob):
+        raise UserError(
+            "got a script, whose model is unknown here; expected --shared-memory, such as 8Gi (about 10 copies of the"
+            " trained weights for each worker of a pod)"
+        )
     run, loaded = job.run, job.loaded
     with locate_errors(loaded, "data"):
         try:
@@ -142,10 +151,10 @@ def node_memory(job: ClusterJob) -> int:
     return math.ceil((1.5 * needed / MIB + _SPARE_MIB) / _STEP_MIB) * _STEP_MIB * MIB
 
 
-def _check(given: argparse.Namespace, job: ClusterJob, kind: str) -> None:
+def _check(given: argparse.Namespace, job: NodeJob, kind: str) -> None:
     if kind == "statefulset" and not job.supervision.survives_any_loss:
         raise UserError(
-            f"--kind: got statefulset with exchange.method {job.run.exchange.method}, expected trainjob or pytorchjob:"
+            f"--kind: got statefulset with exchange.method {job.supervision.method}, expected trainjob or pytorchjob:"
             " its workers cannot restart alone"
         )
     if given.cpus is not None and given.cpus < 1:

@@ -10,7 +10,7 @@ kubeflow.org/v1 (Kubeflow Training Operator). #}
 {% if job.network == "nixl" %}
 # Gossip between nodes uses UCX. In a clone of gosgd, run: pip install '.[cluster]'
 {% endif %}
-# Relative paths in the configuration start at /storage:
+# Relative paths start at /storage:
 {% if given.storage_claim %}
 # the claim {{ given.storage_claim }}, to which all pods must be able to write (ReadWriteMany).
 {% else %}
@@ -37,7 +37,7 @@ containers:
   command: {{ command | tojson }}
   env:
   - name: OMP_NUM_THREADS
-    value: "{{ job.run.train.threads }}"
+    value: "{{ job.limits.threads }}"
   - name: PYTHONSAFEPATH
     value: "1"
   - name: TORCH_ELASTIC_SHUTDOWN_TIMEOUT
@@ -95,7 +95,7 @@ data:
   launch.yaml: {{ configuration | tojson }}
 {% if kind == "statefulset" %}
   node.sh: |
-    {{ torchrun | join(" ") }} &
+    {{ shell_command }} &
     torchrun=$!
     trap 'kill -TERM "$torchrun"' TERM
     # A StatefulSet restarts every container that ends. So this script ends after a failure, and waits after success.

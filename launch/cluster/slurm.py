@@ -21,9 +21,12 @@ from pathlib import Path
 from gosgd.configs.atomic_files import write_atomically
 from gosgd.configs.errors import UserError
 from gosgd.launch.cluster.control_characters import refuse_control_characters
-from gosgd.launch.cluster.torchrun import ClusterJob, check_job, prepare_directory, resolved_config
+from gosgd.launch.cluster.job_of_command import job_of_command
+from gosgd.launch.cluster.node_job import NodeJob
+from gosgd.launch.cluster.script_job import ScriptJob
 from gosgd.launch.errors import DONE, RunFailedError
 from gosgd.launch.output import fill_template
+from gosgd.launch.script.plan import check_script
 
 SCRIPT, CONFIGURATION, SECRET = "slurm.sh", "launch.yaml", "secret"
 _TIME = re.compile(r"(\d+-)?\d+(:\d+){0,2}")
@@ -38,15 +41,15 @@ def run(given: argparse.Namespace) -> int:
         UserError: the configuration or an option is invalid, or sbatch is not installed.
         RunFailedError: sbatch refused the script.
     """
-    job = check_job(given.config, given.overrides, given.nodes, given.workers_per_node, given.gpus_per_node)
+    job = job_of_command(given)
     _check(given, job)
-    directory = prepare_directory(job)
+    directory = job.prepare_directory()
     path = directory.path.absolute()
-    configuration, waiting = resolved_config(job, str(path)), path / CONFIGURATION
+    configuration, waiting = job.configuration(str(path)), path / CONFIGURATION
     if not directory.resolved.is_file() and waiting.is_file() and waiting.read_text() != configuration:
         raise UserError(
-            f"run.dir: got {directory.path}, whose {CONFIGURATION} belongs to another job that has not started;"
-            " expected run.dir=... for this one, or remove the file"
+            f"{job.setting('dir')}: got {directory.path}, whose {CONFIGURATION} belongs to another job that has not"
+            " started; expected another directory for this one, or remove the file"
         )
     script = fill_template(
         Path(__file__).with_name("slurm_job.sh"),
@@ -57,6 +60,8 @@ def run(given: argparse.Namespace) -> int:
         python=sys.executable,
         folder=str(Path.cwd()),
         run=str(path),
+        command=shlex.join(job.command(str(waiting), str(path))),
+        job_name=re.sub(r"[^\w.-]", "_", job.name),
     )
     for name, text in (
         (CONFIGURATION, configuration),
@@ -87,9 +92,11 @@ def seconds(time: str) -> int | None:
     return 86400 * int(days or 0) + 3600 * hours + 60 * minutes + rest
 
 
-def _check(given: argparse.Namespace, job: ClusterJob) -> None:
+def _check(given: argparse.Namespace, job: NodeJob) -> None:
     refuse_control_characters("working directory", Path.cwd())
     refuse_control_characters("path of Python", sys.executable)
+    if isinstance(job, ScriptJob) and not (job.run.script.is_module and given.setup):  # --setup may provide a module
+        check_script(job.run.script)
     for option in _WORDS:
         value = getattr(given, option)
         if value is not None and not _WORD.fullmatch(value):
@@ -100,10 +107,10 @@ def _check(given: argparse.Namespace, job: ClusterJob) -> None:
             raise UserError(f"--{option.replace('_', '-')}: got {value}, expected 1 or more")
     if given.port is not None and not 1024 <= given.port < 65536:
         raise UserError(f"--port: got {given.port}, expected 1024 to 65535")
-    if given.signal_before < (grace := job.run.run.grace_s):
+    if given.signal_before < (grace := job.limits.grace_s):
         raise UserError(
-            f"--signal-before: got {given.signal_before}, expected at least run.grace_s = {grace:g}, which the workers"
-            " may take to save"
+            f"--signal-before: got {given.signal_before}, expected at least {job.setting('grace_s')} = {grace:g},"
+            " which the workers may take to save"
         )
     if given.time is not None:
         limit = seconds(given.time)

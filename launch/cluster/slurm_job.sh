@@ -4,7 +4,7 @@
 # One task on each node starts torchrun, which starts the workers. Before the time limit SLURM signals this script. It
 # passes the signal on: the workers save and end, and the job returns to the queue. It continues from its checkpoints
 # until the run is finished. A job that fails is not requeued.
-#SBATCH --job-name={{ job.run.name }}
+#SBATCH --job-name={{ job_name }}
 #SBATCH --nodes={{ job.nodes }}
 #SBATCH --ntasks-per-node=1
 #SBATCH --cpus-per-task={{ cpus }}
@@ -37,7 +37,7 @@
 {% endif %}
 run={{ run | quote }}
 port={{ given.port or "$((20000 + SLURM_JOB_ID % 10000))" }}
-export OMP_NUM_THREADS={{ job.run.train.threads }}
+export OMP_NUM_THREADS={{ job.limits.threads }}
 {% set lone = " --kill-on-bad-exit=0 --no-kill" if job.survives_node_loss else " --kill-on-bad-exit=1" %}
 step_options=(--export=ALL --cpus-per-task={{ cpus }}{{ lone if job.nodes > 1 }})
 start_torchrun() {
@@ -45,7 +45,7 @@ start_torchrun() {
 {% for argument in job.arguments("gosgd-$SLURM_JOB_ID", "$head", "$port", "$SLURM_NODEID") %}
     {{ '"' ~ argument ~ '"' if "$" in argument else argument }} \
 {% endfor %}
-    -m gosgd train "$run/launch.yaml" --resume auto
+    -m gosgd {{ command }}
 }
 
 set -u

@@ -1,8 +1,4 @@
-"""Checks a job for several nodes and builds the torchrun arguments of each node.
-
-torchrun has two kinds of rendezvous. With the static one each node has a fixed rank, so that a node can restart alone.
-With c10d all workers restart together, as collective methods require, and get new ranks.
-"""
+"""Checks the job of a YAML file for several nodes."""
 
 from __future__ import annotations
 
@@ -10,24 +6,23 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from gosgd.configs import Loaded, dump, load
-from gosgd.configs.atomic_files import private_folder
 from gosgd.configs.errors import UserError
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.supervision import Supervision
 from gosgd.launch.cluster.control_characters import refuse_control_characters
+from gosgd.launch.cluster.node_job import NodeJob, create_directory
 from gosgd.launch.errors import say
+from gosgd.launch.job.job_spec import Limits
 from gosgd.launch.load_config import exchange_options, read, run_folder
 from gosgd.trainers.config import Run
 from gosgd.trainers.run_directory import RunDirectory
 
 PORT = 29500
-JOIN_S = 600
-"""Seconds for which torchrun waits for the other nodes."""
 
 
 @dataclass(frozen=True)
-class ClusterJob:
+class ClusterJob(NodeJob):
     """A job for several nodes, checked without its data and model.
 
     Attributes:
@@ -68,46 +63,36 @@ class ClusterJob:
         return self.method.supervision(self.run.exchange.method, self.exchange)
 
     @property
-    def network(self) -> str:
-        """What carries the weights between the nodes; see `Supervision.network`."""
-        return self.supervision.network if self.nodes > 1 else "none"
+    def name(self) -> str:
+        """The name of the run."""
+        return self.run.name
 
     @property
-    def survives_node_loss(self) -> bool:
-        """Whether the other nodes train on if one fails."""
-        return self.nodes > 1 and self.supervision.survives_any_loss
+    def limits(self) -> Limits:
+        """The limits for the processes."""
+        options = self.run.run
+        return Limits(options.max_workers, options.restarts, options.grace_s, self.run.train.threads)
 
-    def describe(self) -> str:
-        """First line of generated files."""
-        nodes = "1 node" if self.nodes == 1 else f"{self.nodes} nodes"
-        workers = "1 worker" if self.workers_per_node == 1 else f"{self.workers_per_node} workers"
-        return f"{self.run.name}: {self.run.exchange.method} on {nodes} with {workers} each"
+    @property
+    def folder(self) -> str:
+        """`run.dir`, or runs/NAME."""
+        return self.run.run.dir or f"runs/{self.name}"
 
-    def arguments(self, name: str, address: str, port: str | int, rank: str | int, here: str = "") -> list[str]:
-        """Arguments of torchrun on one node.
+    def setting(self, name: str) -> str:
+        """Return the key of the configuration."""
+        return f"run.{name}"
 
-        Args:
-            name: rendezvous id, the same on all nodes; jobs with the same address and port need different names.
-            address: address of the first node.
-            port: port of torchrun's store on the first node.
-            rank: rank of the node; collective methods ignore it without `here`.
-            here: name or address under which the others reach the node. Without it torchrun relies on the host's name,
-                which often resolves to the loopback interface.
-        """
-        arguments = [
-            f"--nnodes={self.nodes}",
-            f"--nproc-per-node={self.workers_per_node}",
-            f"--max-restarts={self.run.run.restarts}",
-            f"--rdzv-id={name}",
-        ]
-        if self.supervision.rendezvous == "c10d":
-            endpoint = ["--rdzv-backend=c10d", f"--rdzv-endpoint={address}:{port}"]
-            endpoint += [f"--local-addr={here}"] if here else []
-            first = f",is_host={int(rank == 0)}" if here else ""
-            # join_timeout applies only after the connection to the first node, whose limit is read_timeout.
-            return [*arguments, f"--rdzv-conf=join_timeout={JOIN_S},read_timeout={JOIN_S}{first}", *endpoint]
-        endpoint = [f"--node-rank={rank}", f"--master-addr={address}", f"--master-port={port}"]
-        return [*arguments, f"--rdzv-conf=timeout={JOIN_S}", *endpoint]
+    def prepare_directory(self) -> RunDirectory:
+        """Create the run directory; see the function of this name."""
+        return prepare_directory(self)
+
+    def configuration(self, directory: str) -> str:
+        """Return the configuration as YAML with all defaults."""
+        return resolved_config(self, directory)
+
+    def command(self, file: str, directory: str) -> list[str]:
+        """Return the arguments for `gosgd train`. The file names the run directory."""
+        return ["train", file, "--resume", "auto"]
 
 
 def check_job(
@@ -166,12 +151,7 @@ def prepare_directory(job: ClusterJob) -> RunDirectory:
                 f"run.dir: got {directory.path}, whose run is finished; expected a new directory, or more train.steps"
             )
         say(f"the job continues the run in {directory.path}")
-    try:
-        private_folder(directory.path)
-        directory.check_owner()
-        private_folder(directory.logs)
-    except OSError as error:
-        raise UserError(f"run.dir: got {directory.path}, which cannot be created ({error.strerror})") from None
+    create_directory(directory, "run.dir")
     return directory
 
 

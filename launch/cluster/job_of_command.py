@@ -1,0 +1,32 @@
+"""Turns the command line of `gosgd launch` into the job of a YAML file or of a script."""
+
+from __future__ import annotations
+
+from argparse import Namespace
+
+from gosgd.configs.errors import UserError
+from gosgd.launch.cluster.node_job import NodeJob
+from gosgd.launch.cluster.script_job import OPTIONS, check_script_job
+from gosgd.launch.cluster.torchrun import check_job
+from gosgd.trainers.scripts.config import Script
+
+
+def job_of_command(given: Namespace) -> NodeJob:
+    """Return the checked job.
+
+    Raises:
+        UserError: the job is invalid, or the command line mixes the settings of a YAML file and of a script.
+    """
+    options = {field: value for field in OPTIONS if (value := getattr(given, field, None)) is not None}
+    if not getattr(given, "is_module", False) and not given.config.endswith(".py"):
+        for field in options:
+            raise UserError(
+                f"{OPTIONS[field]}: got it with the configuration {given.config}, expected it only with a script;"
+                " set the keys under `run` instead, as in run.dir=DIR"
+            )
+        return check_job(given.config, given.overrides, given.nodes, given.workers_per_node, given.gpus_per_node)
+    if given.overrides:
+        raise UserError(f"got {given.overrides[0]} after a script, expected its arguments at the end, after --")
+    script = Script(path=given.config, is_module=given.is_module, arguments=tuple(given.script_arguments))
+    gpus = given.gpus_per_node is not None
+    return check_script_job(script, options, given.nodes, given.gpus_per_node if gpus else given.workers_per_node, gpus)

@@ -1,0 +1,143 @@
+"""What the generated files need to know about a job, whether it has a YAML file or a script.
+
+torchrun has two kinds of rendezvous. With the static one each node has a fixed rank, so that a node can restart alone.
+With c10d all workers restart together, as collective methods require, and get new ranks.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+
+from gosgd.configs.atomic_files import private_folder
+from gosgd.configs.errors import UserError
+from gosgd.gossip.supervision import Supervision
+from gosgd.launch.job.job_spec import Limits
+from gosgd.trainers.run_directory import RunDirectory
+
+JOIN_S = 600
+"""Seconds for which torchrun waits for the other nodes."""
+
+
+class NodeJob(ABC):
+    """A job for several equal nodes.
+
+    Attributes:
+        nodes: number of nodes.
+        workers_per_node: number of workers on each node.
+        gpus: whether each worker has a GPU.
+    """
+
+    nodes: int
+    workers_per_node: int
+    gpus: bool
+
+    @property
+    @abstractmethod
+    def name(self) -> str:
+        """The name of the run."""
+
+    @property
+    @abstractmethod
+    def limits(self) -> Limits:
+        """The limits for the processes."""
+
+    @property
+    @abstractmethod
+    def cpus(self) -> int:
+        """The number of CPUs that a node needs."""
+
+    @property
+    @abstractmethod
+    def processes_per_node(self) -> int:
+        """The number of training processes on each node. Each uses a GPU if there are any."""
+
+    @property
+    @abstractmethod
+    def supervision(self) -> Supervision:
+        """How the processes of the exchange method are started and restarted."""
+
+    @property
+    @abstractmethod
+    def folder(self) -> str:
+        """The run directory, as a node sees it whose files are not those of this machine."""
+
+    @abstractmethod
+    def setting(self, name: str) -> str:
+        """Return the key or the option with which the user sets `dir` or one of the `limits`."""
+
+    @abstractmethod
+    def prepare_directory(self) -> RunDirectory:
+        """Create the run directory, to which the launch files are written.
+
+        Raises:
+            UserError: the directory cannot be used.
+        """
+
+    @abstractmethod
+    def configuration(self, directory: str) -> str:
+        """Return the configuration as YAML with all defaults, for a run directory as the workers see it."""
+
+    @abstractmethod
+    def command(self, file: str, directory: str) -> list[str]:
+        """Return the arguments of `gosgd` that start or continue the job on a node.
+
+        Args:
+            file: path of the `configuration` on the node.
+            directory: path of the run directory on the node.
+        """
+
+    @property
+    def network(self) -> str:
+        """What carries the weights between the nodes; see `Supervision.network`."""
+        return self.supervision.network if self.nodes > 1 else "none"
+
+    @property
+    def survives_node_loss(self) -> bool:
+        """Whether the other nodes train on if one fails."""
+        return self.nodes > 1 and self.supervision.survives_any_loss
+
+    def describe(self) -> str:
+        """First line of generated files."""
+        nodes = "1 node" if self.nodes == 1 else f"{self.nodes} nodes"
+        workers = "1 worker" if self.workers_per_node == 1 else f"{self.workers_per_node} workers"
+        return f"{self.name}: {self.supervision.method} on {nodes} with {workers} each"
+
+    def arguments(self, name: str, address: str, port: str | int, rank: str | int, here: str = "") -> list[str]:
+        """Arguments of torchrun on one node.
+
+        Args:
+            name: rendezvous id, the same on all nodes; jobs with the same address and port need different names.
+            address: address of the first node.
+            port: port of torchrun's store on the first node.
+            rank: rank of the node; collective methods ignore it without `here`.
+            here: name or address under which the others reach the node. Without it torchrun relies on the host's name,
+                which often resolves to the loopback interface.
+        """
+        arguments = [
+            f"--nnodes={self.nodes}",
+            f"--nproc-per-node={self.workers_per_node}",
+            f"--max-restarts={self.limits.restarts}",
+            f"--rdzv-id={name}",
+        ]
+        if self.supervision.rendezvous == "c10d":
+            endpoint = ["--rdzv-backend=c10d", f"--rdzv-endpoint={address}:{port}"]
+            endpoint += [f"--local-addr={here}"] if here else []
+            first = f",is_host={int(rank == 0)}" if here else ""
+            # join_timeout applies only after the connection to the first node, whose limit is read_timeout.
+            return [*arguments, f"--rdzv-conf=join_timeout={JOIN_S},read_timeout={JOIN_S}{first}", *endpoint]
+        endpoint = [f"--node-rank={rank}", f"--master-addr={address}", f"--master-port={port}"]
+        return [*arguments, f"--rdzv-conf=timeout={JOIN_S}", *endpoint]
+
+
+def create_directory(directory: RunDirectory, setting: str) -> None:
+    """Create a run directory and its folder for logs. `setting` is the key or option that names it.
+
+    Raises:
+        UserError: it cannot be created, or belongs to another user.
+    """
+    try:
+        private_folder(directory.path)
+        directory.check_owner()
+        private_folder(directory.logs)
+    except OSError as error:
+        raise UserError(f"{setting}: got {directory.path}, which cannot be created ({error.strerror})") from None

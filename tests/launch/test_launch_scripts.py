@@ -1,0 +1,110 @@
+"""`gosgd launch` with a script: its arguments pass the shell, torchrun and `gosgd run` unchanged."""
+
+import re
+import subprocess
+
+import pytest
+import yaml
+from torch.distributed.run import parse_args as parse_torchrun
+
+from gosgd.launch.cli.main import main
+from gosgd.launch.cli.parser import parse
+
+ARGUMENTS = ["--log", "a b", "it's", '"$HOME"', "$(HOME)", "$$", "`id`;", "", "--", "--nodes", "k=v", "é: #{{ x }}"]
+NODES = ["--nodes", "2", "--workers-per-node", "3"]
+POD = ["--image", "lab/train:1", "--shared-memory", "1Gi"]
+
+
+@pytest.fixture
+def folder(tmp_path, monkeypatch):
+    """A working directory with a script, and a `python` that records its arguments and fails."""
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "my train.py").touch()
+    (tmp_path / "train.py").touch()
+    (tmp_path / "bin").mkdir()
+    for name, text in {
+        "python": "printf '%s\\0' \"$@\" > started; exit 3",
+        "scontrol": "echo first",
+        "srun": 'while [[ $1 == --* ]]; do shift; done; SLURM_NODEID=1 exec "$@"',
+        "squeue": "exit 1",
+        "sleep": "exit 1",
+    }.items():
+        (tmp_path / "bin" / name).write_text(f"#!/bin/bash\n{text}\n")
+        (tmp_path / "bin" / name).chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path / "bin"), prepend=":")
+    for name, value in {"SLURM_JOB_ID": "7", "SLURM_JOB_NODELIST": "first", "SLURMD_NODENAME": "first"}.items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setenv("HOSTNAME", "train-1")
+    return tmp_path
+
+
+def started_by(folder, *command):
+    """Run a generated file, and return the arguments with which it has started `python`."""
+    assert subprocess.run(command, check=False).returncode == 3
+    return (folder / "started").read_text().split("\0")[:-1]
+
+
+def options_of_run(arguments):
+    """Return what `gosgd run` makes of the arguments of `python -m torch.distributed.run`."""
+    torchrun = parse_torchrun(arguments[2:])
+    assert (torchrun.module, torchrun.training_script, torchrun.nproc_per_node) == (True, "gosgd", "3")
+    given = parse(torchrun.training_script_args)
+    assert (given.command, given.resume) == ("run", "auto")
+    return given
+
+
+def manifests(path):
+    return {document["kind"]: document for document in yaml.safe_load_all(path.read_text())}
+
+
+def test_slurm_starts_a_script_with_its_arguments_and_options(folder):
+    options = ["--run-dir", "my run", "--grace", "1m", "--checkpoint-every", "0", "--setup", "true"]
+    assert main(["launch", "slurm", "my train.py", *NODES, *options, "--", *ARGUMENTS]) == 0
+    given = options_of_run(started_by(folder, "bash", "my run/slurm.sh"))
+    assert given.script == ["--", "my train.py", *ARGUMENTS]
+    assert (given.run_dir, given.grace, given.checkpoint_every) == (str(folder / "my run"), 60, 0)
+    assert {"#SBATCH --job-name=my_train", "#SBATCH --no-kill"} < {
+        *(folder / "my run/slurm.sh").read_text().split("\n")
+    }
+
+
+def test_a_stateful_set_starts_a_module_with_its_arguments(folder):
+    assert main(["launch", "kubernetes", "-m", "package.train", *NODES, *POD, "--", *ARGUMENTS]) == 0
+    script = manifests(folder / "runs/train/kubernetes.yaml")["ConfigMap"]["data"]["node.sh"]
+    given = options_of_run(started_by(folder, "sh", "-c", script))
+    assert (given.is_module, given.run_dir, given.script) == (True, "runs/train", ["--", "package.train", *ARGUMENTS])
+
+
+def test_kubernetes_expands_no_variables_in_the_arguments(folder):
+    assert main(["launch", "kubernetes", "/app/train.py", *NODES, *POD, "--kind", "pytorchjob", "--", "$(RANK)"]) == 0
+    replicas = manifests(folder / "runs/train/kubernetes.yaml")["PyTorchJob"]["spec"]["pytorchReplicaSpecs"]
+    (container,) = replicas["Worker"]["template"]["spec"]["containers"]
+    assert "--node-rank=$(RANK)" in container["command"]
+    assert container["command"][-2:] == ["/app/train.py", "$$(RANK)"]
+
+
+def test_two_hyphens_can_still_precede_a_configuration():
+    given = parse(["launch", "slurm", *NODES, "--", "digits", "train.steps=5"])
+    assert (given.config, given.overrides) == ("digits", ["train.steps=5"])
+
+
+@pytest.mark.parametrize(
+    ("arguments", "said"),
+    [
+        (["slurm", "missing.py"], "got the script missing.py, expected a readable file"),
+        (["slurm", "-m", "missing.train"], "-m: got missing.train, expected a module"),
+        (["slurm", "train.py", "lr=1"], "got lr=1 after a script, expected its arguments at the end, after --"),
+        (["slurm", "train.py", "--", "a\nb"], r"argument of the script: .* control character U\+000A"),
+        (["slurm", "train.py", "--run-dir", "a\rb"], r"--run-dir: .* control character U\+000D"),
+        (["slurm", "train.py", "--grace", "5m"], "--signal-before: got 120, expected at least --grace = 300"),
+        (["slurm", "train.py", "--restarts", "-1"], "restarts: got -1"),
+        (["slurm", "digits", "--run-dir", "here"], "--run-dir: got it with the configuration digits"),
+        (["kubernetes", "a\nb.py", *POD], r"script: .* control character U\+000A"),
+        (["kubernetes", "train.py", "--image", "lab/train:1"], "expected --shared-memory"),
+    ],
+)
+def test_mistakes_are_refused_in_one_line_and_nothing_is_written(folder, capsys, arguments, said):
+    assert main(["launch", arguments[0], *NODES, *arguments[1:]]) == 2
+    (line,) = capsys.readouterr().err.splitlines()
+    assert re.search(said, line)
+    assert not (folder / "runs").exists()
