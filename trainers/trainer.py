@@ -198,7 +198,7 @@ class Worker:
         if self.job.rank == 0 and self._shard.index == 0:
             devices = describe_devices(self.run, self.job, exchange.memory_in_use)
             samples = self.local.batches.batch_size * self.run.train.grad_accum_steps
-            self.directory.add_to_environment(**devices, samples_per_step=samples)
+            self.directory.add_to_environment(**devices, samples_per_step=samples, steps=self.local.steps)
         self._job_step = self._read_job_step()
         self.local.batches.join(self._job_step * self.run.train.grad_accum_steps)
         self._start_time = time.monotonic()

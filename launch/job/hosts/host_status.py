@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import time
+
 from pydantic import BaseModel
 
+from gosgd.gossip.membership.control_words import Lanes
 from gosgd.gossip.membership.job_view import JobView
-from gosgd.gossip.membership.member import State
+from gosgd.gossip.membership.lanes import LaneReader
+from gosgd.gossip.membership.member import Member, State
+from gosgd.gossip.membership.members import JobMembers
 from gosgd.gossip.queue.mass import TOTAL
 
 
@@ -17,6 +22,8 @@ class WorkerStatus(BaseModel):
         steps: local steps that it has made.
         finished: whether it makes no more steps.
         mass: the fraction of the job's mass that it holds, judged by the first block of the weights.
+        messages: number of messages that it has sent.
+        quiet_s: seconds since its state, its steps or its messages were seen to change.
     """
 
     rank: int
@@ -25,6 +32,8 @@ class WorkerStatus(BaseModel):
     steps: int
     finished: bool
     mass: float
+    messages: int
+    quiet_s: float
 
 
 class HostStatus(BaseModel):
@@ -50,20 +59,45 @@ class HostStatus(BaseModel):
     workers: list[WorkerStatus]
 
 
-def worker_statuses(view: JobView, blocks: int) -> list[WorkerStatus]:
-    """Return the status of the workers of this host, whose weights are split into `blocks` blocks."""
-    statuses = []
-    for member in view.members():
-        status = view.status(member)
-        dead = not status.gone and view.dead(member)
-        statuses.append(
-            WorkerStatus(
-                rank=member.rank,
-                generation=member.generation,
-                state="dead" if dead else State(status.state).name.lower(),
-                steps=status.steps_made,
-                finished=status.finished,
-                mass=status.held_mass * blocks / TOTAL,
-            )
+class WorkerWatch:
+    """Reads the status of the workers of this host, and remembers when each has last changed."""
+
+    def __init__(self, members: JobMembers, view: JobView) -> None:
+        self._members = members
+        self._view = view
+        self._last_changes: dict[int, tuple[object, float]] = {}
+
+    def statuses(self) -> list[WorkerStatus]:
+        """Return the status of the newest member of every rank."""
+        return [self._status(member) for member in self._view.members()]
+
+    def _status(self, member: Member) -> WorkerStatus:
+        status = self._view.status(member)
+        dead = not status.gone and self._view.dead(member)
+        messages = self._sent_messages(member)
+        return WorkerStatus(
+            rank=member.rank,
+            generation=member.generation,
+            state="dead" if dead else State(status.state).name.lower(),
+            steps=status.steps_made,
+            finished=status.finished,
+            mass=status.held_mass * self._members.blocks / TOTAL,
+            messages=messages,
+            quiet_s=self._seconds_unchanged(member.rank, (member, status.state, status.steps_made, messages)),
         )
-    return statuses
+
+    def _sent_messages(self, member: Member) -> int:
+        """Return the sum of the sequence numbers, which count the messages of each lane."""
+        lanes = Lanes(self._members.capacity, self._members.blocks)
+        reader = LaneReader(self._members.open(member), lanes)
+        return sum(
+            reader.announcement(rank, block).sequence for rank in range(lanes.capacity) for block in range(lanes.blocks)
+        )
+
+    def _seconds_unchanged(self, rank: int, values: object) -> float:
+        now = time.monotonic()
+        before, changed_at = self._last_changes.get(rank, (None, now))
+        if values != before:
+            changed_at = now
+        self._last_changes[rank] = (values, changed_at)
+        return now - changed_at

@@ -12,6 +12,7 @@ from torch._C._distributed_c10d import Store
 
 from gosgd.configs.errors import UserError
 from gosgd.gossip.membership.signed_records import SECRET, job_key, secret_file
+from gosgd.launch.job.hosts.host_status import HostStatus
 from gosgd.launch.job.hosts.relay import CHALLENGES, ROSTER, status_record
 from gosgd.launch.job.hosts.roster import Roster
 from gosgd.launch.job.hosts.sealed_records import Encryption, SealedRecords
@@ -122,6 +123,26 @@ class JobAddress:
                 raise self._ended(f"has no host that answers within {_ANSWER_S:.0f} s")
             time.sleep(_POLL_S)
         return job
+
+    def read_hosts(self) -> tuple[JobRecord, Roster, dict[str, HostStatus]]:
+        """Return the job at this address, its roster, and the last status of each host by its id.
+
+        Raises:
+            NoJobError: no job has begun here.
+            UserError: it has another secret or another version.
+            StoreLostError: the store does not answer.
+        """
+
+        def read(store: Store) -> tuple[JobRecord, Roster, dict[str, HostStatus]]:
+            job = self._read_job(store)
+            records = self._records(store, job)
+            if job is None or (stored := records.get(ROSTER)) is None:
+                raise NoJobError(f"got {self.client.address}, at which no job has begun; start one with --listen")
+            roster = Roster.model_validate(stored)
+            statuses = {host: records.get(status_record(host)) for host in roster.hosts}
+            return job, roster, {host: HostStatus.model_validate(one) for host, one in statuses.items() if one}
+
+        return self.client.use(read)
 
     def _records(self, store: Store, job: JobRecord | None = None) -> SealedRecords:
         return SealedRecords(store, self._seal, _PREFIX if job is None else f"{_PREFIX}/{job.id}")

@@ -22,7 +22,7 @@ from gosgd.gossip.membership.job_history import JobHistory
 from gosgd.gossip.membership.job_view import JobView
 from gosgd.gossip.membership.members import JobMembers
 from gosgd.gossip.transports.relayed_store import RelayedStore
-from gosgd.launch.job.hosts.host_status import HostStatus, worker_statuses
+from gosgd.launch.job.hosts.host_status import HostStatus, WorkerWatch
 from gosgd.launch.job.hosts.roster import Roster
 from gosgd.launch.job.hosts.sealed_records import SealedRecords
 from gosgd.launch.job.hosts.tcp_store import StoreClient, StoreLostError
@@ -126,6 +126,7 @@ class Relay:
         self._directory = directory
         self._members = JobMembers(directory)
         self._view = JobView(self._members, directory)
+        self._watch = WorkerWatch(self._members, self._view)
         self._files = RelayedStore(directory)
         self._thread.start()
 
@@ -201,7 +202,7 @@ class Relay:
             job_steps=history.contained_steps,
             given_up=[rank for rank in self._ranks if self._directory.given_up(rank)],
             ending=self._view.is_ending(),
-            workers=worker_statuses(self._view, self._members.blocks),
+            workers=self._watch.statuses(),
         )
 
     def _exchange(self, records: SealedRecords, status: HostStatus) -> None:
