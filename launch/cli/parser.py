@@ -21,6 +21,7 @@ from gosgd.launch.cli import (
     run,
     sample,
     serve,
+    status,
     train,
     validate,
 )
@@ -30,6 +31,7 @@ COMMANDS = (
     run,
     launch,
     serve,
+    status,
     validate,
     explain,
     replay,

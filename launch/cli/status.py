@@ -1,0 +1,47 @@
+"""`gosgd status`: show the hosts, workers and progress of a job, or what has become of it.
+
+examples:
+  gosgd status runs/digits
+  gosgd status 10.0.0.1:29400 --json
+  gosgd status runs/large --over 30s    if a step takes seconds
+"""
+
+from __future__ import annotations
+
+from argparse import ArgumentParser, Namespace
+from pathlib import Path
+
+from gosgd.configs.errors import UserError
+from gosgd.launch.argument_parser import add_value, duration
+from gosgd.launch.errors import DONE
+from gosgd.launch.job.hosts.address import Address, is_address
+
+
+def add_arguments(parser: ArgumentParser) -> None:
+    parser.add_argument("job", metavar="RUN_DIR|HOST:PORT", help="a run directory, or the address of --listen")
+    parser.add_argument("--json", action="store_true", help="print one JSON object")
+    add_value(parser, "--over", "2s", "TIME", "time over which rates are measured", type=duration)
+
+
+def run(given: Namespace) -> int:
+    """Print the status. The exit code is 0 whatever the state of the job is."""
+    from gosgd.launch.job.hosts.tcp_store import StoreLostError
+    from gosgd.launch.status.of_address import status_of_address
+    from gosgd.launch.status.of_directory import status_of_directory
+    from gosgd.launch.status.text import format_status
+    from gosgd.trainers.run_directory import RunDirectory
+
+    if not given.over:
+        raise UserError("--over: got 0, expected a time such as 2s")
+    if is_address(given.job) and not Path(given.job).is_dir():
+        try:
+            status = status_of_address(Address.parse(given.job, "gosgd status"), given.over)
+        except StoreLostError as error:
+            raise UserError(
+                f"got {given.job}, where no job can be reached ({error}); if the job or its first host has ended, give"
+                " the run directory of one of its hosts"
+            ) from None
+    else:
+        status = status_of_directory(RunDirectory(given.job), given.over)
+    print(status.model_dump_json(indent=2) if given.json else format_status(status))
+    return DONE

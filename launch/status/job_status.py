@@ -1,0 +1,96 @@
+"""What `gosgd status` tells about a job. These classes are the format of `--json`; None stands for unknown."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from pydantic import BaseModel, computed_field
+
+from gosgd.launch.job.hosts.host_status import HostStatus, WorkerStatus
+
+JobState = Literal["waiting", "starting", "running", "ending", "silent", "finished", "stopped", "failed"]
+
+
+class Worker(BaseModel):
+    """The newest process of a rank.
+
+    Attributes:
+        state: see docs/status.md.
+        steps: its local steps.
+        mass: the fraction of the job's mass that it holds.
+        messages_per_second: of the messages that it sends.
+        last_sign_s: seconds since it was last seen to make a step, send a message or change its state.
+    """
+
+    rank: int
+    state: str
+    steps: int
+    steps_per_second: float | None = None
+    mass: float | None = None
+    messages_per_second: float | None = None
+    last_sign_s: float | None = None
+
+
+class Host(BaseModel):
+    """A host and its workers.
+
+    Attributes:
+        name: None for workers that are known only from their files.
+        last_sign_s: seconds since the newest record of the host.
+    """
+
+    name: str | None
+    state: Literal["running", "silent", "ended", "unknown"]
+    last_sign_s: float | None = None
+    workers: list[Worker] = []
+
+
+class JobStatus(BaseModel):
+    """A job at one moment.
+
+    Attributes:
+        job: its run directory or its address.
+        detail: what has become of a job that does not run, or why something is unknown.
+        steps: made by all workers together.
+        total_steps: the value of `steps` at which the job ends.
+    """
+
+    job: str
+    state: JobState
+    detail: str | None = None
+    steps: int | None = None
+    total_steps: int | None = None
+    hosts: list[Host] = []
+
+    @computed_field  # type: ignore[prop-decorator]
+    @property
+    def steps_per_second(self) -> float | None:
+        """The sum over all workers."""
+        rates = [worker.steps_per_second for host in self.hosts for worker in host.workers]
+        known = [rate for rate in rates if rate is not None]
+        return sum(known) if known else None
+
+    @computed_field  # type: ignore[prop-decorator]
+    @property
+    def remaining_s(self) -> float | None:
+        """The time until the end at the present speed."""
+        if self.steps is None or self.total_steps is None or not self.steps_per_second:
+            return None
+        return max(0, self.total_steps - self.steps) / self.steps_per_second
+
+
+def running_host(name: str, before: HostStatus | None, after: HostStatus) -> Host:
+    """Describe a host by two of its records. Only its own clock is used, so the clocks of hosts may differ."""
+    earlier = {(worker.rank, worker.generation): worker for worker in before.workers} if before else {}
+    seconds = after.time - before.time if before else 0.0
+    workers = [_worker(earlier.get((worker.rank, worker.generation)), worker, seconds) for worker in after.workers]
+    return Host(name=name, state="running", last_sign_s=0.0, workers=workers)
+
+
+def _worker(before: WorkerStatus | None, after: WorkerStatus, seconds: float) -> Worker:
+    state = "finished" if after.finished and after.state == "active" else after.state
+    worker = Worker(rank=after.rank, state=state, steps=after.steps, mass=after.mass, last_sign_s=after.quiet_s)
+    if before is not None and seconds > 0:
+        worker.steps_per_second = (after.steps - before.steps) / seconds
+        worker.messages_per_second = (after.messages - before.messages) / seconds
+    return worker

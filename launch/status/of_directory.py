@@ -1,0 +1,158 @@
+"""The status of the job of a run directory: from its address, from this host's shared memory, or from its files."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import time
+
+from gosgd.configs.errors import UserError
+from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.membership.job_history import JobHistory
+from gosgd.gossip.membership.job_view import JobView
+from gosgd.gossip.membership.members import JobMembers
+from gosgd.launch.job.hosts.address import Address
+from gosgd.launch.job.hosts.host_status import HostStatus, WorkerWatch
+from gosgd.launch.job.hosts.tcp_store import StoreLostError
+from gosgd.launch.output import figure_format
+from gosgd.launch.status.job_status import Host, JobStatus, running_host
+from gosgd.launch.status.of_address import status_of_address
+from gosgd.launch.status.recorded_workers import RecordedWorker, last_failure, recorded_workers
+from gosgd.trainers.run_directory import RunDirectory, task_figures
+
+
+def status_of_directory(directory: RunDirectory, over_s: float) -> JobStatus:
+    """Return the status of the last job of a run.
+
+    Args:
+        over_s: time over which the rates of a running job are measured.
+
+    Raises:
+        UserError: this is not the directory of a run, or a later release wrote it.
+    """
+    if not directory.resolved.is_file():
+        if any((directory.path / name).is_file() for name in ("launch.yaml", "kubernetes.yaml")):
+            detail = "`gosgd launch` has written its files, and no job has started in this directory."
+            return JobStatus(job=str(directory.path), state="waiting", detail=detail)
+        raise UserError(f"got {directory.path}, expected the directory of a run (with {directory.resolved.name})")
+    running = directory.running()
+    address = directory.read_environment().get("hosts", {}).get("address")
+    note = None
+    if address is not None and running is not None:
+        try:
+            return status_of_address(Address.parse(address, "env.json"), over_s)
+        except (StoreLostError, UserError) as error:
+            note = f"The other hosts are unknown, because the address {address} cannot be read ({error})."
+    if running is not None:
+        with contextlib.suppress(FileNotFoundError):  # the job has just ended
+            status = _on_this_host(directory, running.job, over_s)
+            status.detail = note
+            if directory.running() is not None:
+                return status
+    return _from_files(directory)
+
+
+def _on_this_host(directory: RunDirectory, job: JobDirectory, over_s: float) -> JobStatus:
+    members = JobMembers(job)
+    view = JobView(members, job)
+    watch = WorkerWatch(members, view)
+
+    def read() -> HostStatus:
+        return HostStatus(
+            beat=0,
+            time=time.monotonic(),
+            edition=0,
+            answers=[],
+            job_steps=0,
+            given_up=[],
+            ending=view.is_ending(),
+            workers=watch.statuses(),
+        )
+
+    with contextlib.closing(members):
+        before = read()
+        time.sleep(over_s)
+        after = read()
+        steps = _completed_steps(view, job)
+        gossips = view.has_begun()
+
+    here = running_host(socket.gethostname(), before, after)
+    recorded = recorded_workers(directory)
+    for worker in here.workers:
+        on_file = recorded.pop(worker.rank, None)
+        if worker.last_sign_s:  # it has not changed while it was watched, and may have been quiet long before
+            worker.last_sign_s = max(worker.last_sign_s, on_file.worker.last_sign_s or 0.0) if on_file else None
+        if not gossips:
+            worker.mass = worker.messages_per_second = None
+    status = JobStatus(job=str(directory.path), state="running", steps=steps, hosts=[here])
+    status.total_steps = _total_steps(directory)
+    if recorded:  # other nodes of torchrun share the directory
+        status.hosts.append(Host(name=None, state="unknown", workers=[one.worker for one in recorded.values()]))
+        status.steps = max(steps, _recorded_steps(directory, recorded))
+    if after.ending:
+        status.state = "ending"
+    elif not any(worker.steps for worker in here.workers):
+        status.state = "starting"
+    return status
+
+
+def _completed_steps(view: JobView, job: JobDirectory) -> int:
+    """Return the steps of all workers together, including those of the job that this one resumes."""
+    if view.has_begun():
+        return max(view.total_steps(earlier=True) - view.lost_steps(), JobHistory.read(job).contained_steps)
+    return sum(view.status(member).step for member in view.members())  # workers of other methods count their own
+
+
+def _total_steps(directory: RunDirectory) -> int | None:
+    environment = directory.read_environment()
+    return environment.get("workers", 0) * environment.get("steps", 0) or None
+
+
+def _recorded_steps(directory: RunDirectory, recorded: dict[int, RecordedWorker]) -> int:
+    job_step = max((one.job_step for one in recorded.values()), default=0)
+    return job_step * int(directory.read_environment().get("workers", 0))
+
+
+def _from_files(directory: RunDirectory) -> JobStatus:
+    """Describe a job that has ended, or that runs on other hosts which share the directory."""
+    recorded = recorded_workers(directory)
+    workers = [one.worker for one in recorded.values()]
+    status = JobStatus(job=str(directory.path), state="failed", total_steps=_total_steps(directory))
+    status.steps = _recorded_steps(directory, recorded)
+    if directory.locked():
+        status.state = "running" if workers else "starting"
+        status.detail = "The job has no shared memory on this host; the figures are from its files of metrics."
+        status.hosts = [Host(name=None, state="unknown", workers=workers)] if workers else []
+        return status
+    for worker in workers:
+        worker.state = "ended"
+        worker.steps_per_second = worker.messages_per_second = None
+    status.hosts = [Host(name=None, state="ended", workers=workers)] if workers else []
+    _describe_end(status, directory)
+    return status
+
+
+def _describe_end(status: JobStatus, directory: RunDirectory) -> None:
+    summary = directory.summary_of_last_job()
+    status.steps = summary.get("steps_total", status.steps)
+    if summary.get("diverged"):
+        status.detail = "The training has diverged: the loss of the final model is not finite."
+    elif summary.get("interrupted"):
+        status.state = "stopped"
+        status.detail = "A signal has stopped the job before its end. Continue it with --resume auto."
+    elif summary:
+        status.state = "finished"
+        figures = [
+            f"{name.replace('_', ' ')} {value:{figure_format(name)}}"
+            for name, value in task_figures(summary).items()
+            if isinstance(value, int | float)
+        ]
+        status.detail = ", ".join([f"It took {summary['seconds']:.1f} s", *figures]) + f"; see {directory.summary}."
+    elif address := directory.read_environment().get("hosts", {}).get("address"):
+        status.state = "stopped"
+        status.detail = f"This host has left without the final model. For the other hosts: gosgd status {address}"
+    elif failure := last_failure(directory):
+        status.detail = f"The job has no final model. Its last failure: {failure}; see {directory.logs}."
+    else:
+        status.state = "stopped"
+        status.detail = "The job was stopped or killed, and has no final model. Continue it with --resume auto."

@@ -1,0 +1,95 @@
+"""What the files of a run directory tell about workers that have ended, or that run on other hosts."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import time
+from datetime import datetime
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from gosgd.launch.status.job_status import Worker
+from gosgd.trainers.run_directory import RunDirectory
+
+_TAIL_BYTES = 1 << 16
+_LINES_MISSED = 3
+"""A worker counts as silent when this many lines of metrics are overdue, and `_PATIENCE_S` has passed."""
+_PATIENCE_S = 60.0
+"""A network file system may show the new lines of another host this late."""
+
+
+class RecordedWorker(NamedTuple):
+    """A worker as of its last line of metrics.
+
+    Attributes:
+        job_step: the step of the job that it knew then.
+    """
+
+    worker: Worker
+    job_step: int
+
+
+def recorded_workers(directory: RunDirectory) -> dict[int, RecordedWorker]:
+    """Return the workers that have written metrics in the last job of a run, by their ranks."""
+    recorded = {}
+    start = _start_of_job(directory)
+    for path in directory.path.glob("workers/*/metrics.jsonl"):
+        lines = [line for line in _last_lines(path, start) if "step" in line]
+        if lines and path.parent.name.isdecimal():
+            rank = int(path.parent.name)
+            worker = _worker(rank, lines, has_process=path.with_name("pid").exists())
+            recorded[rank] = RecordedWorker(worker, lines[-1].get("job_step", 0))
+    return dict(sorted(recorded.items()))
+
+
+def last_failure(directory: RunDirectory) -> str | None:
+    """Describe the last failure of a process in the last job of a run, if there was one."""
+    events = _last_lines(directory.path / "events.jsonl", _start_of_job(directory))
+    for event in reversed(events):
+        if event.get("event") == "failure":
+            process = f"worker {event['worker']}" if "worker" in event else "the server"
+            cause = f"signal {event['signal']}" if "signal" in event else f"exit code {event.get('exit_code')}"
+            return f"{process} ended with {cause}"
+    return None
+
+
+def _worker(rank: int, lines: list[dict[str, Any]], has_process: bool) -> Worker:
+    last = lines[-1]
+    exchange = last.get("exchange", {})
+    age_s = max(0.0, time.time() - last["time"])
+    worker = Worker(rank=rank, state="ended", steps=last["step"], mass=exchange.get("mass"), last_sign_s=age_s)
+    if not has_process:
+        return worker
+    before = lines[-2] if len(lines) > 1 else last
+    seconds = last["time"] - before["time"]
+    if age_s > max(_PATIENCE_S, _LINES_MISSED * seconds):
+        worker.state = "silent"
+        return worker
+    worker.state = "active"
+    if seconds > 0:
+        worker.steps_per_second = max(0, last["step"] - before["step"]) / seconds
+        if "sent" in exchange:  # the count begins again after a restart
+            worker.messages_per_second = max(0, exchange["sent"] - before["exchange"]["sent"]) / seconds
+    return worker
+
+
+def _start_of_job(directory: RunDirectory) -> float:
+    started = directory.read_environment().get("started")
+    return datetime.strptime(started, "%Y-%m-%dT%H:%M:%S%z").timestamp() if started else 0.0
+
+
+def _last_lines(path: Path, since: float) -> list[dict[str, Any]]:
+    """Return the whole lines at the end of a JSON-lines file that were written after a time."""
+    try:
+        with path.open("rb") as file:
+            file.seek(max(0, file.seek(0, os.SEEK_END) - _TAIL_BYTES))
+            texts = file.read().splitlines()
+    except FileNotFoundError:
+        return []
+    lines = []
+    for text in texts:
+        with contextlib.suppress(ValueError):  # the first and the last line may be incomplete
+            lines.append(json.loads(text))
+    return [line for line in lines if isinstance(line, dict) and line.get("time", -1) >= since]
