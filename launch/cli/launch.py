@@ -46,6 +46,7 @@ def add_arguments(parser: ArgumentParser) -> None:
         each = options.add_mutually_exclusive_group(required=True)
         each.add_argument("--gpus-per-node", type=int, metavar="G", help=f"GPUs of a {node}, with one worker for each")
         each.add_argument("--workers-per-node", type=int, metavar="W", help=f"workers of a {node}, on CPUs")
+        options.add_argument("--elastic", action="store_true", help=f"let {node}s join and leave a running gossip job")
         add_options(options)
         _add_script(options)
         options.set_defaults(parser=options)

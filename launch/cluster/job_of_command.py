@@ -5,6 +5,7 @@ from __future__ import annotations
 from argparse import Namespace
 
 from gosgd.configs.errors import UserError
+from gosgd.launch.cluster.elastic import check_elastic
 from gosgd.launch.cluster.node_job import NodeJob
 from gosgd.launch.cluster.script_job import OPTIONS, check_script_job
 from gosgd.launch.cluster.torchrun import check_job
@@ -17,6 +18,13 @@ def job_of_command(given: Namespace) -> NodeJob:
     Raises:
         UserError: the job is invalid, or the command line mixes the settings of a YAML file and of a script.
     """
+    job = _job(given)
+    if getattr(given, "elastic", False):
+        check_elastic(job)
+    return job
+
+
+def _job(given: Namespace) -> NodeJob:
     options = {field: value for field in OPTIONS if (value := getattr(given, field, None)) is not None}
     if not getattr(given, "is_module", False) and not given.config.endswith(".py"):
         for field in options:

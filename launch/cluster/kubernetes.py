@@ -12,6 +12,7 @@ import yaml
 
 from gosgd.configs.atomic_files import write_atomically
 from gosgd.configs.errors import UserError
+from gosgd.launch.cluster.elastic import ElasticCommands, explain_length
 from gosgd.launch.cluster.job_of_command import job_of_command
 from gosgd.launch.cluster.node_job import NodeJob
 from gosgd.launch.cluster.torchrun import PORT, ClusterJob
@@ -22,6 +23,7 @@ from gosgd.launch.output import fill_template
 from gosgd.trainers import data as datasets
 
 MANIFEST = "kubernetes.yaml"
+_CONFIGURATION = "/etc/gosgd/launch.yaml"
 MIB = 1 << 20
 _STEP_MIB, _SPARE_MIB = 64, 64
 _UNITS = {"": 1, "k": 10**3, "M": 10**6, "G": 10**9, "T": 10**12} | {
@@ -57,6 +59,8 @@ def run(given: argparse.Namespace) -> int:
     path = directory.path / MANIFEST
     text = manifest(job, kind, given, math.ceil(shared / MIB), path)
     write_atomically(path, lambda draft: draft.write_text(text))
+    if getattr(given, "elastic", False):
+        explain_length(job)
     print(path)
     print(f"kubectl apply -f {shlex.quote(str(path))}")
     return DONE
@@ -74,11 +78,13 @@ def manifest(job: NodeJob, kind: str, given: argparse.Namespace, shared_mib: int
     name = name_of(job.name)
     address, port, rank = _NODES[kind]
     start = ["python", "-m", "torch.distributed.run", *job.arguments(name, address.format(name), port, rank)]
-    command = ["-m", "gosgd", *job.command("/etc/gosgd/launch.yaml", job.folder)]
+    command = ["-m", "gosgd", *job.command(_CONFIGURATION, job.folder)]
     text = fill_template(
         Path(__file__).with_name("kubernetes.yaml"),
         job=job,
         kind=kind,
+        elastic=ElasticCommands(job, _CONFIGURATION, job.folder) if getattr(given, "elastic", False) else None,
+        interpreter="python",
         given=given,
         shared_mib=shared_mib,
         path=str(path),
@@ -157,6 +163,8 @@ def _check(given: argparse.Namespace, job: NodeJob, kind: str) -> None:
             f"--kind: got statefulset with exchange.method {job.supervision.method}, expected trainjob or pytorchjob:"
             " its workers cannot restart alone"
         )
+    if kind != "statefulset" and getattr(given, "elastic", False):
+        raise UserError(f"--kind: got {kind} with --elastic, expected statefulset")
     if given.cpus is not None and given.cpus < 1:
         raise UserError(f"--cpus: got {given.cpus}, expected 1 or more")
     for option in ("namespace", "storage_claim", "secret"):

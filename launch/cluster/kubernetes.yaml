@@ -7,7 +7,7 @@ kubeflow.org/v1 (Kubeflow Training Operator). #}
 #   openssl rand -hex 32 | tr -d '\n' | kubectl create secret generic {{ secret }}{{ namespace }} --from-file=secret=/dev/stdin
 #
 # The image needs gosgd and all packages that the job imports.
-{% if job.network == "nixl" %}
+{% if job.network == "nixl" or elastic %}
 # Gossip between nodes uses UCX. In a clone of gosgd, run: pip install '.[cluster]'
 {% endif %}
 # Relative paths start at /storage:
@@ -16,9 +16,16 @@ kubeflow.org/v1 (Kubeflow Training Operator). #}
 {% else %}
 # a folder that is deleted with its pod, checkpoints included; --storage-claim names a volume instead.
 {% endif %}
+{% if elastic %}
+# Add or remove pods while they train with: kubectl scale statefulset {{ name }}{{ namespace }} --replicas=N
+{% else %}
 # If pods have several networks, name the fast one in env: NCCL_SOCKET_IFNAME, GLOO_SOCKET_IFNAME or UCX_NET_DEVICES.
-{% macro metadata() %}
-  name: "{{ name }}"
+{% if job.supervision.survives_any_loss %}
+# The number of pods is fixed. `gosgd launch kubernetes --elastic` writes a manifest that can be scaled.
+{% endif %}
+{% endif %}
+{% macro metadata(suffix="") %}
+  name: "{{ name }}{{ suffix }}"
 {% if given.namespace %}
   namespace: "{{ given.namespace }}"
 {% endif %}
@@ -95,6 +102,26 @@ data:
   launch.yaml: {{ configuration | tojson }}
 {% if kind == "statefulset" %}
   node.sh: |
+{% if elastic %}
+    address={{ name }}-address:{{ port }}
+    pod=${HOSTNAME##*-}
+    begin_or_join() {
+        if [ "$pod" = 0 ]; then
+            exec python -m gosgd {{ elastic.listen('"$address"') }}
+        fi
+        {% filter indent(8, first=true) %}{% include "wait_for_job.sh" %}{% endfilter %}
+        exec python -m gosgd {{ elastic.join('"$address"', (job.folder ~ "/hosts/") | quote ~ '"$pod"') }}
+    }
+    begin_or_join &
+    launcher=$!
+    removed=no
+    trap 'removed=yes; kill -TERM "$launcher"' TERM
+    # A StatefulSet restarts every container that ends. So this script ends after a failure, and waits after success.
+    # A signal interrupts `wait`: repeat it until the process has ended. The last call returns its exit code.
+    while wait "$launcher"; kill -0 "$launcher" 2> /dev/null; do :; done
+    wait "$launcher" || exit
+    [ "$removed" = no ] || exit 0
+{% else %}
     {{ shell_command }} &
     torchrun=$!
     trap 'kill -TERM "$torchrun"' TERM
@@ -102,10 +129,53 @@ data:
     # A signal interrupts `wait`: repeat it until the process has ended. The last call returns its exit code.
     while wait "$torchrun"; kill -0 "$torchrun" 2> /dev/null; do :; done
     wait "$torchrun" || exit
+{% endif %}
     echo "done; the pods can be deleted"
     trap 'kill "$!"; exit 0' TERM
     sleep infinity &
     wait $!
+{% if elastic %}
+{% set address_labels = {"app.kubernetes.io/name": "gosgd-address", "app.kubernetes.io/instance": name} | tojson %}
+---
+apiVersion: v1
+kind: Service  # its cluster IP stays the same when the pod behind it is replaced
+metadata:
+{{ metadata("-address") }}
+spec:
+  selector: {{ address_labels }}
+  ports:
+  - name: store
+    port: {{ port }}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+{{ metadata("-address") }}
+spec:
+  replicas: 1
+  strategy:
+    type: Recreate  # two pods at once would be two stores
+  selector:
+    matchLabels: {{ address_labels }}
+  template:
+    metadata:
+      labels: {{ address_labels }}
+    spec:
+      automountServiceAccountToken: false
+      containers:
+      - name: address
+        image: {{ given.image | tojson }}
+        command: ["python", "-m", "gosgd", "serve", "[$(POD_IP)]:{{ port }}"]
+        env:
+        - name: POD_IP
+          valueFrom:
+            fieldRef:
+              fieldPath: status.podIP
+        resources:
+          requests:
+            cpu: 100m
+            memory: 512Mi
+{% endif %}
 ---
 apiVersion: v1
 kind: Service

@@ -16,11 +16,13 @@ import shlex
 import shutil
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 from gosgd.configs.atomic_files import write_atomically
 from gosgd.configs.errors import UserError
 from gosgd.launch.cluster.control_characters import refuse_control_characters
+from gosgd.launch.cluster.elastic import ElasticCommands, explain_length
 from gosgd.launch.cluster.job_of_command import job_of_command
 from gosgd.launch.cluster.node_job import NodeJob
 from gosgd.launch.cluster.script_job import ScriptJob
@@ -29,6 +31,7 @@ from gosgd.launch.output import fill_template
 from gosgd.launch.script.plan import check_script
 
 SCRIPT, CONFIGURATION, SECRET = "slurm.sh", "launch.yaml", "secret"
+JOIN_SCRIPT = "join.sh"
 _TIME = re.compile(r"(\d+-)?\d+(:\d+){0,2}")
 _WORD = re.compile(r"[\w.,:+@=/*-]+")
 _WORDS = ("time", "partition", "account", "mem")
@@ -51,26 +54,33 @@ def run(given: argparse.Namespace) -> int:
             f"{job.setting('dir')}: got {directory.path}, whose {CONFIGURATION} belongs to another job that has not"
             " started; expected another directory for this one, or remove the file"
         )
-    script = fill_template(
-        Path(__file__).with_name("slurm_job.sh"),
+    elastic = ElasticCommands(job, str(waiting), str(path)) if getattr(given, "elastic", False) else None
+    fill = partial(
+        fill_template,
+        elastic=elastic,
         job=job,
         given=given,
         cpus=given.cpus_per_task or job.cpus,
         files={line: str(Path(line).absolute()) for line in given.setup if Path(line).is_file()},
-        python=sys.executable,
+        interpreter="python" if given.setup else shlex.quote(sys.executable),
         folder=str(Path.cwd()),
         run=str(path),
         command=shlex.join(job.command(str(waiting), str(path))),
         job_name=re.sub(r"[^\w.-]", "_", job.name),
     )
+    scripts = {SCRIPT: fill(Path(__file__).with_name("slurm_job.sh"))}
+    if elastic is not None:
+        scripts[JOIN_SCRIPT] = fill(Path(__file__).with_name("slurm_join.sh"))
+        explain_length(job)
     for name, text in (
         (CONFIGURATION, configuration),
-        (SCRIPT, script),
+        *scripts.items(),
         *([] if (path / SECRET).exists() else [(SECRET, secrets.token_hex(32) + "\n")]),
     ):
         write_atomically(path / name, lambda draft, text=text: draft.write_text(text))  # type: ignore[misc]
-    (path / SCRIPT).chmod(0o700)
-    print(directory.path / SCRIPT)
+    for name in scripts:
+        (path / name).chmod(0o700)
+        print(directory.path / name)
     if given.submit:
         submitted = subprocess.run(
             ["sbatch", str(path / SCRIPT)], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False

@@ -1,75 +1,45 @@
 #!/bin/bash
 # {{ job.describe() }}. Start it with: sbatch {{ (run ~ "/slurm.sh") | quote }}
 #
-# One task on each node starts torchrun, which starts the workers. Before the time limit SLURM signals this script. It
+# One task on each node starts {{ "gosgd" if elastic else "torchrun" }}, which starts the workers. Before the time limit SLURM signals this script. It
 # passes the signal on: the workers save and end, and the job returns to the queue. It continues from its checkpoints
 # until the run is finished. A job that fails is not requeued.
-#SBATCH --job-name={{ job_name }}
-#SBATCH --nodes={{ job.nodes }}
-#SBATCH --ntasks-per-node=1
-#SBATCH --cpus-per-task={{ cpus }}
-{% if job.gpus %}
-#SBATCH --gpus-per-node={{ job.processes_per_node }}
-{% endif %}
-{% for option in ("time", "partition", "account", "mem") if given[option] is not none %}
-#SBATCH --{{ option }}={{ given[option] }}
-{% endfor %}
-#SBATCH --signal=B:USR2@{{ given.signal_before }}
-#SBATCH --requeue
-{% if job.survives_node_loss %}
-#SBATCH --no-kill
-{% endif %}
-#SBATCH --open-mode=append
-{# sbatch does not expand shell variables in its options, and replaces %j. #}
-#SBATCH --output={{ ((run ~ "/logs").replace("%", "%%") ~ "/slurm-%j.log") | quote }}
-#SBATCH --chdir={{ folder | quote }}
-
-{% for line in given.setup %}
-{{ "source " ~ files[line] | quote if line in files else line }}
-{% endfor %}
-{% if job.network == "nixl" %}
-# Gossip between nodes uses UCX. In a clone of gosgd, run with this Python: pip install '.[cluster]'
-{% endif %}
-{% if job.network in ("nixl", "process group") %}
-# If nodes have several networks, name the fast one (`ip -brief address` lists them):
-{% set variable = "NCCL_SOCKET_IFNAME=ib0" if job.gpus else "GLOO_SOCKET_IFNAME=ib0" %}
-# export {{ "UCX_NET_DEVICES=mlx5_0:1" if job.network == "nixl" else variable }}
-{% endif %}
+{% include "slurm_options.sh" %}
 run={{ run | quote }}
 port={{ given.port or "$((20000 + SLURM_JOB_ID % 10000))" }}
 export OMP_NUM_THREADS={{ job.limits.threads }}
 {% set lone = " --kill-on-bad-exit=0 --no-kill" if job.survives_node_loss else " --kill-on-bad-exit=1" %}
 step_options=(--export=ALL --cpus-per-task={{ cpus }}{{ lone if job.nodes > 1 }})
+{% if elastic %}
+# shellcheck disable=SC2329  # called by the shells that srun starts
+begin_or_join() {
+    if [[ $SLURM_NODEID = 0 ]]; then
+        exec {{ interpreter }} -m gosgd {{ elastic.listen('"$address"') }}
+    fi
+    join_job
+}
+{% else %}
 start_torchrun() {
-    exec {{ "python" if given.setup else python | quote }} -m torch.distributed.run \
+    exec {{ interpreter }} -m torch.distributed.run \
 {% for argument in job.arguments("gosgd-$SLURM_JOB_ID", "$head", "$port", "$SLURM_NODEID") %}
     {{ '"' ~ argument ~ '"' if "$" in argument else argument }} \
 {% endfor %}
     -m gosgd {{ command }}
 }
+{% endif %}
 
-set -u
-export PYTHONSAFEPATH=1  # folders in the working directory hide no modules
-
-# The nodes sign their messages at the start with this secret, which only its owner can read.
-GOSGD_SECRET=$(< "$run/secret")
-export GOSGD_SECRET
+{% include "slurm_functions.sh" %}
 
 # The nodes connect to the first one.
 head=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | head -n 1)
 export run head port
+{% if elastic %}
 
-# A signal interrupts `wait`: repeat it until the process has ended. The last call returns the exit code, also if the
-# process ended right after an interrupted one.
-wait_for() {
-    while wait "$1"; kill -0 "$1" 2> /dev/null; do :; done
-    wait "$1"
-}
-
-run_is_finished() {
-    local summary=$run/final/summary.json
-    [[ $summary -nt $run/launch.yaml ]] && grep -q '"interrupted": false' "$summary"
-}
+# The allocations of join.sh take part in the job as long as this file has its address.
+export address=$head:$port
+echo "$address" > "$run/address"
+trap 'rm -f "$run/address"' EXIT
+{% endif %}
 
 {% if job.survives_node_loss %}
 # With --no-kill SLURM only removes a failed node from the job. If this script ran there, nothing would pass on the
@@ -109,6 +79,22 @@ export -f run_is_finished batch_host_has_failed signal_if_batch_host_fails relea
 
 {% endif %}
 # shellcheck disable=SC2329  # called by the shells that srun starts
+{% if elastic %}
+node() {
+{% if job.survives_node_loss %}
+    signal_if_batch_host_fails $$ &
+    watcher=$!
+    run_until_signal begin_or_join
+    code=$?
+    kill "$watcher" 2> /dev/null
+    release_job_if_batch_host_has_failed
+    return "$code"
+{% else %}
+    run_until_signal begin_or_join
+{% endif %}
+}
+export -f begin_or_join wait_for node
+{% else %}
 # Runs on each node. The signal goes to the workers, which are children of torchrun: they save and end. torchrun
 # ignores the signal, which would end it at once, and ends after its workers.
 {% if job.survives_node_loss %}
@@ -132,6 +118,7 @@ node() {
 {% endif %}
 }
 export -f start_torchrun wait_for node
+{% endif %}
 
 srun "${step_options[@]}" --output="$run/logs/slurm-%j-node-%n.log" --open-mode=append bash -c node &
 step=$!

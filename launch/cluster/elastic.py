@@ -1,0 +1,57 @@
+"""`gosgd launch --elastic`: the first node begins the job with `--listen`, and all others use `--join`."""
+
+from __future__ import annotations
+
+import shlex
+from dataclasses import dataclass
+from typing import ClassVar
+
+from gosgd.configs.errors import UserError
+from gosgd.launch.cluster.node_job import NodeJob
+from gosgd.launch.cluster.torchrun import ClusterJob
+from gosgd.launch.errors import say
+
+
+@dataclass(frozen=True)
+class ElasticCommands:
+    """The arguments of `gosgd` on each node, as text for a shell. The arguments of the methods are such text, too.
+
+    Attributes:
+        file: path of the configuration on the first node.
+        directory: path of the run directory on the first node.
+    """
+
+    TRIES: ClassVar[int] = 240
+    """Number of times that a node asks for the job, 5 s apart, before it gives up."""
+
+    job: NodeJob
+    file: str
+    directory: str
+
+    def listen(self, address: str) -> str:
+        """Return the arguments that begin the job, continue it, or join it again."""
+        name, *rest = self.job.command(self.file, self.directory)
+        return f"{name} --listen {address} --workers {self.job.workers_per_node} {shlex.join(rest)}"
+
+    def join(self, address: str, directory: str) -> str:
+        """Return the arguments that add a node with a run directory of its own."""
+        return f"train --join {address} --workers {self.job.workers_per_node} run.dir={directory}"
+
+
+def check_elastic(job: NodeJob) -> None:
+    """Check that nodes can join and leave a job.
+
+    Raises:
+        UserError: they cannot.
+    """
+    if not isinstance(job, ClusterJob):
+        raise UserError("--elastic: got a script, expected a YAML file or a recipe")
+    if not job.supervision.survives_any_loss:
+        raise UserError(f"--elastic: got the method {job.supervision.method}, whose nodes are fixed; expected gosgd")
+
+
+def explain_length(job: NodeJob) -> None:
+    """Tell the length of an elastic job if it differs from that of a job with fixed nodes."""
+    if isinstance(job, ClusterJob) and job.nodes > 1 and (steps := job.run.train.steps):
+        total = steps * job.workers_per_node
+        say(f"with --elastic all workers together make {total:,} steps: train.steps for each worker of one node")

@@ -1,0 +1,37 @@
+{# What a job shares with the allocations that join it. #}
+set -u
+export PYTHONSAFEPATH=1  # folders in the working directory hide no modules
+
+# The nodes sign their messages at the start with this secret, which only its owner can read.
+GOSGD_SECRET=$(< "$run/secret")
+export GOSGD_SECRET
+
+# A signal interrupts `wait`: repeat it until the process has ended. The last call returns the exit code, also if the
+# process ended right after an interrupted one.
+wait_for() {
+    while wait "$1"; kill -0 "$1" 2> /dev/null; do :; done
+    wait "$1"
+}
+
+run_is_finished() {
+    local summary=$run/final/summary.json
+    [[ $summary -nt $run/launch.yaml ]] && grep -q '"interrupted": false' "$summary"
+}
+{% if elastic %}
+
+# shellcheck disable=SC2329  # called by the shells that srun starts
+join_job() {
+    {% filter indent(4, first=true) %}{% include "wait_for_job.sh" %}{% endfilter %}
+    exec {{ interpreter }} -m gosgd {{ elastic.join('"$address"', '"$run/hosts/$SLURM_JOB_ID-$SLURM_NODEID"') }}
+}
+
+# shellcheck disable=SC2329
+# Runs a function that becomes gosgd, and passes one signal on to it. A second one would kill its workers.
+run_until_signal() {
+    "$1" &
+    launcher=$!
+    trap 'trap : USR2 TERM; kill -USR2 "$launcher"' USR2 TERM
+    wait_for "$launcher"
+}
+export -f run_is_finished join_job run_until_signal
+{% endif %}
