@@ -16,6 +16,9 @@ CASES = {
     "npz": {"name": "table", "path": "t.npz", "normalize": False, "train_samples": 50},
     "tokens": {"name": "tokens", "path": "ids.bin", "context": 8},
     "tokens with held-out file": {"name": "tokens", "path": "train.bin", "context": 8},
+    "text file": {"name": "text", "path": "texts/a.txt", "context": 8},
+    "folder of one text file": {"name": "text", "path": "texts", "context": 8},
+    "text with held-out file": {"name": "text", "path": "train.txt", "context": 8},
     "images": {"name": "image_folder", "root": "images/train", "size": 6, "normalize": False},
     "images with splits": {"name": "image_folder", "root": "images", "size": 6, "grayscale": True, "normalize": False},
 }
@@ -26,6 +29,9 @@ HASHES = {
     "npz": "46e299f44c619979",
     "tokens": "3f4880628b002dfa",
     "tokens with held-out file": "5ab7dc8e4dbdaeec",
+    "text file": "3e0f80ec49cdbd5a",
+    "folder of one text file": "3e0f80ec49cdbd5a",
+    "text with held-out file": "4723d5548e94f2b8",
     "images": "6f74a7dcf4527607",
     "images with splits": "a3b67b1f597844ad",
 }
@@ -45,6 +51,10 @@ def write_files(folder):
         for mode in ("RGB", "L", "RGBA"):
             image = Image.fromarray(random.randint(0, 256, (6, 6, 3)).astype(np.uint8))
             image.convert(mode).save(folder / "images" / place / f"{mode}.png")
+    (folder / "texts").mkdir()
+    for name in ("texts/a", "train", "val"):
+        lines = [f"Café {number} in 東京." for number in random.randint(0, 1000, 60)]
+        (folder / f"{name}.txt").write_bytes(("\n".join(lines[:30]) + "\r\n".join(lines[30:])).encode())
 
 
 def hash_of_batches(options):
