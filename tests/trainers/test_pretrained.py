@@ -16,6 +16,7 @@ from gosgd.configs import load
 from gosgd.gossip.job import Job
 from gosgd.launch.cli.main import main
 from gosgd.trainers import data as datasets
+from gosgd.trainers import tasks
 from gosgd.trainers.config import Run
 from gosgd.trainers.run_directory import RunDirectory
 from gosgd.trainers.trainer import Worker
@@ -91,6 +92,16 @@ def test_transformers_loads_the_final_folder_with_the_reported_loss(overrides, c
     assert summary["bits_per_byte"] == pytest.approx(loss / math.log(2) / worker.data.bytes_per_token, abs=1e-3)
     assert main(["sample", "run", "Café number", "--length", "3"]) == 0
     assert capsys.readouterr().out.startswith("Café number") != is_lora
+
+
+def test_the_loss_of_bfloat16_logits_is_not_rounded():
+    run = loaded().config
+    data = datasets.build(run.data)
+    task, batch = tasks.build(run.task, data), next(data.test_batches())
+    logits = torch.randn(*batch[1].shape, data.classes, generator=torch.Generator().manual_seed(0)).bfloat16()
+    exact = functional.cross_entropy(logits.double().flatten(0, 1), batch[1].flatten()).item()
+    assert task.loss(logits, batch).item() == pytest.approx(exact, rel=1e-5)
+    assert task.test_loss(logits, batch).item() == pytest.approx(exact * batch[1].numel(), rel=1e-5)
 
 
 def dry_run(capsys, *overrides):

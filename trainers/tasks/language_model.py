@@ -44,6 +44,8 @@ class LanguageModel(Task):
         logits = logits_of(outputs, expected)
         if logits.shape[:-1] != targets.shape or logits.shape[-1] < self._vocabulary:
             raise UserError(f"got {list(logits.shape)} from the model, expected logits {expected} of the next tokens")
+        # With 16-bit weights there is no autocast that does this, and the sum would have only three digits.
+        logits = logits.to(torch.promote_types(logits.dtype, torch.float32))
         return functional.cross_entropy(
             logits.flatten(0, -2), targets.flatten(), ignore_index=IGNORED, reduction=reduction
         )
