@@ -54,8 +54,8 @@ NOT_HERE = {
     r"torchrun --nnodes": "needs several hosts: tests/launch/test_train_hosts.py",
     r"torchrun .* -m gosgd train": "tests/launch/test_train.py",
     r"torchrun .* sharded.py": "tests/contracts/test_sharded_replicas.py",
-    r"torchrun .* train_(gpt2|lightning).py": "tests/trainers/test_integrations.py",
-    r"torchrun .* train.py": "a script of the reader: tests/contracts/test_attach.py",
+    r"gosgd run .* train_(gpt2|lightning).py": "tests/trainers/test_integrations.py runs them under torchrun",
+    r"(torchrun|gosgd run) .* train.py": "a script of the reader: tests/launch/test_run.py",
     r"(OUT=\S+ )?(ba)?sh benchmarks/|python -m benchmarks": "minutes to hours; tests/benchmarks run them scaled down",
 }
 """Commands that are not run by this module, with the reason."""
@@ -159,6 +159,8 @@ def run(words):
             return main.main(["validate", recipe, *(word for word in rest if "=" in word)])
         case ["gosgd", "train", *rest] if "--dry-run" not in rest:
             return forked(["train", *rest])
+        case ["gosgd", "run", *rest]:
+            return forked(["run", *rest])
         case ["gosgd", *rest]:
             return main.main([word for word in rest if word != "--real"])
         case ["python", "-m", "docs.generate", *rest]:
