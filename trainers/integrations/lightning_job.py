@@ -152,6 +152,7 @@ class JobFit:
             self._only_if_chosen(checkpoint, "_should_skip_saving_checkpoint")
         for stopper in self._stoppers:
             self._only_if_chosen(stopper, "_should_skip_check")
+        self._read_history()
         self._tick = self._clock.tick
         self._move_to(self._tick)
         if self._epoch_steps and self._tick.step != first_step:
@@ -226,7 +227,8 @@ class JobFit:
             return
         self._local_step = exchange.steps
         self._note_figures(outputs)
-        self._tick = tick = self._clock.advance()
+        self._read_history()
+        self._tick = tick = self._clock.advance(self._history.step)
         self._move_to(tick)
         self._ends_epoch = "epoch" in tick.events or self._ends_pass()
         if "epoch" in tick.events and self._epoch_steps:
@@ -267,7 +269,6 @@ class JobFit:
         else:
             epoch_loop.manual_optimization.optim_step_progress.total.completed = tick.step * self._steps_at_once
         epoch_loop._batches_that_stepped = max(0, tick.step - 1)  # the step that loggers show
-        self._read_history()
 
     def _move_schedulers(self, interval: str, position: int) -> None:
         configs = [one for one in self._trainer.lr_scheduler_configs if one.interval == interval]
@@ -304,7 +305,7 @@ class JobFit:
             "states": [one.state_dict() for one in (*self._checkpoints, *self._stoppers, *schedulers)],
             "rates": [[group["lr"] for group in one.optimizer.param_groups] for one in schedulers],
         }
-        self._history.write(history)
+        self._history.write(self._tick.step, history)
 
     def _read_history(self) -> None:
         history = self._history.read_news(self._trainer.strategy.root_device)

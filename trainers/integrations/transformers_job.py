@@ -158,6 +158,7 @@ class JobCallback(TrainerCallback):
             self._change(args, eval_on_start=False)
         if self._loader.epoch_steps:
             state.num_train_epochs = math.ceil(state.max_steps / self._loader.epoch_steps)
+        self._read_history()
         self._move_to(self._clock.tick, state)
         self._logged_step = state.global_step
         if not self._clock.tick.is_last:
@@ -180,7 +181,8 @@ class JobCallback(TrainerCallback):
     ) -> None:
         """Move the Trainer to the step of the job, and decide what it does there."""
         self._steps_since_log += 1
-        tick = self._clock.advance()
+        self._read_history()
+        tick = self._clock.advance(self._history.step)
         self._move_to(tick, state)
         ends_epoch = "epoch" in tick.events or self._loader.ends_pass
         completes = tick.is_last and self._clock.is_complete
@@ -213,7 +215,6 @@ class JobCallback(TrainerCallback):
         while self._scheduler_step < self._clock.reached and not self._follows_metric:
             self._scheduler.step()
             self._scheduler_step += 1
-        self._read_history()
 
     def _log_save_evaluate_consensus(self, loss_sum: Tensor, *arguments: Any, **options: Any) -> None:
         """Let the Trainer log, and on one worker evaluate and save the consensus model."""
@@ -280,7 +281,7 @@ class JobCallback(TrainerCallback):
         if self._follows_metric:
             history["scheduler"] = self._scheduler.state_dict()
             history["rates"] = [group["lr"] for group in self._trainer.optimizer.param_groups]
-        self._history.write(history)
+        self._history.write(self._trainer.state.global_step, history)
 
     def _read_history(self) -> None:
         history = self._history.read_news(self._trainer.args.device)

@@ -15,15 +15,20 @@ class EvaluationHistory:
 
     Args:
         folder: the job directory, which only this user can enter and which ends with the job.
+
+    Attributes:
+        step: of the newest evaluation that this worker knows of.
     """
 
     def __init__(self, folder: Path) -> None:
         self._path = folder / "evaluation-history"
         self._known: tuple[int, int] | None = None
+        self.step = -1
 
-    def write(self, state: dict[str, Any]) -> None:
+    def write(self, step: int, state: dict[str, Any]) -> None:
         """Replace the state, after an evaluation by this worker."""
-        write_atomically(self._path, lambda draft: torch.save(state, draft), flush=False)
+        write_atomically(self._path, lambda draft: torch.save((step, state), draft), flush=False)
+        self.step = step
         self._known = self._version()
 
     def read_news(self, device: torch.device) -> dict[str, Any] | None:
@@ -32,7 +37,8 @@ class EvaluationHistory:
         if version in (None, self._known):
             return None
         self._known = version
-        state: dict[str, Any] = torch.load(self._path, map_location=device, weights_only=False)
+        state: dict[str, Any]
+        self.step, state = torch.load(self._path, map_location=device, weights_only=False)
         return state
 
     def _version(self) -> tuple[int, int] | None:

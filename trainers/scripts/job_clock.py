@@ -56,8 +56,12 @@ class JobClock:
         """Whether all steps have been made."""
         return self.reached == self._length
 
-    def advance(self) -> Tick:
-        """Return what is due. Call it after every local step."""
+    def advance(self, evaluated: int) -> Tick:
+        """Return what is due. Call it after every local step.
+
+        Args:
+            evaluated: the newest step that any worker has evaluated. It may have died before this one came so far.
+        """
         before = self.reached
         self.reached = max(before, self._read())
         passed = {
@@ -72,7 +76,7 @@ class JobClock:
         elif self._pending:
             if passed:
                 self._exchange.publish()
-            self.tick = self._next_event(overdue)
+            self.tick = self._next_event(overdue, evaluated)
         else:
             self.tick = Tick(self.reached)
         return self.tick
@@ -85,9 +89,9 @@ class JobClock:
         """Return whether all steps are made, or another worker has ended the training, as early stopping does."""
         return self.is_complete or (self._follows_job and self._exchange.view.is_ending())
 
-    def _next_event(self, overdue: bool) -> Tick:
+    def _next_event(self, overdue: bool, evaluated: int) -> Tick:
         step = min(self._pending.values())
-        evaluates = self._exchange.evaluates()
+        evaluates = step > evaluated and self._exchange.evaluates()
         if evaluates and self._follows_job and not overdue and not self._exchange.all_published(step):
             return Tick(max(self.tick.step, step - 1))
         events = frozenset(name for name, due in self._pending.items() if due == step)
