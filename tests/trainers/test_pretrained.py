@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from support import commands
 from support.ports import free_port
 from support.tiny_pretrained import TEXTS, chat, make_model, make_tokenizer, write_lines
 from torch.nn import functional
@@ -102,6 +103,35 @@ def test_the_loss_of_bfloat16_logits_is_not_rounded():
     exact = functional.cross_entropy(logits.double().flatten(0, 1), batch[1].flatten()).item()
     assert task.loss(logits, batch).item() == pytest.approx(exact, rel=1e-5)
     assert task.test_loss(logits, batch).item() == pytest.approx(exact * batch[1].numel(), rel=1e-5)
+
+
+JOBS = {
+    "shards": ["train.shard=2"],
+    "shards-lora-bfloat16": ["train.shard=2", "model.lora=2", "model.dtype=bfloat16", "data.path=chat.jsonl"],
+    "lora-bfloat16": ["model.lora=2", "model.dtype=bfloat16"],
+    "fully_sync": ["exchange={method: fully_sync}", "model.lora=2", "model.dtype=bfloat16"],
+    "persyn": ["exchange={method: persyn, tau: 2}", "model.lora=2"],
+    "easgd": ["exchange={method: easgd, tau: 2}"],
+    "downpour": ["exchange={method: downpour}", "model.lora=2"],
+}
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("job", JOBS)
+def test_two_workers_leave_a_better_model_for_transformers(job):
+    small = ["model.path=tiny", "train.steps=6", "optimizer.lr=1e-2", "run.dir=run", "run.tensorboard=false"]
+    assert commands.main(["train", "finetune", *small, *JOBS[job]]) == 0
+    data = datasets.build(loaded(*(key for key in JOBS[job] if key.startswith("data."))).config.data)
+    inputs, targets = map(torch.cat, zip(*data.test_batches(), strict=True))
+
+    def loss_of(folder):
+        model = transformers.AutoModelForCausalLM.from_pretrained(folder, use_kernels=False)
+        return functional.cross_entropy(model(inputs).logits.flatten(0, 1), targets.flatten()).item()
+
+    reported = json.loads(Path("run/final/summary.json").read_text())["loss"]
+    assert loss_of("run/final") == pytest.approx(reported, abs=2e-3 if "model.dtype=bfloat16" in JOBS[job] else 1e-4)
+    assert reported < loss_of("tiny") - 0.005
 
 
 def dry_run(capsys, *overrides):
