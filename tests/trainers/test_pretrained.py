@@ -4,6 +4,8 @@ import json
 import math
 import shutil
 import sys
+import threading
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
 import pytest
@@ -182,3 +184,34 @@ def test_models_that_cannot_be_used_are_refused_in_two_lines(capsys, monkeypatch
         assert "the Hub cannot be reached" in refused("model.path=nobody/nothing")
     monkeypatch.setitem(sys.modules, "transformers", None)
     assert "[hub]" in refused()
+
+
+class RefusingHub(BaseHTTPRequestHandler):
+    """Answers as the Hub does to a user without a token."""
+
+    def do_HEAD(self):
+        self.send_response(401)
+        self.send_header("X-Error-Code", "GatedRepo" if "/gated/" in self.path else "RepoNotFound")
+        self.end_headers()
+
+    def log_message(self, *_):
+        pass
+
+
+@pytest.mark.parametrize(("name", "fix"), [("gated", "accept its terms"), ("unknown", "check the spelling")])
+def test_a_model_that_the_hub_refuses_gets_the_fix_in_two_lines(name, fix, capsys, monkeypatch):
+    with HTTPServer(("127.0.0.1", 0), RefusingHub) as server:
+        url = f"http://127.0.0.1:{server.server_port}/{{repo_id}}/resolve/{{revision}}/{{filename}}"
+        monkeypatch.setattr("huggingface_hub.constants.HUGGINGFACE_CO_URL_TEMPLATE", url)
+        monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", False)
+        thread = threading.Thread(target=server.serve_forever, args=(0.01,))
+        thread.start()
+        try:
+            code, said = dry_run(capsys, f"model.path=owner/{name}")
+        finally:
+            server.shutdown()
+            thread.join()
+    assert code == 2
+    assert len(said.splitlines()) <= 2
+    assert f"got owner/{name}, which is" in said
+    assert fix in said
