@@ -18,7 +18,7 @@ import pyarrow as pa
 import pyarrow.csv as arrow_csv
 import pyarrow.parquet as pq
 
-from benchmarks.common import command_line, report
+from benchmarks.common import command_line, peak_memory, report
 from gosgd.trainers.data import build
 from gosgd.trainers.data.table import TableConfig
 
@@ -48,18 +48,12 @@ def _read(reader: str, path: Path) -> None:
     frame.drop(columns="label").to_numpy(np.float32)
 
 
-def _memory(name: str) -> int:
-    status = dict(line.split(":", 1) for line in Path("/proc/self/status").read_text().splitlines())
-    return int(status[name].split()[0]) * 1024
-
-
 def _measure_here(reader: str, small: Path, path: Path) -> dict[str, float]:
     _read(reader, small)
-    Path("/proc/self/clear_refs").write_text("5")  # resets the peak
-    before = _memory("VmRSS")
+    before = peak_memory.reset()
     began = time.perf_counter()
     _read(reader, path)
-    return {"seconds": time.perf_counter() - began, "peak_bytes": _memory("VmHWM") - before}
+    return {"seconds": time.perf_counter() - began, "peak_bytes": peak_memory.peak() - before}
 
 
 def measure(folder: Path, kind: str, rows: int, features: int, rounds: int) -> list[dict[str, Any]]:

@@ -1,0 +1,21 @@
+"""The peak of this process's resident memory, as Linux reports it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+
+def reset() -> int:
+    """Forget the peak so far, and return the bytes that are resident now."""
+    Path("/proc/self/clear_refs").write_text("5")
+    return _status("VmRSS")
+
+
+def peak() -> int:
+    """Return the most bytes that were resident since `reset`."""
+    return _status("VmHWM")
+
+
+def _status(name: str) -> int:
+    status = dict(line.split(":", 1) for line in Path("/proc/self/status").read_text().splitlines())
+    return int(status[name].split()[0]) * 1024
