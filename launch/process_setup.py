@@ -48,6 +48,11 @@ def is_worker() -> bool:
     return all(name in os.environ for name in ("RANK", "LOCAL_RANK", "WORLD_SIZE"))
 
 
+def is_child_of_torchrun() -> bool:
+    """Whether torchrun started this process, and not a supervisor that runs under torchrun."""
+    return "TORCHELASTIC_RUN_ID" in os.environ and "LOCAL_WORLD_SIZE" in os.environ and SUPERVISOR not in os.environ
+
+
 def ensure_utf8_mode() -> None:
     """Restart Python in UTF-8 mode if the locale has another encoding, so that all files are UTF-8."""
     encoding = locale.getpreferredencoding(False).lower().replace("-", "")

@@ -5,6 +5,8 @@ examples:
   gosgd run --workers 4 -m package.train
   gosgd run --resume auto train.py --epochs 3
   gosgd run --join runs/train --workers 2
+  gosgd run --listen 10.0.0.1:29400 train.py
+  gosgd run --join 10.0.0.1:29400
   torchrun --nproc-per-node=4 -m gosgd run train.py
 """
 
@@ -18,10 +20,13 @@ from typing import TYPE_CHECKING
 
 from gosgd.configs.errors import UserError
 from gosgd.launch.argument_parser import NOT_RESUMED, add_resume, add_value, duration
+from gosgd.launch.job.hosts.address import Address, is_address
+from gosgd.launch.process_setup import is_child_of_torchrun
 
 if TYPE_CHECKING:
     from gosgd.launch.job.job_membership import JobMembership
     from gosgd.launch.script.plan import ScriptPlan
+    from gosgd.trainers.scripts.config import Script
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -31,8 +36,13 @@ def add_arguments(parser: ArgumentParser) -> None:
     add_resume(parser)
     parser.add_argument(
         "--join",
-        metavar="RUN_DIR",
-        help="add workers (default: 1) to the running job with this run directory; takes no SCRIPT",
+        metavar="RUN_DIR|HOST:PORT",
+        help="add workers to the running job with this run directory (default: 1) or address; needs no SCRIPT",
+    )
+    parser.add_argument(
+        "--listen",
+        metavar="HOST:PORT",
+        help="let other hosts join at this address, which is one of this host or of `gosgd serve`",
     )
     add_value(parser, "--restarts", 3, "N", "restarts of a worker in a row")
     add_value(parser, "--max-workers", 64, "N", "workers that can be in the job at once")
@@ -48,16 +58,59 @@ def run(given: Namespace) -> int:
         del given.script[0]
     if not given.script and given.join is None:
         given.parser.error("the following arguments are required: SCRIPT")
-    if given.join is not None and (given.script or given.resume != NOT_RESUMED):
+    joins_address = given.join is not None and is_address(given.join) and not Path(given.join).is_dir()
+    if given.join is not None and ((given.script and not joins_address) or given.resume != NOT_RESUMED):
         raise UserError("got --join with SCRIPT or --resume, expected --join alone: the job has a script")
     if given.workers is not None and given.workers < 1:
         raise UserError(f"got --workers {given.workers}, expected 1 or more")
+    if is_child_of_torchrun():
+        return _run_under_torchrun(given)
+    if joins_address or given.listen is not None:
+        return _run_with_other_hosts(given)
     from gosgd.launch.job.fork_server import ForkServer
     from gosgd.launch.script.supervisor import ScriptSupervisor
 
     with ForkServer() as fork_server:
         plan, membership = _joining(given) if given.join is not None else _new(given)
         return ScriptSupervisor(plan, fork_server, membership=membership).run()
+
+
+def _run_under_torchrun(given: Namespace) -> int:
+    """Run one of the processes that torchrun has started."""
+    workers = int(os.environ["WORLD_SIZE"])
+    if given.join is not None or given.listen is not None or given.workers not in (None, workers):
+        raise UserError(
+            f"got --join, --listen or --workers under torchrun, which started {workers} workers; expected none of them"
+        )
+    from gosgd.launch.script.under_torchrun import run_child
+
+    return run_child(lambda earlier: _plan(given, workers, earlier))
+
+
+def _run_with_other_hosts(given: Namespace) -> int:
+    """Begin or join a job that has an address."""
+    if given.listen is not None and given.join is not None:
+        raise UserError("got --listen with --join, expected one of them: a job has one address")
+    listens = given.listen is not None
+    address = Address.parse(given.listen, "--listen") if listens else Address.parse(given.join, "--join")
+    from gosgd.launch.job.fork_server import ForkServer
+    from gosgd.launch.job.hosts import open_job
+    from gosgd.launch.script.join_command import RunCommand
+    from gosgd.launch.script.supervisor import ScriptSupervisor
+
+    with ForkServer() as fork_server:
+        workers = given.workers or _one_per_device()
+        command = RunCommand(
+            new_plan=(lambda: _plan(given, workers)) if listens else None,
+            script=_script(given) if given.script else None,
+            folder=given.run_dir if given.resume in (NOT_RESUMED, "auto") else given.resume,
+            workers=workers,
+            options=_options_of_host(given),
+        )
+        take_part = open_job.listen if listens else open_job.join
+        return take_part(
+            address, command, lambda plan, part: ScriptSupervisor(plan, fork_server, membership=part).run()
+        )
 
 
 def _new(given: Namespace) -> tuple[ScriptPlan, JobMembership]:
@@ -73,22 +126,28 @@ def _one_per_device() -> int:
     return max(1, len(find_accelerators().names))
 
 
-def _plan(given: Namespace, workers: int) -> ScriptPlan:
+def _plan(given: Namespace, workers: int, resume: str | None = None) -> ScriptPlan:
     from gosgd.launch.script.plan import plan_script
+
+    options = {"workers": workers, "max_workers": given.max_workers, **_options_of_host(given)}
+    return plan_script(_script(given), given.run_dir, resume or given.resume, **options)
+
+
+def _script(given: Namespace) -> Script:
     from gosgd.trainers.scripts.config import Script
 
     path, *arguments = given.script
-    return plan_script(
-        Script(path=path, is_module=given.is_module, arguments=tuple(arguments)),
-        given.run_dir,
-        given.resume,
-        workers=workers,
-        max_workers=given.max_workers,
-        restarts=given.restarts,
-        grace_s=given.grace,
-        log_every=given.log_every,
-        checkpoint_every_s=given.checkpoint_every,
-    )
+    return Script(path=path, is_module=given.is_module, arguments=tuple(arguments))
+
+
+def _options_of_host(given: Namespace) -> dict[str, float]:
+    """Return the options in which the hosts of a job may differ."""
+    return {
+        "restarts": given.restarts,
+        "grace_s": given.grace,
+        "log_every": given.log_every,
+        "checkpoint_every_s": given.checkpoint_every,
+    }
 
 
 def _joining(given: Namespace) -> tuple[ScriptPlan, JobMembership]:

@@ -32,7 +32,6 @@ from gosgd.launch.job.config_agreement import check_proposal, propose_plan
 from gosgd.launch.job.fork_server import ForkServer
 from gosgd.launch.job.hosts.log_echo import LogEcho
 from gosgd.launch.job.hosts.torchrun_node import (
-    is_child_of_torchrun,
     is_first_of_node,
     supervise_node,
     wait_for_supervisor,
@@ -42,7 +41,7 @@ from gosgd.launch.job.progress import Progress, format_summary
 from gosgd.launch.job.shard_processes import shard_processes
 from gosgd.launch.job.supervisor import Supervisor
 from gosgd.launch.load_config import read, run_folder, supervision_of
-from gosgd.launch.process_setup import exit_on_signals
+from gosgd.launch.process_setup import exit_on_signals, is_child_of_torchrun
 from gosgd.launch.stored_settings import assignment
 from gosgd.trainers.config import Run
 from gosgd.trainers.run_directory import RESOLVED, RunDirectory

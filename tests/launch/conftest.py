@@ -1,9 +1,12 @@
 """Fixture: a working directory with a small job."""
 
+import contextlib
 import sys
 
 import pytest
 from launching import CONFIG, OWN, PARTS
+from separate_host import Host
+from support.ports import free_port
 
 
 @pytest.fixture
@@ -19,3 +22,23 @@ def job(tmp_path, monkeypatch):
     sys.modules.pop("parts", None)
     yield tmp_path
     sys.modules.pop("parts", None)
+
+
+@pytest.fixture
+def host(tmp_path):
+    """Creates hosts."""
+    with contextlib.ExitStack() as stack:
+
+        def make(name, namespace=None):
+            made = Host(tmp_path / name, namespace)
+            stack.callback(made.remove)
+            return made
+
+        yield make
+
+
+@pytest.fixture
+def address():
+    """A free address on the loopback interface."""
+    with free_port() as port:
+        yield f"127.0.0.1:{port}"

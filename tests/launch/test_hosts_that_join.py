@@ -1,124 +1,24 @@
 """Hosts that join and leave a running job: `--listen`, `--join HOST:PORT` and `gosgd serve`."""
 
-import contextlib
-import json
 import os
-import shutil
 import signal
 import socket
 import subprocess
-import tempfile
-from functools import partial
-from pathlib import Path
 
 import pytest
-from launching import OWN, PARTS, environment, kill_all, processes, until
+from launching import PARTS, processes, until
 from safetensors.torch import load_file
-from support.commands import Command, gosgd
+from separate_host import SECRET
+from support.commands import gosgd
 from support.hosts import why_no_network, why_no_nixl
-from support.interpreters import inside
-from support.ports import free_port
 from support.run_files import lines
 from torch.distributed import TCPStore
 
 from benchmarks.common.network_namespaces import network
-from gosgd.gossip.membership.job_directory import PREFIX, JobDirectory, root
-from gosgd.gossip.membership.job_view import JobView
 from gosgd.launch.cli.main import main as in_this_process
 from gosgd.launch.job.hosts import job_record, relay
 
 pytestmark = pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())
-SECRET = "the secret of these hosts"
-
-
-class Host:
-    """A host with its own folder, home, shared memory and copy of the data. Its workers are slow until `hurry`."""
-
-    def __init__(self, folder, namespace=None):
-        self.folder = folder
-        self.run = folder / "runs" / "own"
-        self.room = Path(tempfile.mkdtemp(prefix="host-", dir=root()))
-        self.program = partial(inside, namespace, gosgd) if namespace else gosgd
-        self.commands = contextlib.ExitStack()
-        (folder / "home").mkdir(parents=True)
-        (folder / "parts.py").write_text(PARTS.replace("sleep(0.02)", "sleep(0.1)"))
-        (folder / "slowly").touch()
-
-    def start(self, *arguments, **variables):
-        own = {"HOME": str(self.folder / "home"), "GOSGD_SHM_DIR": str(self.room)}
-        own |= {"GOSGD_SECRET": SECRET, "UCX_TLS": "tcp"}
-        command = Command(self.folder, arguments, environment() | own | variables, self.program)
-        self.command = self.commands.enter_context(command)
-
-    def begin(self, address, *arguments):
-        (self.folder / "own.yaml").write_text(OWN)
-        self.start("train", "own.yaml", "--listen", address, *arguments)
-
-    def errors(self):
-        return self.command.output(1)
-
-    def wait_until(self, condition):
-        until(lambda: condition() or self.command.poll() is not None)
-        assert condition(), self.errors()
-
-    def says(self, text):
-        self.wait_until(lambda: text in self.errors())
-
-    def members(self):
-        """Steps of the living members of this host."""
-        with contextlib.suppress(OSError, ValueError):
-            for path in self.room.glob(f"{PREFIX}*"):
-                view = JobView.open(JobDirectory.open(path))
-                return {member: view.status(member).steps_made for member in view.members() if not view.dead(member)}
-        return {}
-
-    def trains(self, *members):
-        """Wait until exactly these members are here, and each has made further steps."""
-        before = self.members()
-        self.wait_until(lambda: all(self.members().get(one, 0) > before.get(one, 0) + 2 for one in members))
-        assert sorted(self.members()) == sorted(members)
-
-    def hurry(self):
-        (self.folder / "slowly").unlink()
-
-    def ends(self):
-        assert self.command.wait() == 0, self.errors()
-        assert [*self.room.iterdir()] == []
-
-    def stop(self):
-        self.command.terminate()
-        self.ends()
-
-    def kill(self):
-        kill_all(processes(self.folder))
-        self.command.wait()
-
-    def summary(self):
-        return json.loads((self.run / "final" / "summary.json").read_text())
-
-    def remove(self):
-        kill_all(processes(self.folder))
-        self.commands.close()
-        shutil.rmtree(self.room)
-
-
-@pytest.fixture
-def host(tmp_path):
-    """Creates hosts."""
-    with contextlib.ExitStack() as stack:
-
-        def make(name, namespace=None):
-            made = Host(tmp_path / name, namespace)
-            stack.callback(made.remove)
-            return made
-
-        yield make
-
-
-@pytest.fixture
-def address():
-    with free_port() as port:
-        yield f"127.0.0.1:{port}"
 
 
 @pytest.mark.skipif(bool(why_no_network()), reason=why_no_network())

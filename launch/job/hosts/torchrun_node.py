@@ -18,7 +18,7 @@ from pathlib import Path
 from types import FrameType
 
 from gosgd.configs.atomic_files import write_atomically
-from gosgd.gossip.job import JOB, Job
+from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.launch.errors import FAILED, RunFailedError, report
 from gosgd.launch.job.hosts.address import Address
@@ -34,11 +34,6 @@ _OWN_VARIABLES = ("LOCAL_RANK", "CUDA_VISIBLE_DEVICES")
 """Variables of the environment that torchrun may set differently for the children of one node."""
 _POLL_S = 0.01
 _CHILDREN_S = 300.0
-
-
-def is_child_of_torchrun() -> bool:
-    """Return whether torchrun has started this process, and not a supervisor under it."""
-    return "TORCHELASTIC_RUN_ID" in os.environ and "LOCAL_WORLD_SIZE" in os.environ and JOB not in os.environ
 
 
 def node_ranks() -> range:

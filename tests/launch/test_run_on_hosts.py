@@ -1,0 +1,84 @@
+"""`gosgd run` under torchrun and on hosts that join."""
+
+import pytest
+import torch
+from launching import environment, start_torchrun
+from support.commands import Command
+from support.hosts import why_no_nixl
+from support.interpreters import torchrun
+from support.run_files import lines
+
+needs_nixl = pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())
+
+SCRIPT = """
+import os, signal, sys, time
+from pathlib import Path
+
+import torch
+
+import gosgd
+
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+with gosgd.attach(model, optimizer, rho=0.5) as exchange:
+    # Worker 1 is killed once, and all end when its successor has trained.
+    while not Path(sys.argv[1]).exists():
+        optimizer.zero_grad()
+        (model(torch.ones(1)) - 3).square().sum().backward()
+        optimizer.step()
+        if exchange.me == (1, 0) and exchange.status.steps_made == 5:
+            os.kill(os.getpid(), signal.SIGKILL)
+        if exchange.me == (1, 1) and exchange.status.steps_made == 20:
+            Path(sys.argv[1]).touch()
+        time.sleep(0.01)
+if exchange.holds_consensus:
+    torch.save(model(torch.ones(1)).item(), "model.pt")
+"""
+
+
+def events(run):
+    return [(event["event"], event["worker"]) for event in lines(run / "events.jsonl")]
+
+
+def test_a_script_under_torchrun_survives_the_death_of_a_worker(job):
+    (job / "train.py").write_text(SCRIPT)
+    with start_torchrun(job, "-m", "gosgd", "run", "train.py", "end") as process:
+        assert process.wait() == 0, process.output(1)
+    assert events(job / "runs/train") == [("failure", 1), ("restart", 1)]
+    assert torch.load("model.pt") == pytest.approx(3, abs=0.1)
+
+
+def test_a_missing_script_under_torchrun_is_reported_once(job):
+    with start_torchrun(job, "-m", "gosgd", "run", "missing.py") as process:
+        assert process.wait() == 1
+        assert process.output(1).count("gosgd: got the script missing.py") == 1
+
+
+@needs_nixl
+def test_a_script_under_torchrun_on_two_hosts_survives_the_death_of_a_worker(job, host, address):
+    (job / "train.py").write_text(SCRIPT)
+    _, port = address.split(":")
+
+    def start(node):
+        options = ["--nnodes=2", f"--node-rank={node}", "--master-addr=127.0.0.1", f"--master-port={port}"]
+        variables = {"GOSGD_SHM_DIR": str(host(f"node-{node}").room), "UCX_TLS": "tcp"}
+        return Command(job, [*options, "-m", "gosgd", "run", "train.py", "end"], environment() | variables, torchrun)
+
+    with start(0) as first, start(1) as second:
+        assert [first.wait(), second.wait()] == [0, 0], first.output(1) + second.output(1)
+    assert events(job / "runs/train") == [("failure", 1), ("restart", 1)]
+    assert torch.load("model.pt") == pytest.approx(3, abs=0.1)
+
+
+@needs_nixl
+def test_a_host_that_joins_gets_the_command_of_the_script_and_saves_the_model_too(tmp_path, host, address):
+    a, b = host("a"), host("b")
+    for one in (a, b):
+        (one.folder / "train.py").write_text(SCRIPT)
+    a.start("run", "--listen", address, "train.py", str(tmp_path / "end"))
+    a.says(f"join with: gosgd run --join {address}\n")
+    b.start("run", "--join", address)
+    a.ends()
+    b.ends()
+    assert events(b.folder / "runs/train") == [("failure", 1), ("restart", 1)]
+    assert torch.load(a.folder / "model.pt") == torch.load(b.folder / "model.pt") == pytest.approx(3, abs=0.1)
