@@ -539,7 +539,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         self._publications.after_step(lambda: self.job_step, self._publish)
 
     @property
-    def further_groups(self) -> FurtherGroups:
+    def further_groups(self) -> FurtherGroups[Exchange]:
         """The exchanged tensors that are not in `flat`."""
         return self._further
 

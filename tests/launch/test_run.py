@@ -158,7 +158,11 @@ dist.destroy_process_group()
             2,
             "torch.distributed.all_reduce, expected no collective operation",
         ),
-        ({"before": "gosgd.build('persyn', torch.nn.Linear(1, 1), tau=2)"}, 2, "persyn under gosgd run, expected gosgd"),
+        (
+            {"before": "gosgd.build('persyn', torch.nn.Linear(1, 1), tau=2)"},
+            2,
+            "persyn under gosgd run, expected gosgd",
+        ),
     ],
 )
 def test_a_faulty_script_ends_with_one_message(job, parts, expected_code, message):

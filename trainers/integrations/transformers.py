@@ -100,7 +100,7 @@ class GossipCallback(IndependentTraining, TrainerCallback, ExportableState):
             return train()
         self._check_arguments(trainer.args)
         self._use_one_process(int(os.environ.get("RANK", "0")))
-        with JobCallback(self, trainer) as job:
+        with JobCallback(self, trainer, self.is_divided) as job:
             result = train()
         if job.has_process_group:
             set_processes(**self._distributed)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import math
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import Any
 
 from accelerate.data_loader import DataLoaderAdapter
 from torch import Tensor
@@ -18,7 +18,7 @@ from typing_extensions import Self
 from gosgd.configs.errors import UserError
 from gosgd.configs.patches import patched
 from gosgd.gossip.methods import Exchange
-from gosgd.trainers.integrations.callback_base import job_size
+from gosgd.trainers.integrations.callback_base import IndependentTraining, job_size
 from gosgd.trainers.integrations.trl_checks import completions_at_once
 from gosgd.trainers.scripts.accelerate_setup import set_index
 from gosgd.trainers.scripts.evaluation_history import EvaluationHistory
@@ -29,19 +29,6 @@ from gosgd.trainers.scripts.script_worker import ScriptWorker
 _HISTORY = ("best_metric", "best_global_step", "best_model_checkpoint", "log_history")
 """Attributes of `TrainerState` that evaluations change."""
 _TIMINGS = ("runtime", "per_second", "preparation_time")
-
-
-class _Gossip(Protocol):
-    """The user's `GossipCallback`."""
-
-    stop: Any
-    exchange: Any
-    join: Callable[..., int]
-
-    def is_divided(self, dataset: Any) -> bool: ...
-    def wait_for_consensus(self) -> bool: ...
-    def leave(self) -> bool: ...
-    def abandon(self) -> None: ...
 
 
 class _WithoutStep:
@@ -65,6 +52,7 @@ class JobCallback(TrainerCallback):
     Args:
         gossip: joins and leaves the job.
         trainer: the user's Trainer.
+        is_divided: returns whether a data set may ask torch.distributed for its part.
 
     Attributes:
         has_process_group: whether the workers can communicate through torch.distributed after the training.
@@ -74,7 +62,8 @@ class JobCallback(TrainerCallback):
     _clock: JobClock
     _loader: JobLoader
 
-    def __init__(self, gossip: _Gossip, trainer: Any) -> None:
+    def __init__(self, gossip: IndependentTraining, trainer: Any, is_divided: Callable[[Any], bool]) -> None:
+        self._is_divided = is_divided
         self._gossip = gossip
         self._trainer = trainer
         self._changes = contextlib.ExitStack()
@@ -137,7 +126,8 @@ class JobCallback(TrainerCallback):
     ) -> None:
         """Join the job, and move the Trainer to its position."""
         gossip, trainer = self._gossip, self._trainer
-        gossip.join(objects["model"], [objects["optimizer"].optimizer], state.global_step, gossip.is_divided)
+        gossip.join(objects["model"], [objects["optimizer"].optimizer], state.global_step, self._is_divided)
+        assert gossip.exchange is not None
         self._exchange = exchange = gossip.exchange
         set_index(0)  # any worker may have to save; `state.is_world_process_zero` stays true on one
         intervals = {

@@ -105,8 +105,7 @@ class JobLoader:
     def _draw_order(self, sampler: Any, epoch: int) -> list[Any]:
         """Return the batches of an epoch in the same order on all workers, whose generators have different states."""
         for one in (sampler, getattr(sampler, "sampler", None)):
-            if hasattr(one, "set_epoch"):
-                one.set_epoch(epoch)
+            _set_epoch(one, epoch)
             if isinstance(generator := getattr(one, "generator", None), torch.Generator):
                 generator.manual_seed(self._seed + epoch)
         with torch.random.fork_rng(devices=[]):
@@ -115,8 +114,7 @@ class JobLoader:
 
     def _repeated_passes(self, rank: int, first_epoch: int) -> Generator[Any]:
         for epoch in itertools.count(first_epoch):
-            if hasattr(self.dataset, "set_epoch"):
-                self.dataset.set_epoch(epoch)
+            _set_epoch(self.dataset, epoch)
             batches = iter(self._loader)
             if self._divides:
                 numbered = enumerate(batches)
@@ -129,6 +127,11 @@ class JobLoader:
                 self.ends_pass = following is _END and self.epoch_steps is None
                 yield batch
                 batch = following
+
+
+def _set_epoch(source: Any, epoch: int) -> None:
+    if hasattr(source, "set_epoch"):
+        source.set_epoch(epoch)
 
 
 def _length(loader: Any) -> int | None:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, NoReturn
 
 import torch.distributed as dist
+from torch._C._distributed_c10d import HashStore
 from torch.distributed import distributed_c10d
 from torch.utils.data import DataLoader
 from torch.utils.data.dataloader import _BaseDataLoaderIter
@@ -74,7 +75,7 @@ class StandInGroup(dist.ProcessGroup):
     def register(self) -> None:
         """Make this the default group of torch.distributed."""
         dist.Backend.register_backend(_BACKEND, lambda *_: self, devices=["cpu"])  # type: ignore[no-untyped-call, unused-ignore]
-        distributed_c10d.init_process_group(_BACKEND, store=dist.HashStore(), rank=self.rank(), world_size=self.size())
+        distributed_c10d.init_process_group(_BACKEND, store=HashStore(), rank=self.rank(), world_size=self.size())
 
 
 class HiddenGroup:
