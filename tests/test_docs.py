@@ -44,7 +44,7 @@ NOT_HERE = {
     r"kill \$\(cat ": "tests/launch/test_join.py takes a worker out of a running job",
     r"sbatch |kubectl |openssl .*kubectl": "needs a cluster",
     r"nohup ": "outlives its command: tests/launch/test_signals.py",
-    r"gosgd (serve|(train|run) .*--listen|run --join \S+:)": "needs several hosts: tests/launch/test_hosts_that_join.py",
+    r"gosgd (serve|(train|run) .*--listen|run --join \S+:)": "needs hosts: tests/launch/test_hosts_that_join.py",
     r"gosgd train .*--join": "needs a job that is running: tests/launch/test_join.py",
     r"gosgd train .*--hosts .*--run": "starts torchrun on three hosts: tests/launch/test_hosts_option.py",
     r"gosgd train finetune": "downloads a model: tests/trainers/test_pretrained.py",

@@ -236,7 +236,7 @@ class JobFit:
         if tick.is_last:
             self._stop()
             self._set_chosen(self._exchange.holds_consensus)
-        elif tick.evaluates or (self._ends_pass() and exchange.evaluates()):
+        elif (tick.evaluates or (self._ends_pass() and exchange.evaluates())) and exchange.check_weights():
             self._set_chosen(True)
             self._consensus.enter_context(exchange.consensus_weights())
         is_due = "validation" in tick.events if self._validates_in_epoch else self._ends_epoch

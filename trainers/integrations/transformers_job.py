@@ -217,7 +217,8 @@ class JobCallback(TrainerCallback):
             is_chosen = self._exchange.holds_consensus
         else:  # a callback of the user may also ask for an evaluation
             is_chosen = tick.evaluates if tick.events else self._exchange.evaluates()
-        if not is_chosen:
+        is_due = control.should_evaluate or control.should_save
+        if is_due and not (is_chosen and (self._has_left or self._exchange.check_weights())):
             control.should_evaluate = False
             control.should_save = False
         uses_model = control.should_evaluate or control.should_save

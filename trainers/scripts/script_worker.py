@@ -147,7 +147,7 @@ class ScriptWorker(Listener):
         if exchange.status.steps_made % options.log_every == 0:
             self.records.write_metrics()
         if options.checkpoint_every_s and time.monotonic() >= self._checkpoint_due:
-            if exchange.evaluates():
+            if exchange.evaluates() and exchange.check_weights():
                 with exchange.consensus_weights():
                     self._save(exchange)
             self._checkpoint_due = time.monotonic() + options.checkpoint_every_s
@@ -164,6 +164,8 @@ class ScriptWorker(Listener):
                 self._job.claim(_FINAL)
         elif self._wait_for_final_weights(exchange):
             self._checkpoint.read(exchange).load_into(exchange)
+        else:
+            _log.warning("the workers of this host end with their own weights; another process has the consensus")
         self.group.training_ends(is_main=last)
 
     def _wait_for_final_weights(self, exchange: Exchange) -> bool:
