@@ -26,7 +26,7 @@ join_job() {
 }
 
 # shellcheck disable=SC2329
-# Runs a function that becomes gosgd, and passes one signal on to it. A second one would kill its workers.
+# Runs a function that becomes gosgd, and passes the first stop signal on to it.
 run_until_signal() {
     "$1" &
     launcher=$!

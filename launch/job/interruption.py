@@ -46,6 +46,8 @@ class Interruption:
         if not self.signal:
             self.signal = number
             self._first_at = now
+        elif number == signal.SIGUSR2:
+            return  # the scripts for SLURM repeat it until all workers have saved
         elif now - self._first_at > _PAIR_S:
             self.repeated += 1
         elif number == signal.SIGTERM and self.signal == signal.SIGHUP:
