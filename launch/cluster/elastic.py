@@ -35,7 +35,8 @@ class ElasticCommands:
 
     def join(self, address: str, directory: str) -> str:
         """Return the arguments that add a node with a run directory of its own."""
-        return f"train --join {address} --workers {self.job.workers_per_node} run.dir={directory}"
+        words, prefix = self.job.joining_command()
+        return f"{shlex.join(words)} --join {address} --workers {self.job.workers_per_node} {prefix}{directory}"
 
 
 def check_elastic(job: NodeJob) -> None:
@@ -44,8 +45,6 @@ def check_elastic(job: NodeJob) -> None:
     Raises:
         UserError: they cannot.
     """
-    if not isinstance(job, ClusterJob):
-        raise UserError("--elastic: got a script, expected a YAML file or a recipe")
     if not job.supervision.survives_any_loss:
         raise UserError(f"--elastic: got the method {job.supervision.method}, whose nodes are fixed; expected gosgd")
 

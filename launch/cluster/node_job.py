@@ -86,6 +86,10 @@ class NodeJob(ABC):
             directory: path of the run directory on the node.
         """
 
+    @abstractmethod
+    def joining_command(self) -> tuple[list[str], str]:
+        """Return the arguments of `gosgd` to which `--join` is added, and the prefix of the node's run directory."""
+
     @property
     def network(self) -> str:
         """What carries the weights between the nodes; see `Supervision.network`."""

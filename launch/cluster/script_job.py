@@ -100,14 +100,20 @@ class ScriptJob(NodeJob):
 
     def command(self, file: str, directory: str) -> list[str]:
         """Return the arguments for `gosgd run`."""
-        words = ["run", "--run-dir", directory, "--resume", "auto"]
-        for field, value in self.run.run.model_dump(exclude={"dir", "workers"}, exclude_defaults=True).items():
-            words += [OPTIONS[field], str(value)]
+        words = ["run", "--run-dir", directory, "--resume", "auto", *self._options()]
         script = self.run.script
         if script.is_module:
             words.append("-m")
         # Without the two hyphens torchrun may refuse an argument such as --log as an abbreviation of its own options.
         return [*words, "--", script.path, *script.arguments]
+
+    def joining_command(self) -> tuple[list[str], str]:
+        """Return `run` with the options, which gets the script from the job."""
+        return ["run", *self._options()], "--run-dir="
+
+    def _options(self) -> list[str]:
+        changed = self.run.run.model_dump(exclude={"dir", "workers"}, exclude_defaults=True)
+        return [word for field, value in changed.items() for word in (OPTIONS[field], str(value))]
 
 
 def check_script_job(

@@ -94,6 +94,10 @@ class ClusterJob(NodeJob):
         """Return the arguments for `gosgd train`. The file names the run directory."""
         return ["train", file, "--resume", "auto"]
 
+    def joining_command(self) -> tuple[list[str], str]:
+        """Return `train`, which gets the configuration from the job."""
+        return ["train"], "run.dir="
+
 
 def check_job(
     config: str,
