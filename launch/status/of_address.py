@@ -39,7 +39,8 @@ def status_of_address(address: Address, over_s: float) -> JobStatus:
             break
         pause = _POLL_S
 
-    status = JobStatus(job=str(address), state="running", total_steps=job.workers * job.steps or None)
+    length = job.steps or max((record.length for record in after.values()), default=0)
+    status = JobStatus(job=str(address), state="running", total_steps=job.workers * length or None)
     if roster.finished:
         status.state = "finished"
         status.steps = status.total_steps

@@ -75,6 +75,7 @@ class Relay:
     Args:
         client: of the store.
         records_in: returns the records of the job in a store.
+        length: returns `HostStatus.length`.
 
     Attributes:
         host: id of this host in the roster.
@@ -83,8 +84,11 @@ class Relay:
         replaced: whether the ranks of this host have been given to another one.
     """
 
-    def __init__(self, client: StoreClient, records_in: Callable[[Store], SealedRecords]) -> None:
+    def __init__(
+        self, client: StoreClient, records_in: Callable[[Store], SealedRecords], length: Callable[[], int] = lambda: 0
+    ) -> None:
         self._client = client
+        self._length = length
         self._records_in = records_in
         self.host = secrets.token_hex(8)
         self._name = socket.gethostname()
@@ -200,6 +204,7 @@ class Relay:
             edition=self._edition,
             answers=[],
             job_steps=history.contained_steps,
+            length=self._length(),
             given_up=[rank for rank in self._ranks if self._directory.given_up(rank)],
             ending=self._view.is_ending(),
             workers=self._watch.statuses(),
