@@ -27,7 +27,7 @@ NODES = ["--nodes", "1", "--workers-per-node", "1", "--elastic"]
 RECORDING_PYTHON = """\
 #!/bin/bash
 if [[ $3 = status ]]; then echo >> asked; exec cat status.json; fi
-trap 'exit 0' USR2 TERM
+trap 'touch saved-$NODE; exit 0' USR2 TERM
 printf '%s\\n' "${@:3}" > draft-$NODE && mv draft-$NODE started-$NODE
 while :; do sleep; done
 """
@@ -102,7 +102,9 @@ def test_a_further_allocation_takes_part_while_the_first_one_runs(job, start):
     given = command_of(job, 3)
     assert (given.join, given.config) == ("127.0.0.1:20002", f"run.dir={job}/runs/own/hosts/3-0")
     first.send_signal(signal.SIGUSR2)
-    assert (first.wait(), further.wait()) == (0, 0)
+    first.wait()
+    further.wait()
+    assert {path.name for path in job.glob("saved-*")} == {"saved-2", "saved-3"}
     assert (job / "requeued").read_text() == "2\n"
 
 
@@ -116,9 +118,11 @@ def test_the_nodes_of_a_script_begin_and_join_with_gosgd_run(job, start):
     further = start(3, "bash", "my run/join.sh")
     given = command_of(job, 3)
     assert (given.join, given.run_dir, given.grace) == ("127.0.0.1:20002", f"{job}/my run/hosts/3-0", 60)
-    for allocation in (further, first):
-        allocation.send_signal(signal.SIGUSR2)
-        assert allocation.wait() == 0
+    further.send_signal(signal.SIGUSR2)
+    further.wait()
+    assert [path.name for path in job.glob("saved-*")] == ["saved-3"]
+    first.send_signal(signal.SIGUSR2)
+    first.wait()
 
 
 @pytest.mark.parametrize(
