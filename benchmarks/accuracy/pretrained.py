@@ -17,10 +17,10 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
-from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from benchmarks.common import command_line, report, train_command
 from gosgd.configs import load
+from gosgd.trainers import hub
 from gosgd.trainers.config import Run
 
 TASKS = ("text", "chat")
@@ -49,7 +49,7 @@ def chats() -> list[Row]:
     """Return questions for different items, whose answers follow from the digits of the item's number."""
     rows = []
     for item in random.Random(0).sample(range(100, 1000), _CHATS):
-        aisle, shelf, box = str(item)
+        aisle, shelf, box = item // 100, item // 10 % 10, item % 10
         question = {"role": "user", "content": f"Where is item {item}?"}
         answer = {"role": "assistant", "content": f"Item {item} is in aisle {aisle}, on shelf {shelf}, in box {box}."}
         rows.append({"messages": [question, answer]})
@@ -84,7 +84,8 @@ def _targets(sample: Sample) -> int:
 @torch.no_grad()
 def held_out_loss(path: str, samples: list[Sample]) -> float:
     """Return the mean loss of a labelled token in nats."""
-    model = AutoModelForCausalLM.from_pretrained(path, dtype=torch.float32, use_kernels=False)
+    transformers = hub.require("transformers", "this benchmark")
+    model = transformers.AutoModelForCausalLM.from_pretrained(path, dtype=torch.float32, use_kernels=False)
     total = sum(model(one.ids[None], labels=one.labels[None]).loss.item() * _targets(one) for one in samples)
     return float(total / sum(map(_targets, samples)))
 
@@ -96,16 +97,17 @@ def _write_rows(path: Path, rows: Iterable[Row]) -> Path:
 
 def measure(task: str, given: argparse.Namespace, folder: Path) -> list[dict[str, Any]]:
     """Return the loss of the published model, and that after each method."""
+    tokenizer_of = hub.require("transformers", "this benchmark").AutoTokenizer.from_pretrained
     rows = paragraphs(given.text) if task == "text" else chats()
     cut = round((1 - _HELD_OUT) * len(rows))
     if task == "text":
-        model, steps, methods = given.text_model, given.text_steps, ("gosgd", "fully_sync")
+        model, steps, methods = given.text_model, given.text_steps, ["gosgd", "fully_sync"]
         options = [f"data.context={given.context}"]
-        samples = text_samples(AutoTokenizer.from_pretrained(model), rows[cut:], given.context, given.test_tokens)
+        samples = text_samples(tokenizer_of(model), rows[cut:], given.context, given.test_tokens)
     else:
-        model, steps, methods = given.chat_model, given.chat_steps, ("gosgd",)
+        model, steps, methods = given.chat_model, given.chat_steps, ["gosgd"]
         options = ["model.lora=true"]
-        samples = chat_samples(AutoTokenizer.from_pretrained(model), rows[cut:])
+        samples = chat_samples(tokenizer_of(model), rows[cut:])
     options += [
         f"model.path={model}",
         f"data.path={_write_rows(folder / f'{task}.jsonl', rows[:cut])}",

@@ -19,9 +19,8 @@ from pydoc_data.topics import topics
 from typing import Any
 
 from benchmarks.common import command_line, peak_memory, report
-from gosgd.trainers.data import build
 from gosgd.trainers.data.corpus.cache import FOLDER_VARIABLE
-from gosgd.trainers.data.text import TextConfig
+from gosgd.trainers.data.text import TextConfig, text
 from gosgd.trainers.tokenizer import BYTES
 
 _SMALL_BYTES = 20_000
@@ -42,7 +41,7 @@ def write_corpus(path: Path, size: int) -> None:
 def _read(path: Path, tokenizer: str) -> dict[str, float]:
     before = peak_memory.reset()
     began, processor_began = time.perf_counter(), time.process_time()
-    build(TextConfig(path=str(path), tokenizer=tokenizer))
+    text(TextConfig(path=str(path), tokenizer=tokenizer))
     return {
         "seconds": time.perf_counter() - began,
         "processor_seconds": time.process_time() - processor_began,
