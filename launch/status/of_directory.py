@@ -114,19 +114,21 @@ def _recorded_steps(directory: RunDirectory, recorded: dict[int, RecordedWorker]
 
 
 def _from_files(directory: RunDirectory) -> JobStatus:
-    """Describe a job that has ended, or that runs on other hosts which share the directory."""
+    """Describe a job that has ended, or that runs under torchrun or on other hosts which share the directory."""
     recorded = recorded_workers(directory)
     workers = [one.worker for one in recorded.values()]
     status = JobStatus(job=str(directory.path), state="failed", total_steps=_total_steps(directory))
     status.steps = _recorded_steps(directory, recorded)
     if directory.locked():
         status.state = "running" if workers else "starting"
-        status.detail = "The job has no shared memory on this host; the figures are from its files of metrics."
+        status.detail = "The figures are from the last lines of the workers' metrics."
         status.hosts = [Host(name=None, state="unknown", workers=workers)] if workers else []
         return status
     for worker in workers:
         worker.state = "ended"
-        worker.steps_per_second = worker.messages_per_second = None
+        worker.steps_per_second = None
+        worker.messages_per_second = None
+        worker.mass = None  # it was handed over or lost after the last line
     status.hosts = [Host(name=None, state="ended", workers=workers)] if workers else []
     _describe_end(status, directory)
     return status
