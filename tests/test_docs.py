@@ -57,6 +57,8 @@ NOT_HERE = {
     r"gosgd run .* train_(gpt2|lightning).py": "tests/trainers/test_integrations.py runs them under torchrun",
     r"(torchrun|gosgd run) .* train.py": "a script of the reader: tests/launch/test_run.py",
     r"(OUT=\S+ )?(ba)?sh benchmarks/|python -m benchmarks": "minutes to hours; tests/benchmarks run them scaled down",
+    r"gosgd launch slurm (train\.py|-m) ": "needs the reader's script; see tests/launch/test_launch_scripts.py",
+    r"gosgd status [\d.]+:": "needs a running job; see tests/launch/test_status_command.py",
 }
 """Commands that are not run by this module, with the reason."""
 
