@@ -62,7 +62,7 @@ def test_a_job_ends_on_the_hosts_that_have_joined_although_its_first_host_is_kil
     for one in (b, c):
         summary = one.summary()
         assert (summary["interrupted"], summary["steps"] >= 3000) == (False, True)
-        assert summary["accuracy"] > 0.93, "an undisturbed job has about 0.97"
+        assert summary["accuracy"] > 0.93, "an undisturbed job has about 0.98, on 128 samples"
         assert lines(one.run / "metrics.jsonl")[-1]["ledger"]["balanced"]
         assert SECRET not in one.errors()
     models = [load_file(one.run / "final" / "model.safetensors") for one in (b, c)]
