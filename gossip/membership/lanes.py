@@ -164,3 +164,9 @@ class LaneWriter:
         self._words[total] = (self._words[total] + shares) & MASK
         self._fence()
         self._words[index] = control_words.pack(sequence, receiver.generation) | GIVEN_UP
+
+
+def sent_messages(words: Words, capacity: int, blocks: int) -> int:
+    """Return how many messages a member has sent: the sum of the sequence numbers of its lanes."""
+    reader = LaneReader(words, Lanes(capacity, blocks))
+    return sum(reader.announcement(rank, block).sequence for rank in range(capacity) for block in range(blocks))

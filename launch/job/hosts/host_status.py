@@ -6,9 +6,8 @@ import time
 
 from pydantic import BaseModel
 
-from gosgd.gossip.membership.control_words import Lanes
 from gosgd.gossip.membership.job_view import JobView
-from gosgd.gossip.membership.lanes import LaneReader
+from gosgd.gossip.membership.lanes import sent_messages
 from gosgd.gossip.membership.member import Member, State
 from gosgd.gossip.membership.members import JobMembers
 from gosgd.gossip.queue.mass import TOTAL
@@ -76,7 +75,7 @@ class WorkerWatch:
     def _status(self, member: Member) -> WorkerStatus:
         status = self._view.status(member)
         dead = not status.gone and self._view.dead(member)
-        messages = self._sent_messages(member)
+        messages = sent_messages(self._members.open(member), self._members.capacity, self._members.blocks)
         return WorkerStatus(
             rank=member.rank,
             generation=member.generation,
@@ -86,14 +85,6 @@ class WorkerWatch:
             mass=status.held_mass * self._members.blocks / TOTAL,
             messages=messages,
             quiet_s=self._seconds_unchanged(member.rank, (member, status.state, status.steps_made, messages)),
-        )
-
-    def _sent_messages(self, member: Member) -> int:
-        """Return the sum of the sequence numbers, which count the messages of each lane."""
-        lanes = Lanes(self._members.capacity, self._members.blocks)
-        reader = LaneReader(self._members.open(member), lanes)
-        return sum(
-            reader.announcement(rank, block).sequence for rank in range(lanes.capacity) for block in range(lanes.blocks)
         )
 
     def _seconds_unchanged(self, rank: int, values: object) -> float:
