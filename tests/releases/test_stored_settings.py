@@ -49,7 +49,8 @@ def test_resuming_by_the_name_of_the_recipe_changes_only_the_overrides(name, cap
     recipe = yaml.safe_load((copy_of(name) / "config.yaml").read_text())["name"]
     replaced = {"exchange.server": "process"} if name.endswith("sharded") else {}
     assert changes(name, resumed(recipe, "train.steps=20")) == {"train.steps": 20} | replaced
-    assert capsys.readouterr().err == "run: train.steps changes from 12 to 20\n"
+    said = [line for line in capsys.readouterr().err.splitlines() if not line.startswith("gosgd: data: ")]
+    assert said == ["run: train.steps changes from 12 to 20"]
 
 
 def test_a_recipe_that_has_changed_does_not_change_the_run(tmp_path, monkeypatch):

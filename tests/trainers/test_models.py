@@ -62,7 +62,7 @@ def test_logits_have_a_column_per_class_and_a_step_lowers_the_loss(name, activat
 
 
 def test_every_model_is_covered_here():
-    assert MODELS.names() == sorted([*SMALL, "gpt"])
+    assert MODELS.names() == sorted([*SMALL, "gpt", "pretrained"])  # see test_pretrained.py
 
 
 def test_gpt_has_the_size_of_gpt_2_and_sees_no_later_tokens():

@@ -1,6 +1,6 @@
 """A patch of another library fails loudly if the library has renamed or removed the attribute."""
 
-from types import SimpleNamespace
+import os
 
 import pytest
 import torch
@@ -38,11 +38,13 @@ def test_a_version_of_torch_without_the_patched_function_is_refused(monkeypatch)
 
 
 def test_a_version_of_lightning_without_the_patched_method_is_refused(monkeypatch):
+    from lightning.pytorch import Trainer
     from lightning.pytorch.strategies import DDPStrategy
 
     from gosgd.trainers.integrations.lightning import GossipCallback
 
-    trainer = SimpleNamespace(strategy=DDPStrategy(), global_rank=0, world_size=1)
+    monkeypatch.setattr(os, "environ", dict(os.environ))  # the callback sets RANK and WORLD_SIZE
+    trainer = Trainer(accelerator="cpu", devices=1, strategy=DDPStrategy(), logger=False)
     monkeypatch.delattr(DDPStrategy, "configure_ddp")
     with pytest.raises(UserError, match=r"got lightning \S+, whose DDPStrategy has no attribute 'configure_ddp'"):
         GossipCallback().setup(trainer, None, "fit")
@@ -51,10 +53,10 @@ def test_a_version_of_lightning_without_the_patched_method_is_refused(monkeypatc
 def test_a_version_of_accelerate_without_the_patched_attribute_is_refused():
     from accelerate.state import AcceleratorState
 
-    from gosgd.trainers.integrations.transformers import _set_processes
+    from gosgd.trainers.scripts.accelerate_setup import set_processes
 
     try:
         with pytest.raises(UserError, match=r"got accelerate \S+, whose PartialState has no attribute 'renamed'"):
-            _set_processes(renamed=1)
+            set_processes(renamed=1)
     finally:
         AcceleratorState._reset_state(reset_partial_state=True)
