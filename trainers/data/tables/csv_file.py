@@ -21,6 +21,9 @@ from gosgd.trainers.data.tables.numbers import counts_rows, is_number
 from gosgd.trainers.data.tables.options import TableConfig
 from gosgd.trainers.data.tables.text_files import GUESSED_ENCODINGS, encoding_and_lines, open_text
 
+# Arrow's handler for Ctrl-C keeps a pipe that it closes after every fork, when the number may belong to another file.
+pa.enable_signal_handlers(False)
+
 _ROWS_FOR_DELIMITER = 50
 _CHARACTERS_IN_BLOCK = 2**17
 _CHARACTERS_PER_COLUMN = 2**10
