@@ -23,7 +23,9 @@ PACKAGES = _import_installed()
 if TYPE_CHECKING:
     from lightning.pytorch import Callback as Callback
 else:
-    Callback = type(
+
+    class Callback(*(package.Callback for package in PACKAGES)):
+        """A callback for the Trainers of all installed packages, each of which accepts only its own class."""
         "Callback", tuple(package.Callback for package in PACKAGES), {}
     )  # each Trainer accepts only its own
 
