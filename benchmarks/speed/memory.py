@@ -44,6 +44,8 @@ class Worker:
         self._bytes = sum(parameter.nbytes for parameter in model.parameters())
         job = Job(rank, workers, rank, directory, supervised=True)
         self._gossip = None if options is None else gosgd.GoSGD(model, job=job, rho=rho, **options)
+        if self._gossip is not None:
+            self._gossip.publish_regularly(False)  # as for a large model under torchrun; this measures the messages
         self._loop = Loop(model, built.shape, rank, exchange=None if self._gossip is None else self._gossip.step)
         self._directory = directory.path
         self._workers = workers
