@@ -49,6 +49,7 @@ def test_trainer_is_compared_with_the_loop_by_hand(tmp_path, capsys):
     assert "samples/s" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_regularizers_are_timed_in_turns_with_the_plain_step(tmp_path, capsys):
     regularizers.main(["--quick", "--json", str(tmp_path / "out.json")])
     document = written(tmp_path / "out.json")

@@ -135,6 +135,7 @@ def test_a_run_that_was_killed_goes_on_from_its_checkpoint(tmp_path, started):
     assert went_on == list(range(step + 10, 3001, 10))
 
 
+@pytest.mark.slow
 def test_a_run_that_a_killed_command_left_behind_is_waited_for(tmp_path, started, capsys):
     tasks, place = small(4000), recipe_runs.Workplace(tmp_path, tmp_path, None)
     left = recipe_runs._started(tasks[0], place, "accuracy")

@@ -38,6 +38,7 @@ run: {workers: 8, log_every: 10, eval_every: 25, tensorboard: false}
 """
 
 
+@pytest.mark.slow
 def test_fifteen_faults_on_eight_workers(tmp_path, monkeypatch, capsys):
     """The faults begin while workers start, end while they leave, and also hit restarted workers."""
     monkeypatch.syspath_prepend(str(ROOT))

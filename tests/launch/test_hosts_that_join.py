@@ -97,6 +97,7 @@ def with_short_lease(arguments):
     return gosgd(arguments)
 
 
+@pytest.mark.slow
 def test_a_host_whose_rank_was_given_away_while_it_was_silent_joins_again(host, address):
     a, b, c = host("a"), host("b"), host("c")
     a.program = with_short_lease
