@@ -26,8 +26,6 @@ else:
 
     class Callback(*(package.Callback for package in PACKAGES)):
         """A callback for the Trainers of all installed packages, each of which accepts only its own class."""
-        "Callback", tuple(package.Callback for package in PACKAGES), {}
-    )  # each Trainer accepts only its own
 
 
 def package_of(trainer: Any) -> Any:
