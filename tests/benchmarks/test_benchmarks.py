@@ -41,6 +41,7 @@ def test_exchange_times_every_variant_in_the_same_processes(tmp_path, capsys):
     assert "floor" in said and "gossip rho=0.4" in said and "idle step() at M = 3" in said
 
 
+@pytest.mark.slow
 def test_trainer_is_compared_with_the_loop_by_hand(tmp_path, capsys):
     trainer.main(["--rounds", "2", "--steps", "3", "--json", str(tmp_path / "out.json")])
     found = written(tmp_path / "out.json")["results"]
@@ -60,6 +61,7 @@ def test_regularizers_are_timed_in_turns_with_the_plain_step(tmp_path, capsys):
     assert "additional MB" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_memory_of_gossip_is_measured_in_copies_of_the_weights(tmp_path):
     memory.main(["--model", "7m", "--rounds", "1", "--steps", "1", "--json", str(tmp_path / "out.json")])
     found = written(tmp_path / "out.json")["results"]
@@ -67,6 +69,7 @@ def test_memory_of_gossip_is_measured_in_copies_of_the_weights(tmp_path):
     assert found["gossip"][0]["shared"] < found["gossip, one block"][0]["shared"] < 1.1
 
 
+@pytest.mark.slow
 def test_slow_worker_shows_gossip_and_fully_sync_in_both_conditions(tmp_path, capsys):
     slow_worker.main(["--rounds", "1", "--steps", "5", "--json", str(tmp_path / "out.json")])
     paces = written(tmp_path / "out.json")["results"]["paces"]
@@ -99,6 +102,7 @@ def test_stress_counts_torn_and_doubled_messages_of_members_that_are_killed(tmp_
     assert stress_workers.decoded(stress_workers.identity(message_id)) == message_id
 
 
+@pytest.mark.slow
 def test_a_failing_run_is_told_with_what_it_said(tmp_path):
     with pytest.raises(RuntimeError, match=r"exit code 2(.|\n)*bach_size"):
         train_command.train(
@@ -131,6 +135,7 @@ def test_spread_is_the_median_with_its_quartiles():
     assert report.spread([7.0]) == (7.0, 7.0, 7.0)
 
 
+@pytest.mark.slow
 def test_a_benchmark_under_ctrl_c_leaves_no_process_and_no_shared_memory():
     shared = Path(os.environ.get("GOSGD_SHM_DIR", "/dev/shm"))
     before = set(shared.iterdir())

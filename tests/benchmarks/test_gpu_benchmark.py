@@ -11,6 +11,7 @@ from benchmarks.gpu import __main__ as gpu
 ROOT = Path(__file__).parent.parent.parent
 
 
+@pytest.mark.slow
 def test_every_part_measures_what_its_bars_speak_of(tmp_path, capsys):
     given = [
         "--device",

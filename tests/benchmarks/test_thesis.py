@@ -108,6 +108,7 @@ def small(steps, **train):
     return list(recipe.tasks(recipe.Recipe(**words, job=job, scales={"cpu": recipe.Extent()}), "cpu"))
 
 
+@pytest.mark.slow
 def test_a_run_that_was_killed_goes_on_from_its_checkpoint(tmp_path, started):
     tasks, place = small(3000), recipe_runs.Workplace(tmp_path, tmp_path, None)
     folder = tmp_path / tasks[0].name
@@ -221,6 +222,7 @@ def test_all_names_are_listed(words, capsys):
     assert [line.split()[0] for line in capsys.readouterr().out.splitlines()] == recipe.names()
 
 
+@pytest.mark.slow
 def test_the_kept_results_are_made_again_at_their_scale(tmp_path, capsys, monkeypatch):
     monkeypatch.setattr(thesis, "RESULTS", tmp_path)
     thesis.main(["figure_a_1", "--scale", "smoke", "--pages", str(tmp_path), "--out", str(tmp_path / "runs")])

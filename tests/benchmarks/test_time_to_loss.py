@@ -23,6 +23,7 @@ def quick(folder, *arguments):
     return json.loads((folder / "out.json").read_text())
 
 
+@pytest.mark.slow
 def test_engines_train_and_a_second_start_uses_the_saved_runs(tmp_path, capsys):
     selection = ["--scenarios", "equal", "--engines", "ddp,gosgd"]
     document = quick(tmp_path, *selection)

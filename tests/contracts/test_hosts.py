@@ -176,6 +176,7 @@ def test_mail_to_a_host_whose_memory_is_gone_is_never_merged_twice(hosts):
 @pytest.mark.skipif(bool(why_no_network()), reason=why_no_network())
 @pytest.mark.parametrize("hosts", [Hosts, MIXED], ids=lambda kind: kind.kind, indirect=True)
 @pytest.mark.parametrize("seconds", [7.0, *map(float, os.environ.get("GOSGD_CUTS_S", "").split())])
+@pytest.mark.slow
 def test_parts_heal_by_themselves_after_a_link_was_cut(hosts, seconds):
     with network(2) as net:
         job = hosts(3, net=net)

@@ -63,6 +63,7 @@ def test_an_own_chooser_decides(team):
 
 
 @pytest.mark.parametrize("peers", ["uniform", "adaptive"])
+@pytest.mark.slow
 def test_the_rate_may_be_changed_while_training(team, peers):
     job = team("gosgd", 2, {"rho": 0.0, "peers": peers})
     job.ask("start")

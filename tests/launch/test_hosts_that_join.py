@@ -70,6 +70,7 @@ def test_a_job_ends_on_the_hosts_that_have_joined_although_its_first_host_is_kil
     assert "grad_accum_steps: 4" in (c.run / "config.resolved.yaml").read_text()
 
 
+@pytest.mark.slow
 def test_the_first_host_returns_with_its_command_and_any_host_resumes_the_run(host, address):
     a, b = host("a"), host("b")
     command = ["--workers", "1", "train.steps=1000000", "--resume", "auto"]

@@ -114,6 +114,7 @@ def directives(script: Path) -> list[str]:
     return re.findall(r"^#SBATCH (.*)$", script.read_text(), re.MULTILINE)
 
 
+@pytest.mark.slow
 def test_a_job_saves_before_its_time_is_up_is_queued_again_and_goes_on_to_the_end(slurm, capsys):
     def batch_job() -> subprocess.Popen[str]:
         started = {"SLURM_JOB_ID": "4711", "SLURM_JOB_NODELIST": "localhost"}

@@ -96,6 +96,7 @@ def test_one_run_becomes_a_page_of_its_own_with_pictures_beside_it(finished, cap
     assert f"{summary['accuracy']:.2%}" in page.text
 
 
+@pytest.mark.slow
 def test_several_runs_are_compared_key_by_key_and_faults_are_shown(finished, tmp_path):
     assert report([*map(str, finished), "--out", str(tmp_path / "both.html")]) == 0
     page = Page((tmp_path / "both.html").read_text())
@@ -151,6 +152,7 @@ def test_links_in_the_run_of_another_user_are_not_followed(finished, tmp_path, c
     assert (tmp_path / "mine").read_text() == "mine"
 
 
+@pytest.mark.slow
 def test_a_run_of_one_line_a_worker_shows_it_as_a_point(finished, tmp_path):
     pyplot = pytest.importorskip("matplotlib.pyplot")
     from gosgd.launch.report.charts import pictures

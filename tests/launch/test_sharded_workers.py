@@ -27,6 +27,7 @@ def assert_close(one, other, rtol=1e-4, atol=1e-5):
         torch.testing.assert_close(tensor, second[name], rtol=rtol, atol=atol)
 
 
+@pytest.mark.slow
 def test_a_sharded_worker_equals_a_whole_one_also_if_it_resumes_with_other_shards(job):
     train("train.steps=20", "--workers=1", "run.dir=whole")
     train("train.steps=10", "--workers=1", "run.dir=parts", "train.shard=3")

@@ -80,6 +80,7 @@ def supervise(folder: Path, fault: str, monkeypatch) -> int:
         return Supervisor(ScriptJob(RunDirectory(folder / "run"), fault), fork_server).run()
 
 
+@pytest.mark.slow
 def test_a_killed_worker_of_a_script_is_restarted_at_once_and_the_job_ends_with_a_result(job, monkeypatch, capsys):
     assert supervise(job, "kill", monkeypatch) == 0
     events = [(event["event"], event["worker"]) for event in lines(job / "run/events.jsonl")]
@@ -88,6 +89,7 @@ def test_a_killed_worker_of_a_script_is_restarted_at_once_and_the_job_ends_with_
     assert json.loads((job / "run/final/summary.json").read_text())["steps"] > 0
 
 
+@pytest.mark.slow
 def test_a_failing_script_ends_the_job_in_the_terms_of_its_own_options(job, monkeypatch, capsys):
     with pytest.raises(RunFailedError, match=r"no restart is left \(--restarts = 2\)"):
         supervise(job, "raise", monkeypatch)

@@ -129,6 +129,7 @@ def merged_twice(job):
 
 @needs_network
 @pytest.mark.parametrize("seconds", CUTS_S)
+@pytest.mark.slow
 def test_three_hosts_go_on_when_one_dies_and_meet_again_when_one_was_cut_off(job, cluster, seconds):
     (job / "hosts.yaml").write_text(JOB)
     (job / "slowly.py").write_text(SLOWLY)
@@ -236,6 +237,7 @@ def kill_the_server(hosts, net, own):
     ],
     ids=["downpour", "easgd"],
 )
+@pytest.mark.slow
 def test_three_hosts_train_with_a_server_on_the_first_and_no_move_is_lost_or_made_twice(
     job, cluster, exchange, befalls, moves, steps
 ):

@@ -164,6 +164,7 @@ def test_ctrl_c_ends_all_and_the_run_can_be_resumed(job, capsys):
     assert summary_of(job)["accuracy"] > 0.8
 
 
+@pytest.mark.slow
 def test_the_last_snapshot_is_written_however_long_it_takes(job, monkeypatch):
     write = snapshots.write
 
