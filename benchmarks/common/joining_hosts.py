@@ -81,7 +81,8 @@ class HostCommand:
 
     def step_times(self) -> dict[int, list[float]]:
         """Return the times at which steps have ended, for the process id of each worker."""
-        files = [path for path in (self._folder / "steps").iterdir() if not path.suffix]
+        launcher = str(self._process.pid)  # it makes a step to check the optimizer
+        files = [path for path in (self._folder / "steps").iterdir() if not path.suffix and path.name != launcher]
         return {int(path.name): [float(line) for line in path.read_text().split("\n")[:-1]] for path in files}
 
     def built_at(self, process: int) -> float:
