@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import contextlib
 import re
 import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TextIO
 
-from tqdm import tqdm
-
+from gosgd.launch.job.growing_log import GrowingLog, show_lines
 from gosgd.launch.job.supervised_process import WorkerProcess
 from gosgd.launch.job.supervisor import SupervisorCallback
 
@@ -29,7 +27,7 @@ class LogEcho(SupervisorCallback):
     def __init__(self, everything: bool) -> None:
         self._everything = everything
         self._workers: Sequence[WorkerProcess] = ()
-        self._read: dict[Path, int] = {}
+        self._logs: dict[Path, GrowingLog] = {}
 
     def poll(self, workers: Sequence[WorkerProcess]) -> None:
         """Repeat the new lines."""
@@ -46,10 +44,5 @@ class LogEcho(SupervisorCallback):
                 self._repeat(worker.logs.stdout, _EVERY_LINE, sys.stdout)
 
     def _repeat(self, log: Path, wanted: re.Pattern[str], stream: TextIO) -> None:
-        with contextlib.suppress(OSError), log.open("rb") as file:  # the log or the terminal may be gone
-            file.seek(self._read.get(log, 0))
-            whole, end, _ = file.read().rpartition(b"\n")
-            self._read[log] = self._read.get(log, 0) + len(whole + end)
-            for line in whole.decode(errors="replace").splitlines():
-                if wanted.match(line):
-                    tqdm.write(line, file=stream)
+        lines = self._logs.setdefault(log, GrowingLog(log)).new_lines()
+        show_lines(filter(wanted.match, lines), stream)
