@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import signal
 import traceback
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NoReturn
 
@@ -25,20 +25,30 @@ def run(config: str, overrides: Sequence[str], resume: str) -> NoReturn:
 
     The exit code is 0 after training, 2 after a user error and 1 after any other failure.
     """
+
+    def train() -> int:
+        with signals_blocked():
+            add_working_directory_to_path()
+            from gosgd.launch.job.worker_training import train_worker
+        return train_worker(config, overrides, resume)
+
+    run_as_worker(train, Path(config).parent)
+
+
+def run_as_worker(work: Callable[[], int], run_directory: Path) -> NoReturn:
+    """Call `work` in a process that ends on signals and with its launcher, then end it with the result as exit code."""
     code = FAILED
     restore_python_path()
     exit_on_signals()
     try:
         with signals_blocked():
             end_with_launcher()
-            add_working_directory_to_path()
-            from gosgd.launch.job.worker_training import train_worker
-        code = train_worker(config, overrides, resume)
+        code = work()
     except SystemExit as end:  # a signal before or after training, or the user's code
         code = exit_code(end)
     except BaseException:
         traceback.print_exc()
     finally:
         signal.signal(signal.SIGUSR2, signal.SIG_IGN)  # a second signal would kill the interpreter during its exit
-        clean_up_after_launcher(Path(config).parent)
+        clean_up_after_launcher(run_directory)
     end_process(code)

@@ -7,7 +7,6 @@ import io
 import logging
 import os
 import runpy
-import signal
 import sys
 import time
 import traceback
@@ -25,14 +24,8 @@ from gosgd.gossip.job import JOB
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.queue.joining_and_leaving import JobOverError
 from gosgd.launch.errors import DONE, FAILED, INVALID_INPUT, exit_code, say
-from gosgd.launch.process_setup import (
-    clean_up_after_launcher,
-    end_process,
-    end_with_launcher,
-    exit_on_signals,
-    restore_python_path,
-    signals_blocked,
-)
+from gosgd.launch.job.worker_main import run_as_worker
+from gosgd.launch.process_setup import exit_on_signals
 from gosgd.launch.script.output import FAILURE, WARNING
 from gosgd.trainers.run_directory import RunDirectory
 from gosgd.trainers.scripts.config import Script, ScriptRun
@@ -45,21 +38,7 @@ _WITHOUT_EXCHANGE_S = 10.0
 def main(arguments: Sequence[str]) -> NoReturn:
     """Run the script of the run directory that is the only argument, then end this process."""
     directory = RunDirectory(arguments[0])
-    code = FAILED
-    restore_python_path()
-    exit_on_signals()
-    try:
-        with signals_blocked():
-            end_with_launcher()
-        code = _work(directory)
-    except SystemExit as end:  # a signal before the script
-        code = exit_code(end)
-    except BaseException:
-        traceback.print_exc()
-    finally:
-        signal.signal(signal.SIGUSR2, signal.SIG_IGN)  # a second signal would kill the interpreter during its exit
-        clean_up_after_launcher(directory.path)
-    end_process(code)
+    run_as_worker(lambda: _work(directory), directory.path)
 
 
 def _work(directory: RunDirectory) -> int:
