@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from pathlib import Path
 
 from gosgd.configs import dump
 from gosgd.configs.errors import UserError
@@ -13,19 +12,10 @@ from gosgd.launch.cluster.control_characters import refuse_control_characters
 from gosgd.launch.cluster.node_job import NodeJob, create_directory
 from gosgd.launch.errors import say
 from gosgd.launch.job.job_spec import Limits
-from gosgd.launch.script.plan import stored_plan
+from gosgd.launch.script.plan import OPTIONS, limits_of, stored_plan
 from gosgd.trainers.run_directory import RunDirectory
 from gosgd.trainers.scripts.config import Script, ScriptOptions, ScriptRun
 
-OPTIONS = {
-    "dir": "--run-dir",
-    "max_workers": "--max-workers",
-    "restarts": "--restarts",
-    "grace_s": "--grace",
-    "checkpoint_every_s": "--checkpoint-every",
-    "log_every": "--log-every",
-}
-"""The option of `gosgd run` and `gosgd launch` for each field of `ScriptOptions`."""
 _CPUS_PER_GPU = 4
 """One for the training loop, and three for the device's driver and the script's data loader."""
 
@@ -51,8 +41,7 @@ class ScriptJob(NodeJob):
     @property
     def limits(self) -> Limits:
         """The limits for the processes. As under torchrun, each worker has one thread."""
-        options = self.run.run
-        return Limits(options.max_workers, options.restarts, options.grace_s, 1)
+        return limits_of(self.run.run, threads=1)
 
     @property
     def cpus(self) -> int:
@@ -134,7 +123,6 @@ def check_script_job(
     refuse_control_characters("script", script.path)
     for argument in script.arguments:
         refuse_control_characters("argument of the script", argument)
-    name = script.path.rpartition(".")[2] if script.is_module else Path(script.path).stem
-    checked = ScriptOptions.of(**{"dir": f"runs/{name}", "workers": nodes * workers_per_node, **options})
+    checked = ScriptOptions.of(**{"dir": f"runs/{script.name}", "workers": nodes * workers_per_node, **options})
     refuse_control_characters("--run-dir", checked.dir)
-    return ScriptJob(ScriptRun(name=name, script=script, run=checked), nodes, workers_per_node, gpus)
+    return ScriptJob(ScriptRun(name=script.name, script=script, run=checked), nodes, workers_per_node, gpus)

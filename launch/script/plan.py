@@ -22,7 +22,15 @@ from gosgd.launch.job.job_spec import Command, Fallback, Limits
 from gosgd.trainers.run_directory import RunDirectory
 from gosgd.trainers.scripts.config import Script, ScriptOptions, ScriptRun
 
-_SETTINGS = {"grace_s": "--grace"}
+OPTIONS = {
+    "dir": "--run-dir",
+    "max_workers": "--max-workers",
+    "restarts": "--restarts",
+    "grace_s": "--grace",
+    "checkpoint_every_s": "--checkpoint-every",
+    "log_every": "--log-every",
+}
+"""The option of `gosgd run` and `gosgd launch` for each field of `ScriptOptions`."""
 
 
 @dataclass(frozen=True)
@@ -45,9 +53,7 @@ class ScriptPlan:
     @property
     def limits(self) -> Limits:
         """The limits for the processes. As under torchrun, each of several workers has one thread."""
-        options = self.run.run
-        threads = usable_processors() if options.workers == 1 else 1
-        return Limits(options.max_workers, options.restarts, options.grace_s, threads)
+        return limits_of(self.run.run, threads=usable_processors() if self.workers == 1 else 1)
 
     @property
     def workers(self) -> int:
@@ -76,7 +82,7 @@ class ScriptPlan:
 
     def setting(self, name: str) -> str:
         """Return the option of `gosgd run` that sets a limit."""
-        return _SETTINGS.get(name, f"--{name.replace('_', '-')}")
+        return OPTIONS[name]
 
     def prepare_directory(self) -> None:
         """Create the run directory, and write the configuration that the workers read."""
@@ -100,6 +106,11 @@ class ScriptPlan:
         return self
 
 
+def limits_of(options: ScriptOptions, threads: int) -> Limits:
+    """Return the limits for the processes of a script."""
+    return Limits(options.max_workers, options.restarts, options.grace_s, threads)
+
+
 def plan_script(script: Script, folder: str | None, resume: str, **options: float) -> ScriptPlan:
     """Check a new or resumed job of a script.
 
@@ -112,13 +123,12 @@ def plan_script(script: Script, folder: str | None, resume: str, **options: floa
         UserError: the script does not exist, an option is out of range, or the run directory cannot be used.
     """
     check_script(script)
-    name = script.path.rpartition(".")[2] if script.is_module else Path(script.path).stem
     resumes = resume != NOT_RESUMED
     if resume not in (NOT_RESUMED, "auto"):
         folder = resume
         if not RunDirectory(folder).resolved.is_file():
             raise UserError(f"--resume: got {resume}, expected auto, never or the directory of an earlier run")
-    directory = RunDirectory(folder or _default_folder(name, resumes))
+    directory = RunDirectory(folder or _default_folder(script.name, resumes))
     if not resumes and directory.path.is_dir() and any(directory.path.iterdir()):
         raise UserError(f"--run-dir: got {folder}, which is not empty; expected a new directory or --resume auto")
     directory.check(resumes)
@@ -127,7 +137,7 @@ def plan_script(script: Script, folder: str | None, resume: str, **options: floa
     checked = ScriptOptions.of(dir=str(directory.path), **options)
     if checked.workers > checked.max_workers:
         checked = ScriptOptions.of(**checked.model_dump() | {"max_workers": checked.workers})
-    return ScriptPlan(ScriptRun(name=name, script=script, run=checked), directory)
+    return ScriptPlan(ScriptRun(name=script.name, script=script, run=checked), directory)
 
 
 def stored_plan(directory: RunDirectory) -> ScriptPlan:

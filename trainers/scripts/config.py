@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 from gosgd.configs.schema_base import Config, Field
 
 
@@ -17,6 +19,11 @@ class Script(Config):
     path: str
     is_module: bool = False
     arguments: tuple[str, ...] = ()
+
+    @property
+    def name(self) -> str:
+        """The name of the file without its suffix, or the last part of the module's name."""
+        return self.path.rpartition(".")[2] if self.is_module else Path(self.path).stem
 
 
 class ScriptOptions(Config):
