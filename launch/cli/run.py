@@ -20,7 +20,8 @@ from typing import TYPE_CHECKING
 
 from gosgd.configs.errors import UserError
 from gosgd.launch.argument_parser import NOT_RESUMED, add_resume, add_value, duration
-from gosgd.launch.job.hosts.address import Address, is_address
+from gosgd.launch.cli.address_options import add_join_and_listen, given_address
+from gosgd.launch.job.hosts.address import Address
 from gosgd.launch.process_setup import is_child_of_torchrun
 
 if TYPE_CHECKING:
@@ -34,16 +35,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--workers", type=int, metavar="N", help="worker processes to start (default: one per GPU)")
     parser.add_argument("--run-dir", metavar="DIR", help="run directory (default: runs/NAME, then runs/NAME-2 ...)")
     add_resume(parser)
-    parser.add_argument(
-        "--join",
-        metavar="RUN_DIR|HOST:PORT",
-        help="add workers to the running job with this run directory (default: 1) or address; needs no SCRIPT",
-    )
-    parser.add_argument(
-        "--listen",
-        metavar="HOST:PORT",
-        help="let other hosts join at this address, which is one of this host or of `gosgd serve`",
-    )
+    add_join_and_listen(parser, "needs no SCRIPT")
     add_value(parser, "--restarts", 3, "N", "restarts of a worker in a row")
     add_value(parser, "--max-workers", 64, "N", "workers that can be in the job at once")
     add_value(parser, "--grace", "30s", "TIME", "time for the workers to save after a signal", type=duration)
@@ -58,15 +50,15 @@ def run(given: Namespace) -> int:
         del given.script[0]
     if not given.script and given.join is None:
         given.parser.error("the following arguments are required: SCRIPT")
-    joins_address = given.join is not None and is_address(given.join) and not Path(given.join).is_dir()
-    if given.join is not None and ((given.script and not joins_address) or given.resume != NOT_RESUMED):
+    address = given_address(given)
+    if given.join is not None and ((given.script and address is None) or given.resume != NOT_RESUMED):
         raise UserError("got --join with SCRIPT or --resume, expected --join alone: the job has a script")
     if given.workers is not None and given.workers < 1:
         raise UserError(f"got --workers {given.workers}, expected 1 or more")
     if is_child_of_torchrun():
         return _run_under_torchrun(given)
-    if joins_address or given.listen is not None:
-        return _run_with_other_hosts(given)
+    if address is not None:
+        return _run_with_other_hosts(given, address)
     from gosgd.launch.job.fork_server import ForkServer
     from gosgd.launch.script.supervisor import ScriptSupervisor
 
@@ -87,12 +79,9 @@ def _run_under_torchrun(given: Namespace) -> int:
     return run_child(lambda earlier: _plan(given, workers, earlier))
 
 
-def _run_with_other_hosts(given: Namespace) -> int:
+def _run_with_other_hosts(given: Namespace, address: Address) -> int:
     """Begin or join a job that has an address."""
-    if given.listen is not None and given.join is not None:
-        raise UserError("got --listen with --join, expected one of them: a job has one address")
     listens = given.listen is not None
-    address = Address.parse(given.listen, "--listen") if listens else Address.parse(given.join, "--join")
     from gosgd.launch.job.fork_server import ForkServer
     from gosgd.launch.job.hosts import open_job
     from gosgd.launch.script.join_command import RunCommand

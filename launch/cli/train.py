@@ -15,14 +15,14 @@ from __future__ import annotations
 
 import os
 from argparse import ArgumentParser, Namespace
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from gosgd.configs import dump
 from gosgd.configs.deprecation import warn_deprecated
 from gosgd.configs.errors import UserError
 from gosgd.launch.argument_parser import NOT_RESUMED, add_config, add_resume
-from gosgd.launch.job.hosts.address import Address, is_address
+from gosgd.launch.cli.address_options import add_join_and_listen, given_address
+from gosgd.launch.job.hosts.address import Address
 from gosgd.launch.process_setup import is_worker
 
 if TYPE_CHECKING:
@@ -35,16 +35,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     add_config(parser, required=False)
     parser.add_argument("--workers", type=int, metavar="N", help="worker processes to start (default: run.workers)")
     add_resume(parser)
-    parser.add_argument(
-        "--join",
-        metavar="RUN_DIR|HOST:PORT",
-        help="add workers (default: 1) to the running job with this run directory or address; takes no CONFIG",
-    )
-    parser.add_argument(
-        "--listen",
-        metavar="HOST:PORT",
-        help="let other hosts join at this address, which is one of this host or of `gosgd serve`",
-    )
+    add_join_and_listen(parser, "1 by default; takes no CONFIG")
     parser.add_argument(
         "--hosts",
         metavar="A,B,C[:PORT]",
@@ -60,9 +51,9 @@ def run(given: Namespace) -> int:
     """Check and run the job; under torchrun, run one of its workers."""
     if given.config is None and given.join is None:
         given.parser.error("the following arguments are required: CONFIG")
-    joins_address = given.join is not None and is_address(given.join) and not Path(given.join).is_dir()
-    if joins_address or given.listen is not None:
-        return _run_with_other_hosts(given)
+    address = given_address(given)
+    if address is not None:
+        return _run_with_other_hosts(given, address)
     if given.join is not None and (given.config is not None or given.overrides or given.resume != NOT_RESUMED):
         raise UserError(
             "got --join with CONFIG, key=value or --resume, expected --join RUN_DIR alone: the job has a configuration"
@@ -105,17 +96,14 @@ def run(given: Namespace) -> int:
         return Supervisor(plan, fork_server, background, membership).run()
 
 
-def _run_with_other_hosts(given: Namespace) -> int:
+def _run_with_other_hosts(given: Namespace, address: Address) -> int:
     """Begin or join a job that has an address."""
-    if given.listen is not None and given.join is not None:
-        raise UserError("got --listen with --join, expected one of them: a job has one address")
     option = "--join" if given.listen is None else "--listen"
     if given.hosts is not None or given.run or given.detach or given.dry_run or given.print_config or is_worker():
         raise UserError(
             f"got {option} HOST:PORT with --hosts, --detach, --dry-run, --print-config or torchrun, expected it without"
             " these"
         )
-    address = Address.parse(given.join if given.listen is None else given.listen, option)
     config, overrides = given.config, given.overrides
     if given.listen is None:
         overrides = overrides if config is None else [config, *overrides]  # argparse takes the first for CONFIG
