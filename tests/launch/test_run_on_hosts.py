@@ -82,3 +82,45 @@ def test_a_host_that_joins_gets_the_command_of_the_script_and_saves_the_model_to
     b.ends()
     assert events(b.folder / "runs/train") == [("failure", 1), ("restart", 1)]
     assert torch.load(a.folder / "model.pt") == torch.load(b.folder / "model.pt") == pytest.approx(3, abs=0.1)
+
+
+ENDLESS = """
+import time
+from pathlib import Path
+
+import torch
+
+import gosgd
+
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+with gosgd.attach(model, optimizer, rho=0.5) as exchange:
+    if Path("last").exists():
+        exchange.start()
+        torch.save((model(torch.ones(1)).item(), exchange.job_step), "first.pt")
+    while not Path("last").exists():
+        optimizer.zero_grad()
+        (model(torch.ones(1)) - 3).square().sum().backward()
+        optimizer.step()
+        time.sleep(0.01)
+"""
+
+
+@needs_nixl
+def test_a_script_resumes_on_a_host_that_has_left_the_job(host, address):
+    a, b = host("a"), host("b")
+    for one in (a, b):
+        (one.folder / "train.py").write_text(ENDLESS)
+    a.start("run", "--listen", address, "train.py")
+    a.wait_until(lambda: a.members().get((0, 0), 0) > 30)
+    b.start("run", "--join", address, "--workers", "2")
+    b.trains((1, 0), (2, 0))
+    b.stop()
+    a.kill()
+
+    (b.folder / "last").touch()
+    b.start("run", "--resume", "auto", "train.py")
+    b.ends()
+    output, step = torch.load(b.folder / "first.pt")
+    assert output == pytest.approx(3, abs=0.1)
+    assert step > 30

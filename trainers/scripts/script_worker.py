@@ -6,6 +6,7 @@ import logging
 import os
 import sys
 import time
+from collections.abc import Iterable
 from types import FrameType
 from typing import ClassVar
 
@@ -17,6 +18,7 @@ from gosgd.gossip.listener import Listener
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.membership.job_view import JobView
 from gosgd.gossip.membership.liveness_locks import is_held, try_lock
+from gosgd.gossip.membership.member import JobPhase, Member
 from gosgd.gossip.methods import Exchange
 from gosgd.trainers.run_directory import RunDirectory
 from gosgd.trainers.scripts.config import ScriptRun
@@ -44,6 +46,10 @@ def training_is_over(job: JobDirectory) -> bool:
 def final_model_is_being_saved(job: JobDirectory) -> bool:
     """Return whether the script of the worker with the final consensus still runs."""
     return is_held(job.path / _SAVER)
+
+
+def _have_ended(view: JobView, members: Iterable[Member]) -> bool:
+    return all(view.status(member).gone or view.dead(member) for member in members)
 
 
 class ScriptWorker(Listener):
@@ -173,7 +179,7 @@ class ScriptWorker(Listener):
         view = JobView.open(self._job)
         while not training_is_over(self._job):
             others = [member for member in view.members() if member != exchange.me]
-            if all(view.status(member).gone or view.dead(member) for member in others):
+            if _have_ended(view, others):
                 return training_is_over(self._job)
             time.sleep(0.01)
         return True
@@ -191,12 +197,22 @@ class ScriptWorker(Listener):
         self.records.write_metrics()
         exchange.publish()
         saved = True
+        has_weights = exchange.check_weights()
+        if not has_weights:
+            exchange.abandon()
         if exchange.leave(patience_s, stay=False):
             self.records.prepare_summary(interrupted=True)
             saved = self._save(exchange)
         exchange.listener = Listener()
         exchange.release(exchange.holds_consensus)
+        if has_weights and exchange.job.hosts is not None and self._host_ends_without_consensus():
+            saved = self._save(exchange)  # the run can be resumed from this host, if the others are lost
         sys.exit(0 if saved else 1)
+
+    def _host_ends_without_consensus(self) -> bool:
+        """Return whether all workers of this host have left, and have given their mass to other hosts."""
+        view = JobView.open(self._job)
+        return _have_ended(view, view.members()) and view.phase() != JobPhase.OVER
 
     def _save(self, exchange: Exchange) -> bool:
         try:
