@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 from gosgd.configs.errors import UserError
-from gosgd.configs.patches import patch
+from gosgd.configs.patches import patch, patched
 from gosgd.trainers.integrations.callback_base import IndependentTraining, job_size, keep_order, require
 from gosgd.trainers.scripts.script_worker import ScriptWorker
 
@@ -61,7 +61,7 @@ class GossipCallback(IndependentTraining, TrainerCallback, ExportableState):
             return
         set_processes(**self._distributed)
         own = f"/worker-{args.process_index}" if args.process_index else ""
-        # The Trainer may create the callback a second time.
+        # Another Trainer may have got the same arguments.
         self._output_folder = str(args.output_dir).removesuffix(own)
         self._check_arguments(args)
         args.output_dir = self._output_folder + own
@@ -96,8 +96,18 @@ class GossipCallback(IndependentTraining, TrainerCallback, ExportableState):
     def train(self, trainer: Trainer, train: Callable[[], Any]) -> Any:
         """Call `train`, which is the training of a Trainer with this callback."""
         self._trainer = trainer
-        if not self.uses_consensus:
-            return train()
+        restore = functools.partial(self._restore_callbacks, trainer, trainer._load_callback_state)
+        with patched("transformers", trainer, _load_callback_state=restore):
+            return self._follow_job(trainer, train) if self.uses_consensus else train()
+
+    def _restore_callbacks(self, trainer: Trainer, restore_others: Callable[[], None]) -> None:
+        """Take the options from a checkpoint. The Trainer would build a new callback, which knows no Trainer."""
+        if trainer.args.restore_callback_states_from_checkpoint:
+            stored = vars(trainer.state)["stateful_callbacks"].pop(type(self).__name__, {}).get("args", {})
+            self.options |= {name: value for name, value in stored.items() if name != "stop"}
+        restore_others()
+
+    def _follow_job(self, trainer: Trainer, train: Callable[[], Any]) -> Any:
         self._check_arguments(trainer.args)
         self._use_one_process(int(os.environ.get("RANK", "0")))
         with JobCallback(self, trainer, self.is_divided) as job:
@@ -121,7 +131,7 @@ class GossipCallback(IndependentTraining, TrainerCallback, ExportableState):
             self._distributed.update(vars(PartialState()))
             set_processes(distributed_type=DistributedType.NO)
         options = {name: value for name, value in self.options.items() if not callable(value)}
-        return {"args": options | {"stop": self.stop}, "attributes": {}}
+        return {"args": options, "attributes": {}}
 
     def on_train_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **objects: Any

@@ -1,0 +1,40 @@
+"""transformers' Trainer restores its callbacks from a checkpoint, which may be of a job that was started otherwise."""
+
+import pytest
+import torch
+from torch import nn
+from transformers import Trainer, TrainingArguments
+
+from gosgd.trainers.integrations.transformers import GossipCallback
+
+SAMPLES = [{"x": torch.ones(2), "labels": 0}] * 8
+
+
+class Line(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.layer = nn.Linear(2, 2)
+
+    def forward(self, x, labels):
+        return {"loss": nn.functional.cross_entropy(self.layer(x), labels)}
+
+
+def train(steps, resume, **options):
+    """Return the callback that the Trainer has in the end."""
+    quiet = {"report_to": [], "disable_tqdm": True, "dataloader_pin_memory": False}
+    arguments = TrainingArguments(
+        "out", max_steps=steps, restore_callback_states_from_checkpoint=True, use_cpu=True, **quiet
+    )
+    trainer = Trainer(Line(), arguments, train_dataset=SAMPLES, callbacks=[GossipCallback(**options)])
+    trainer.train(resume_from_checkpoint=resume)
+    assert trainer.state.global_step == steps
+    return trainer.pop_callback(GossipCallback)
+
+
+@pytest.mark.parametrize(("saved", "resumed"), [("total", "each"), ("each", "total"), ("total", "total")])
+def test_a_restored_callback_joins_the_job_as_the_script_asks(tmp_path, monkeypatch, saved, resumed):
+    monkeypatch.chdir(tmp_path)
+    train(2, resume=False, stop=saved, rho=0.5)
+    callback = train(5, resume=True, stop=resumed, rho=0.1)
+    assert callback.stop == resumed
+    assert (callback.exchange.steps, callback.exchange.rho) == (5, 0.5)
