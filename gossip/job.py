@@ -10,6 +10,7 @@ import contextlib
 import logging
 import os
 import threading
+import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
@@ -111,11 +112,8 @@ class Job:
         return range(self.workers) if self.hosts is None else self.hosts.local_ranks
 
     def started_at(self) -> float:
-        """Time when the first worker of this host began to train, in seconds since 1970; now, if this is the first."""
-        mark = self.directory.path / "began"
-        with contextlib.suppress(FileExistsError):
-            mark.touch(mode=0o600, exist_ok=False)
-        return mark.stat().st_mtime
+        """Time when the first worker of the job began to train, in seconds since 1970; now, if this is the first."""
+        return self.directory.record_beginning(time.time())
 
     def abort(self) -> None:
         """Remove the directory of a failed job without a launcher."""

@@ -29,6 +29,7 @@ SHM_DIR = "GOSGD_SHM_DIR"
 """Environment variable with the folder for job directories, if that is not /dev/shm."""
 
 _OWNER = "owner.lock"
+_BEGAN = "began"
 _KEPT = "kept-"
 _WITHOUT = "without-"
 _SHARD = "shard-"
@@ -213,6 +214,22 @@ class JobDirectory:
     def given_up(self, rank: int) -> bool:
         """Whether the founder of a rank will not start."""
         return (self.of_all_shards().path / f"{_WITHOUT}{rank}").exists()
+
+    def began_at(self) -> float | None:
+        """Return when the job began to train, in seconds since 1970, or None if that is not known yet."""
+        try:
+            return (self.of_all_shards().path / _BEGAN).stat().st_mtime
+        except FileNotFoundError:
+            return None
+
+    def record_beginning(self, moment: float) -> float:
+        """Record that the job was training at a time in seconds since 1970, and return the earliest such time."""
+        mark = self.of_all_shards().path / _BEGAN
+        with contextlib.suppress(FileExistsError):
+            mark.touch(mode=0o600, exist_ok=False)
+        if moment < mark.stat().st_mtime:
+            os.utime(mark, (moment, moment))
+        return mark.stat().st_mtime
 
     def claim(self, name: str) -> bool:
         """Whether no other worker has called this with the same name before."""

@@ -4,6 +4,7 @@ import os
 import signal
 import socket
 import subprocess
+import time
 
 import pytest
 from launching import PARTS, processes, until
@@ -34,6 +35,7 @@ def test_a_job_ends_on_the_hosts_that_have_joined_although_its_first_host_is_kil
         a.begin(address, "--workers", "1", "train.steps=3000", "run.eval_every=0", "run.log_every=500")
         a.says(f"join with: gosgd train --join {address}\n")
         a.trains((0, 0))
+        trained_at = time.monotonic()
         b.start("train", "--join", address)
         b.trains((1, 0))
         c.start("train", "--join", address, "data.batch_size=4")
@@ -48,6 +50,7 @@ def test_a_job_ends_on_the_hosts_that_have_joined_although_its_first_host_is_kil
         b.trains((1, 0))
         small.start("serve", address)
         b.says("is back: hosts can join again")
+        before_return_s = time.monotonic() - trained_at
         c.start("train", "--join", address, "data.batch_size=4")
         c.trains((2, 1))
 
@@ -63,6 +66,7 @@ def test_a_job_ends_on_the_hosts_that_have_joined_although_its_first_host_is_kil
         summary = one.summary()
         assert (summary["interrupted"], summary["steps"] >= 3000) == (False, True)
         assert summary["accuracy"] > 0.93, "an undisturbed job has about 0.98, on 128 samples"
+        assert summary["seconds"] > before_return_s, "the throughput is that of the whole job"
         assert lines(one.run / "metrics.jsonl")[-1]["ledger"]["balanced"]
         assert SECRET not in one.errors()
     models = [load_file(one.run / "final" / "model.safetensors") for one in (b, c)]

@@ -45,6 +45,7 @@ class HostStatus(BaseModel):
         answers: the recent challenges of hosts that want to join. They prove that this record is new.
         job_steps: steps of all workers of the job together, as far as the host knows them.
         length: steps of the job for each founder, or 0 while a script has not told them.
+        training_s: seconds since the job began to train, or 0 before. Unlike a time, it needs no common clock.
         given_up: ranks of founders of this host that will not start.
         ending: whether a worker of this host has made all its steps.
     """
@@ -55,6 +56,7 @@ class HostStatus(BaseModel):
     answers: list[str]
     job_steps: int
     length: int = 0
+    training_s: float = 0.0
     given_up: list[int]
     ending: bool
     workers: list[WorkerStatus]

@@ -185,9 +185,16 @@ class Relay:
             self._lost = False
         others = [*self._others.values()]
         self._files.deliver({key: value for other in others for key, value in other.records.items()})
-        for rank in (rank for other in others if other.status for rank in other.status.given_up):
-            with contextlib.suppress(FileNotFoundError):  # the job has ended
-                self._directory.give_up(rank)
+        with contextlib.suppress(FileNotFoundError):  # the job has ended
+            for other_status in (other.status for other in others if other.status):
+                self._tell_workers(other_status)
+
+    def _tell_workers(self, other: HostStatus) -> None:
+        """Write to the job directory what another host knows about the start of the job."""
+        for rank in other.given_up:
+            self._directory.give_up(rank)
+        if other.training_s:
+            self._directory.record_beginning(time.time() - other.training_s)
 
     def _status(self) -> HostStatus:
         own_records = self._files.own_records()
@@ -198,6 +205,7 @@ class Relay:
         history = JobHistory.read(self._directory)
         # A worker that was restarted while the store was lost may be known only to the workers of other hosts.
         self._generations = history.generations()
+        began_at = self._directory.began_at()
         return HostStatus(
             beat=self._beat,
             time=time.time(),
@@ -205,6 +213,7 @@ class Relay:
             answers=[],
             job_steps=history.contained_steps,
             length=self._length(),
+            training_s=0.0 if began_at is None else time.time() - began_at,
             given_up=[rank for rank in self._ranks if self._directory.given_up(rank)],
             ending=self._view.is_ending(),
             workers=self._watch.statuses(),
