@@ -2,6 +2,7 @@
 
 config.yaml  config.resolved.yaml  env.json      configuration as given and with defaults; environment
 lock  job.json                                   lock and shared-memory directory of the running job
+secret                                           secret of a job of `gosgd launch slurm`
 metrics.jsonl                                    evaluations of the consensus model, one JSON object per line
 workers/K/metrics.jsonl                          measurements of worker K, one JSON object per line
 server/metrics.jsonl                             measurements of the server, for methods with a central variable
@@ -105,6 +106,7 @@ class RunDirectory:
         self.traces = self.path / "trace"
         self.final = self.path / "final"
         self.summary = self.final / "summary.json"
+        self.secret = self.path / "secret"
         self._job = self.path / "job.json"
         self._lock: int | None = None
         self._expected_new = self._made = False

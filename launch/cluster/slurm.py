@@ -30,7 +30,7 @@ from gosgd.launch.errors import DONE, RunFailedError
 from gosgd.launch.output import fill_template
 from gosgd.launch.script.plan import check_script
 
-SCRIPT, CONFIGURATION, SECRET = "slurm.sh", "launch.yaml", "secret"
+SCRIPT, CONFIGURATION = "slurm.sh", "launch.yaml"
 JOIN_SCRIPT = "join.sh"
 _TIME = re.compile(r"(\d+-)?\d+(:\d+){0,2}")
 _WORD = re.compile(r"[\w.,:+@=/*-]+")
@@ -75,7 +75,7 @@ def run(given: argparse.Namespace) -> int:
     for name, text in (
         (CONFIGURATION, configuration),
         *scripts.items(),
-        *([] if (path / SECRET).exists() else [(SECRET, secrets.token_hex(32) + "\n")]),
+        *([] if directory.secret.exists() else [(directory.secret.name, secrets.token_hex(32) + "\n")]),
     ):
         write_atomically(path / name, lambda draft, text=text: draft.write_text(text))  # type: ignore[misc]
     for name in scripts:

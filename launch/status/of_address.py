@@ -15,17 +15,18 @@ _SILENT_S = 5.0
 _POLL_S = 0.2
 
 
-def status_of_address(address: Address, over_s: float) -> JobStatus:
+def status_of_address(address: Address, over_s: float, secret: str | None = None) -> JobStatus:
     """Read the records of a job twice, and compare them.
 
     Args:
         over_s: time between the two readings.
+        secret: of the job, if it is not the user's.
 
     Raises:
         UserError: there is no job, or it has another secret or another version.
         StoreLostError: the store does not answer.
     """
-    place = JobAddress(StoreClient(address))
+    place = JobAddress(StoreClient(address), secret)
     job, roster, before = place.read_hosts()
     after = before
     start = time.monotonic()

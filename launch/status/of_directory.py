@@ -38,9 +38,9 @@ def status_of_directory(directory: RunDirectory, over_s: float) -> JobStatus:
     running = directory.running()
     address = directory.read_environment().get("hosts", {}).get("address")
     note = None
-    if address is not None and running is not None:
+    if address is not None and (running is not None or directory.locked()):
         try:
-            return status_of_address(Address.parse(address, "env.json"), over_s)
+            return status_of_address(Address.parse(address, "env.json"), over_s, _stored_secret(directory))
         except (StoreLostError, UserError) as error:
             note = f"The other hosts are unknown, because the address {address} cannot be read ({error})."
     if running is not None:
@@ -49,7 +49,17 @@ def status_of_directory(directory: RunDirectory, over_s: float) -> JobStatus:
             status.detail = note
             if directory.running() is not None:
                 return status
-    return _from_files(directory)
+    status = _from_files(directory)
+    if note and status.state in ("starting", "running"):
+        status.detail = f"{status.detail} {note}"
+    return status
+
+
+def _stored_secret(directory: RunDirectory) -> str | None:
+    try:
+        return directory.secret.read_text().strip()
+    except (OSError, ValueError):
+        return None
 
 
 def _on_this_host(directory: RunDirectory, job: JobDirectory, over_s: float) -> JobStatus:

@@ -62,21 +62,28 @@ def own_versions() -> dict[str, str]:
     return {name: packages()[name].partition("+")[0] for name in _COMPARED_PACKAGES}
 
 
-def key_for(purpose: str) -> bytes:
-    """Derive a key from the user's secret. It does not depend on the address, for which hosts may have other names."""
-    return job_key({**os.environ, "TORCHELASTIC_RUN_ID": purpose, "MASTER_ADDR": "", "MASTER_PORT": ""})
+def key_for(purpose: str, secret: str | None = None) -> bytes:
+    """Derive a key from a secret, by default the user's.
+
+    The key does not depend on the address, for which hosts may have other names.
+    """
+    given = {} if secret is None else {SECRET: secret}
+    return job_key({**os.environ, **given, "TORCHELASTIC_RUN_ID": purpose, "MASTER_ADDR": "", "MASTER_PORT": ""})
 
 
 class JobAddress:
     """The records at the address of a job, all of which are encrypted.
 
+    Args:
+        secret: of the job, if it is not the user's.
+
     Raises:
         UserError: the secret is unusable, or a package is missing.
     """
 
-    def __init__(self, client: StoreClient) -> None:
+    def __init__(self, client: StoreClient, secret: str | None = None) -> None:
         self.client = client
-        self._seal = Encryption(key_for("records at the address of a job"))
+        self._seal = Encryption(key_for("records at the address of a job", secret))
 
     def announce(self, job: JobRecord) -> None:
         """Make a new job the one at this address.
