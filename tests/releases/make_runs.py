@@ -3,8 +3,9 @@
     python tests/releases/make_runs.py COMMIT [RUN ...] [--into NAME]
 
 The code of COMMIT comes from `git archive` and trains tiny models in a temporary folder, with relative paths. The runs
-are copied to tests/releases/stored/NAME, which is the commit by default. Logs are left out, and in `env.json` the path
-of the program and the description of the system are replaced. All other files are as that code wrote them.
+are copied to tests/releases/stored/NAME, which is the commit by default. Logs and TensorBoard files are left out, and
+in `env.json` the path of the program and the description of the system are replaced. All other files are as that code
+wrote them.
 """
 
 import argparse
@@ -37,8 +38,10 @@ RUNS = {
     "downpour_sharded": ["digits_downpour", *TRACED, "exchange.server=sharded"],
     "gpt": ["gpt", *GPT],
 }
-LACKS = {"8fae1bd": "gpt"}
-"""The run that a commit cannot make; all others have no sharded server."""
+COMMANDS = {name: ["train", *arguments, f"run.dir={name}"] for name, arguments in RUNS.items()}
+COMMANDS["script"] = ["run", "--workers", "2", "--log-every", "4", "--run-dir", "script", "train.py", "12"]
+LACKS = {"8fae1bd": ("gpt", "script"), "3d812c8": ("downpour_sharded", "script")}
+"""The runs that a commit cannot make; all others have no sharded server."""
 
 
 def extract(commit, folder):
@@ -54,7 +57,7 @@ def extract(commit, folder):
 def keep(run, target):
     """Copy a run without anything that describes this machine."""
     shutil.rmtree(target, ignore_errors=True)
-    shutil.copytree(run, target, ignore=shutil.ignore_patterns("logs"))
+    shutil.copytree(run, target, ignore=shutil.ignore_patterns("logs", "tb"))
     environment = json.loads((target / "env.json").read_text())
     environment["command"][0] = "gosgd"
     environment["system"] = "Linux"
@@ -64,18 +67,21 @@ def keep(run, target):
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("commit")
-    parser.add_argument("runs", nargs="*", help=f"some of {', '.join(RUNS)} (default: all that the commit can make)")
+    parser.add_argument(
+        "runs", nargs="*", help=f"some of {', '.join(COMMANDS)} (default: all that it can make)"
+    )
     parser.add_argument("--into", metavar="NAME")
     given = parser.parse_args()
-    names = given.runs or [name for name in RUNS if name != LACKS.get(given.commit, "downpour_sharded")]
+    names = given.runs or [name for name in COMMANDS if name not in LACKS.get(given.commit, ["downpour_sharded"])]
     with tempfile.TemporaryDirectory() as temporary:
         folder = Path(temporary)
         path, program = extract(given.commit, folder / "code")
         shutil.copy(STORED / "text.txt", folder)
+        shutil.copy(STORED / "train.py", folder)
         environment = os.environ | {"PYTHONPATH": str(path), "OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": ""}
         environment.pop("PYTHONDONTWRITEBYTECODE", None)
         for name in names:
-            subprocess.run([*program, "train", *RUNS[name], f"run.dir={name}"], cwd=folder, env=environment, check=True)
+            subprocess.run([*program, *COMMANDS[name]], cwd=folder, env=environment, check=True)
             keep(folder / name, STORED / (given.into or given.commit) / name)
 
 

@@ -10,8 +10,10 @@ import torch
 from safetensors.torch import load_file
 
 STORED = Path(__file__).parent.parent / "releases" / "stored"
-RUNS = sorted(f"{path.parent.parent.name}/{path.parent.name}" for path in STORED.glob("*/*/env.json"))
-"""Names such as `8fae1bd/gosgd`."""
+_ALL = sorted(f"{path.parent.parent.name}/{path.parent.name}" for path in STORED.glob("*/*/env.json"))
+SCRIPT_RUNS = [name for name in _ALL if name.endswith("/script")]
+RUNS = [name for name in _ALL if name not in SCRIPT_RUNS]
+"""The runs of `gosgd train`, with names such as `8fae1bd/gosgd`."""
 RELEASES = sorted({name.partition("/")[0] for name in RUNS})
 WITH_SERVER = [name for name in RUNS if (STORED / name / "checkpoints" / "server").is_dir()]
 

@@ -1,0 +1,35 @@
+"""Stored runs of scripts can be shown and continued."""
+
+import json
+import shutil
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from support.commands import main
+from support.stored_runs import SCRIPT_RUNS, STORED, copy_of, json_of
+
+from gosgd.launch.report.page import render
+from gosgd.launch.report.run_reader import read_all
+
+
+@pytest.mark.parametrize("name", SCRIPT_RUNS)
+def test_a_script_continues_with_its_weights_and_step(name, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    run = copy_of(name)
+    shutil.copy(STORED / "train.py", tmp_path)
+    stored = load_file(run / "checkpoints/consensus.safetensors")["vector"].clone()
+    assert main(["run", "--workers", "2", "--resume", str(run), "train.py", "16"]) == 0
+    step, weights = torch.load("first.pt")
+    assert step == 12
+    torch.testing.assert_close(weights, stored)
+    summary = json_of(run / "final/summary.json")
+    assert (summary["steps"], summary["job"]) == (16, 1)
+
+
+@pytest.mark.parametrize("name", SCRIPT_RUNS)
+def test_status_and_report_read_the_run_of_a_script(name, capsys):
+    assert main(["status", str(STORED / name), "--json"]) == 0
+    status = json.loads(capsys.readouterr().out)
+    assert (status["state"], status["steps"]) == ("finished", 24)
+    assert "script train.py" in render(read_all([STORED / name]), [])
