@@ -67,9 +67,7 @@ def keep(run, target):
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("commit")
-    parser.add_argument(
-        "runs", nargs="*", help=f"some of {', '.join(COMMANDS)} (default: all that it can make)"
-    )
+    parser.add_argument("runs", nargs="*", help=f"some of {', '.join(COMMANDS)} (default: all that it can make)")
     parser.add_argument("--into", metavar="NAME")
     given = parser.parse_args()
     names = given.runs or [name for name in COMMANDS if name not in LACKS.get(given.commit, ["downpour_sharded"])]
