@@ -181,6 +181,25 @@ def test_one_worker_of_every_host_ends_with_the_consensus_and_a_balanced_ledger(
             assert 0 < ledger.lost < TOTAL
 
 
+def test_a_worker_that_has_left_learns_that_an_unread_message_to_it_was_taken_back():
+    """It may still get the final model, and then writes the ledger."""
+    with elastic_job(founders=1, capacity=2, rho=0.0) as job:
+        (first,) = job.start("A", 0)
+        (second,) = job.start("B", 1)
+        until(
+            lambda: job.answer() or (first.queue.has_read(first.queue.peers[0]) and not second.queue.peers[0].pending)
+        )
+        assert second.queue.push(second.queue.peers[0], 1, step=0)
+
+        def announced():
+            return first.queue.peers[0].lanes.announcement(0, 0)
+
+        until(lambda: announced().outstanding and not second.queue.has_read(second.queue.peers[0]))
+        first.status.become_gone()
+        until(lambda: second.answer() or second.queue.counters.returned)
+        until(lambda: announced().taken_back)
+
+
 def test_the_hosts_agree_on_a_final_model_if_the_last_worker_is_lost_with_it():
     with elastic_job(founders=1, capacity=3) as job:
         (last,) = job.start("A", 0)

@@ -114,9 +114,13 @@ class RemoteMember:
             word = update.words.get(words[0], 0)  # absent if its weights are in fewer blocks; then its model is refused
             announcement = Announcement.decode(word)
             addressed = announcement.sequence > 0 and announcement.generation == me.generation
-            if addressed and not announcement.taken_back and word != self.words[words[0]]:
-                self.announcements[block] = {index: update.words[index] for index in words}
-            elif not addressed and update.complete:  # the audit needs the messages to earlier members of this rank
+            if addressed and not announcement.taken_back:
+                if word != self.words[words[0]]:
+                    self.announcements[block] = {index: update.words[index] for index in words}
+            elif addressed and block in self.announcements:  # its read is under way, and will show these words
+                self.announcements[block][words[0]] = word
+            elif addressed or update.complete:
+                # The audit needs the messages that were taken back, and those to earlier members of this rank.
                 self.words.update({index: update.words.get(index, 0) for index in reversed(words)})
         self.published = max(self.published, update.words[control_words.PUBLISHED])
         self.complete = self.complete or update.complete
