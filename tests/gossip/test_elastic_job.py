@@ -1,5 +1,6 @@
 """Hosts join and leave a running job: they learn its position, and leave nothing behind."""
 
+import gc
 from pathlib import Path
 
 import pytest
@@ -73,6 +74,7 @@ def test_a_restarted_worker_finds_the_other_hosts_without_the_store():
 
 
 def footprint(job, worker):
+    gc.collect()  # the workers that have left were in this process, too
     transport = worker.transport
     return {
         "open files": len([*Path("/proc/self/fd").iterdir()]),
@@ -100,7 +102,8 @@ def test_members_that_have_come_and_gone_leave_nothing_behind():
         before = footprint(job, first)
         for _ in range(3):
             visit()
-        until(lambda: job.answer() or all(count <= before[name] for name, count in footprint(job, first).items()))
+        # Slots may be added at any time. A leak would add at least one thing for each visit.
+        until(lambda: job.answer() or all(count < before[name] + 3 for name, count in footprint(job, first).items()))
         assert first.total_steps() == 6 * 3 * 2
 
 

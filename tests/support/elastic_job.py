@@ -41,6 +41,7 @@ class ElasticJob:
         self._stack = stack
         self._options = options
         self._pool = stack.enter_context(ThreadPoolExecutor(capacity))
+        self._clean_ups: dict[GoSGD, contextlib.ExitStack] = {}
         self.store = HashStore()
         self.ended = threading.Event()
         self.directories: dict[str, JobDirectory] = {}
@@ -54,7 +55,8 @@ class ElasticJob:
         hosts = Hosts(self.store, KEY, "job", (), (rank,), elastic=True, interface="lo")
         job = Job(rank, self._founders, 0, self.directories[host], supervised=True, hosts=hosts)
         worker = gosgd.build("gosgd", nn.Linear(15, 4), job=job, **self._options)
-        self._stack.callback(worker.abandon)
+        self._clean_ups[worker] = self._stack.enter_context(contextlib.ExitStack())
+        self._clean_ups[worker].callback(worker.abandon)
         return worker
 
     def begin(self, call: Callable[..., Any], *arguments: Any) -> Future:
@@ -103,6 +105,8 @@ class ElasticJob:
         for worker in workers:
             self.workers.remove(worker)
         assert not any(self.wait(*[self.begin(worker.close, PATIENCE_S, False) for worker in workers]))
+        for worker in workers:  # otherwise its files stay open in this process
+            self._clean_ups.pop(worker).close()
 
     def lose(self, *workers: GoSGD) -> None:
         """End workers without a word to other hosts, like a crash of their host."""
