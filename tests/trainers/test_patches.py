@@ -37,6 +37,7 @@ def test_a_version_of_torch_without_the_patched_function_is_refused(monkeypatch)
         memory_of_adam()
 
 
+@pytest.mark.filterwarnings("ignore:The `srun` command is available")
 def test_a_version_of_lightning_without_the_patched_method_is_refused(monkeypatch):
     from lightning.pytorch import Trainer
     from lightning.pytorch.strategies import DDPStrategy
