@@ -22,7 +22,7 @@ def test_a_script_continues_with_its_weights_and_step(name, tmp_path, monkeypatc
     assert main(["run", "--workers", "2", "--resume", str(run), "train.py", "16"]) == 0
     step, weights = torch.load("first.pt")
     assert step == 12
-    torch.testing.assert_close(weights, stored)
+    assert weights.tolist() == stored[stored != 0].tolist()  # the vector has zeros between its tensors
     summary = json_of(run / "final/summary.json")
     assert (summary["steps"], summary["job"]) == (16, 1)
 
