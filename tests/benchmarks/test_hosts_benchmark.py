@@ -5,6 +5,7 @@ import json
 import pytest
 from support.hosts import why_no_network
 
+from benchmarks.faults import changing_hosts, join_time
 from benchmarks.speed import hosts, scaling
 from benchmarks.speed.scaling_model import FULL, Net, Rates, cost, most_rho, slowest
 from gosgd.gossip.methods.fully_sync import FullySyncConfig
@@ -25,6 +26,23 @@ def test_hosts_times_every_variant_and_every_method_gets_there_over_a_slow_link(
     assert list(found["race"]["methods"]) == list(hosts.METHODS)
     said = capsys.readouterr().out
     assert "DDP over gloo" in said and "gossip bfloat16, rho=0.4" in said and "round trips of 20 ms" in said
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(bool(why_no_network()), reason=why_no_network())
+def test_the_healthy_workers_are_measured_after_every_visit_of_a_host(tmp_path):
+    changing_hosts.main(["--quick", "--visits", "2", "--json", str(tmp_path / "out.json")])
+    found = json.loads((tmp_path / "out.json").read_text())["results"]
+    assert len(found["footprints"]) == 3
+    assert found["pause_with_s"] > 0
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(bool(why_no_network()), reason=why_no_network())
+def test_the_time_of_a_join_is_divided_into_start_and_weights(tmp_path):
+    join_time.main(["--quick", "--json", str(tmp_path / "out.json")])
+    (join,) = json.loads((tmp_path / "out.json").read_text())["results"]["joins"]
+    assert 0 < join["start_s"] < join["first_step_s"]
 
 
 def test_the_page_on_scaling_holds_what_the_script_computes():
