@@ -61,6 +61,16 @@ def fork_server():
     gc.freeze()  # as in support/preloaded.py
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    """Collect no garbage meanwhile: the imports make millions of objects that stay, and little else."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.enable()
+
+
 def pytest_collection_modifyitems(items):
     """Skip slow tests unless they are requested; begin with the longest ones, so that all processes end together."""
     longest = ("test_docs.py", "test_code_style.py", "test_chaos.py", "test_train_hosts.py", "test_train.py")

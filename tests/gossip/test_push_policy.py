@@ -85,7 +85,7 @@ def test_several_messages_are_sent_per_step(kind, peers, rho, least, merges):
     members = queues(8)
     budget, choose = ByteBudget(None, MESSAGE), chooser(peers)
     policies = [kind(queue, rho, random.Random(rank), budget, choose) for rank, queue in enumerate(members)]
-    rate, _ = train(members, policies, merges)
+    rate, _ = train(members, policies, merges, rounds=150)
     assert least < rate < 1.02 * rho
 
 

@@ -46,7 +46,7 @@ def batch(shape, size=8):
 def test_logits_have_a_column_per_class_and_a_step_lowers_the_loss(name, activation, normalization):
     options = {"activation": activation, "normalization": normalization, "match_parameters": False}
     config = MODELS.config(name)(**options, **SMALL[name])
-    for shape in SHAPES:
+    for shape in SHAPES if activation == "relu" else SHAPES[:1]:  # the shape concerns only the layout of a model
         torch.manual_seed(0)
         model = build(config, shape, 10)
         inputs, targets = batch(shape)

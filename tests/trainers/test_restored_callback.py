@@ -3,9 +3,6 @@
 import pytest
 import torch
 from torch import nn
-from transformers import Trainer, TrainingArguments
-
-from gosgd.trainers.integrations.transformers import GossipCallback
 
 SAMPLES = [{"x": torch.ones(2), "labels": 0}] * 8
 
@@ -21,6 +18,10 @@ class Line(nn.Module):
 
 def train(steps, resume, **options):
     """Return the callback that the Trainer has in the end."""
+    from transformers import Trainer, TrainingArguments  # seconds, which only one process of the tests should spend
+
+    from gosgd.trainers.integrations.transformers import GossipCallback
+
     quiet = {"report_to": [], "disable_tqdm": True, "dataloader_pin_memory": False}
     arguments = TrainingArguments(
         "out", max_steps=steps, restore_callback_states_from_checkpoint=True, use_cpu=True, **quiet
