@@ -31,9 +31,9 @@ def test_hosts_times_every_variant_and_every_method_gets_there_over_a_slow_link(
 @pytest.mark.slow
 @pytest.mark.skipif(bool(why_no_network()), reason=why_no_network())
 def test_the_healthy_workers_are_measured_after_every_visit_of_a_host(tmp_path):
-    changing_hosts.main(["--quick", "--visits", "2", "--json", str(tmp_path / "out.json")])
+    changing_hosts.main(["--quick", "--json", str(tmp_path / "out.json")])
     found = json.loads((tmp_path / "out.json").read_text())["results"]
-    assert len(found["footprints"]) == 3
+    assert len(found["footprints"]) == 4
     assert found["pause_with_s"] > 0
 
 
