@@ -38,7 +38,7 @@ def test_exchange_times_every_variant_in_the_same_processes(tmp_path, capsys):
     assert sum(exchange.flattened(found["variants"]["gossip 1"]["merged"])) > 0
     assert sum(exchange.flattened(found["variants"]["none"]["exchange_s"])) == 0
     said = capsys.readouterr().out
-    assert "floor" in said and "gossip rho=0.4" in said and "idle step() at M = 3" in said
+    assert "floor" in said and "gossip rho=0.4" in said and "idle step() with 3 workers" in said
 
 
 @pytest.mark.slow
