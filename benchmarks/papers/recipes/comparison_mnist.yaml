@@ -8,5 +8,6 @@ job:
   train: {steps: 1875}
   run: {log_every: 50, eval_every: 375, eval_samples: 2000}
 scales:
+  smoke: {over: {data: {train_samples: 100}}}
   cpu: {rows: [fully_sync, gossip, gossip_adaptive]}
 short: gossip has the accuracy of `fully_sync` after three quarters of the time
