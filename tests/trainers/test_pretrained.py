@@ -107,9 +107,10 @@ def test_the_loss_of_bfloat16_logits_is_not_rounded():
     assert task.test_loss(logits, batch).item() == pytest.approx(exact * batch[1].numel(), rel=1e-5)
 
 
+CHATS = ["data.path=chat.jsonl", "optimizer.lr=3e-3"]  # at a higher rate the loss on two chats varies with the timing
 JOBS = {
     "shards": ["train.shard=2"],
-    "shards-lora-bfloat16": ["train.shard=2", "model.lora=2", "model.dtype=bfloat16", "data.path=chat.jsonl"],
+    "shards-lora-bfloat16": ["train.shard=2", "model.lora=2", "model.dtype=bfloat16", *CHATS],
     "lora-bfloat16": ["model.lora=2", "model.dtype=bfloat16"],
     "fully_sync": ["exchange={method: fully_sync}", "model.lora=2", "model.dtype=bfloat16"],
     "persyn": ["exchange={method: persyn, tau: 2}", "model.lora=2"],
