@@ -53,7 +53,7 @@ class RunData:
     @property
     def elapsed(self) -> float:
         """Seconds from the start of the training to the last line."""
-        return float(max(lines[-1]["time"] for lines in self.workers.values()) - self.began)
+        return _end(self.workers) - self.began
 
     @property
     def samples_per_second(self) -> float | None:
@@ -105,6 +105,10 @@ def _read(path: Path, name: str) -> RunData:
     environment = {"samples_per_step": 1} | directory.read_environment()
     if version == 1:
         _complete_version_1(config, environment, workers)
+    summary = directory.summary_of_last_job()
+    began = min(_start(lines[0], config, environment["samples_per_step"]) for lines in workers.values())
+    if "hosts" in environment and summary:  # the job may have begun before this host joined it
+        began = min(began, _end(workers) - summary["seconds"])
     return RunData(
         name=name,
         config=config,
@@ -112,9 +116,13 @@ def _read(path: Path, name: str) -> RunData:
         evaluations=read_lines(directory.metrics),
         workers=workers,
         events=[line for line in read_lines(path / "events.jsonl") if line.get("event") in _FAULTS],
-        summary=directory.summary_of_last_job(),
-        began=min(_start(lines[0], config, environment["samples_per_step"]) for lines in workers.values()),
+        summary=summary,
+        began=began,
     )
+
+
+def _end(workers: dict[int, list[Line]]) -> float:
+    return float(max(lines[-1]["time"] for lines in workers.values()))
 
 
 def _complete_version_1(config: dict[str, Any], environment: dict[str, Any], workers: dict[int, list[Line]]) -> None:

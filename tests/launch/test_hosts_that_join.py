@@ -18,6 +18,7 @@ from torch.distributed import TCPStore
 from benchmarks.common.network_namespaces import network
 from gosgd.launch.cli.main import main as in_this_process
 from gosgd.launch.job.hosts import job_record, relay
+from gosgd.launch.report.run_reader import read_all
 
 pytestmark = pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())
 
@@ -69,6 +70,9 @@ def test_a_job_ends_on_the_hosts_that_have_joined_although_its_first_host_is_kil
         assert summary["seconds"] > before_return_s, "the throughput is that of the whole job"
         assert lines(one.run / "metrics.jsonl")[-1]["ledger"]["balanced"]
         assert SECRET not in one.errors()
+    (report,) = read_all([b.run])
+    assert report.environment["steps"] == 3000
+    assert report.samples_per_second == pytest.approx(b.summary()["samples_per_second"], rel=0.01)
     models = [load_file(one.run / "final" / "model.safetensors") for one in (b, c)]
     assert all(models[0][name].equal(models[1][name]) for name in models[0])
     assert "grad_accum_steps: 4" in (c.run / "config.resolved.yaml").read_text()
