@@ -15,6 +15,7 @@ from gosgd.configs.errors import UserError
 from gosgd.launch.errors import DONE
 from gosgd.launch.output import figure_format, fill_template, load_pyplot, number, write_here
 from gosgd.launch.report.run_reader import Line, RunData, differences, read_all
+from gosgd.trainers.data.summary_line import counted
 
 _COLUMNS = (
     ("workers", "workers", "d"),
@@ -68,10 +69,10 @@ def render(runs: Sequence[RunData], pictures: Iterable[tuple[str, bytes]]) -> st
 
 
 def _summary(run: RunData) -> str:
-    workers = run.environment.get("workers", len(run.workers))
+    workers = counted(run.environment.get("workers", len(run.workers)), "worker")
     if "script.path" in run.config:
-        return f"{run.method} with {workers} workers, script {run.config['script.path']}"
-    return f"{run.method} with {workers} workers, {run.config.get('model.name')} on {run.config.get('data.name')}"
+        return f"{run.method} with {workers}, script {run.config['script.path']}"
+    return f"{run.method} with {workers}, {run.config.get('model.name')} on {run.config.get('data.name')}"
 
 
 def _results(runs: Sequence[RunData]) -> list[list[str]]:
