@@ -111,6 +111,11 @@ class Job:
         """Ranks of the workers that started on this host."""
         return range(self.workers) if self.hosts is None else self.hosts.local_ranks
 
+    @property
+    def elastic(self) -> bool:
+        """Whether hosts may join and leave the job. Each of them has a run directory of its own then."""
+        return self.hosts is not None and self.hosts.elastic
+
     def started_at(self) -> float:
         """Time when the first worker of the job began to train, in seconds since 1970; now, if this is the first."""
         return self.directory.record_beginning(time.time())

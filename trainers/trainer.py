@@ -195,8 +195,7 @@ class Worker:
         (self._first_step,) = self._shard.agree(exchange.steps)
         exchange.continue_at(self._first_step)
         self._coordination.started(resumed=self._resume and self._first_step > 0)
-        has_own_directory = self.job.hosts is not None and self.job.hosts.elastic
-        if (self.job.local_rank if has_own_directory else self.job.rank) == 0 and self._shard.index == 0:
+        if (self.job.local_rank if self.job.elastic else self.job.rank) == 0 and self._shard.index == 0:
             devices = describe_devices(self.run, self.job, exchange.memory_in_use)
             samples = self.local.batches.batch_size * self.run.train.grad_accum_steps
             self.directory.add_to_environment(**devices, samples_per_step=samples, steps=self.local.steps)

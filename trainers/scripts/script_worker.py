@@ -205,7 +205,7 @@ class ScriptWorker(Listener):
             saved = self._save(exchange)
         exchange.listener = Listener()
         exchange.release(exchange.holds_consensus)
-        if has_weights and exchange.job.hosts is not None and self._host_ends_without_consensus():
+        if has_weights and exchange.job.elastic and self._host_ends_without_consensus():
             saved = self._save(exchange)  # the run can be resumed from this host, if the others are lost
         sys.exit(0 if saved else 1)
 
