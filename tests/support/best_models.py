@@ -7,22 +7,11 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 from safetensors.torch import load_file
-from torch import nn
+from support.line_model import Line
 from transformers import Trainer, TrainingArguments
 from transformers.trainer_pt_utils import LengthGroupedSampler
 
 from gosgd.trainers.integrations.transformers import GossipCallback
-
-
-class Line(nn.Module):
-    def __init__(self):
-        super().__init__()
-        self.layer = nn.Linear(4, 2)
-
-    def forward(self, x, labels):
-        logits = self.layer(x)
-        return {"loss": nn.functional.cross_entropy(logits, labels), "logits": logits}
-
 
 generator = torch.Generator().manual_seed(0)
 samples = [{"x": torch.randn(4, generator=generator), "labels": at % 2} for at in range(120)]

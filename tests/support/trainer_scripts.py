@@ -12,7 +12,7 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
-from torch import nn
+from support.line_model import Line
 from torch.utils.data import DataLoader, IterableDataset
 
 RANK = int(os.environ["RANK"])
@@ -21,16 +21,6 @@ EPOCH = 20  # steps of the job
 x = torch.randn(2 * 4 * EPOCH, 4, generator=torch.Generator().manual_seed(0))
 samples = [{"x": row, "labels": int(row.sum() > 0)} for row in x]
 found = {}
-
-
-class Line(nn.Module):
-    def __init__(self):
-        super().__init__()
-        self.layer = nn.Linear(4, 2)
-
-    def forward(self, x, labels):
-        logits = self.layer(x)
-        return {"loss": nn.functional.cross_entropy(logits, labels), "logits": logits}
 
 
 def record_evaluation(step):

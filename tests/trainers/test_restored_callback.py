@@ -2,18 +2,9 @@
 
 import pytest
 import torch
-from torch import nn
+from support.line_model import Line
 
-SAMPLES = [{"x": torch.ones(2), "labels": 0}] * 8
-
-
-class Line(nn.Module):
-    def __init__(self):
-        super().__init__()
-        self.layer = nn.Linear(2, 2)
-
-    def forward(self, x, labels):
-        return {"loss": nn.functional.cross_entropy(self.layer(x), labels)}
+SAMPLES = [{"x": torch.ones(4), "labels": 0}] * 8
 
 
 def train(steps, resume, **options):
