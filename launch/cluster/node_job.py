@@ -133,6 +133,16 @@ class NodeJob(ABC):
         return [*arguments, f"--rdzv-conf=timeout={JOIN_S}", *endpoint]
 
 
+def check_count(count: int, what: str) -> None:
+    """Check a number of nodes, or of workers on a node.
+
+    Raises:
+        UserError: it is below 1.
+    """
+    if count < 1:
+        raise UserError(f"got {count} {what}, expected 1 or more")
+
+
 def create_directory(directory: RunDirectory, setting: str) -> None:
     """Create a run directory and its folder for logs. `setting` is the key or option that names it.
 

@@ -9,7 +9,7 @@ from gosgd.configs import dump
 from gosgd.configs.errors import UserError
 from gosgd.gossip.supervision import GossipSupervision, Supervision
 from gosgd.launch.cluster.control_characters import refuse_control_characters
-from gosgd.launch.cluster.node_job import NodeJob, create_directory
+from gosgd.launch.cluster.node_job import NodeJob, check_count, create_directory
 from gosgd.launch.errors import say
 from gosgd.launch.job.job_spec import Limits
 from gosgd.launch.script.plan import OPTIONS, limits_of, stored_plan
@@ -116,10 +116,8 @@ def check_script_job(
     Raises:
         UserError: a number is out of range, or a word contains a control character.
     """
-    if nodes < 1:
-        raise UserError(f"got {nodes} nodes, expected 1 or more")
-    if workers_per_node < 1:
-        raise UserError(f"got {workers_per_node} workers on a node, expected 1 or more")
+    check_count(nodes, "nodes")
+    check_count(workers_per_node, "workers on a node")
     refuse_control_characters("script", script.path)
     for argument in script.arguments:
         refuse_control_characters("argument of the script", argument)

@@ -11,7 +11,7 @@ from gosgd.gossip.methods import Exchange
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.supervision import Supervision
 from gosgd.launch.cluster.control_characters import refuse_control_characters
-from gosgd.launch.cluster.node_job import NodeJob, create_directory
+from gosgd.launch.cluster.node_job import NodeJob, check_count, create_directory
 from gosgd.launch.errors import say
 from gosgd.launch.job.job_spec import Limits
 from gosgd.launch.load_config import exchange_options, read, run_folder
@@ -120,8 +120,7 @@ def check_job(
     Raises:
         UserError: the configuration is invalid, or does not allow this number of workers.
     """
-    if nodes < 1:
-        raise UserError(f"got {nodes} nodes, expected 1 or more")
+    check_count(nodes, "nodes")
     run = read(config, overrides, resume=resume).config
     if gpus is not None:
         workers_per_node, rest = divmod(gpus, run.train.shard)
@@ -129,8 +128,7 @@ def check_job(
             raise UserError(f"got {gpus} GPUs on a node, expected a multiple of train.shard = {run.train.shard}")
     elif workers_per_node is None:
         workers_per_node = run.run.workers
-    if workers_per_node < 1:
-        raise UserError(f"got {workers_per_node} workers on a node, expected 1 or more")
+    check_count(workers_per_node, "workers on a node")
     loaded = read(config, overrides, nodes * workers_per_node, resume)
     method, exchange = exchange_options(loaded)
     return ClusterJob(loaded, method, exchange, nodes, workers_per_node, gpus is not None)

@@ -18,6 +18,12 @@ def describe_exit(code: int) -> str:
     return f"was killed by {signal.Signals(-code).name}" if code < 0 else f"failed with exit code {code}"
 
 
+def describe_ranks(ranks: Sequence[int]) -> str:
+    """Name workers in a message."""
+    noun = "workers" if len(ranks) > 1 else "worker"
+    return f"{noun} {', '.join(map(str, ranks))}"
+
+
 def report_interrupted_start(interrupted: int) -> int:
     """Report a signal that was received before the job was created. Returns the exit code."""
     say("interrupted before any worker was started")
@@ -45,8 +51,7 @@ def report_end(plan: JobSpec, step: int, others: Sequence[int], interrupted: int
     """
     directory = plan.directory
     summary = directory.read_summary()
-    noun = "workers" if len(others) > 1 else "worker"
-    remaining = f"{noun} {', '.join(map(str, others))} of another launcher"
+    remaining = f"{describe_ranks(others)} of another launcher"
     if interrupted:
         after = f"the job continues with {remaining}" if others else "continue with --resume auto"
         say(f"interrupted after step {step}; {after} (run directory {directory.path})")

@@ -121,7 +121,7 @@ class JobAddress:
         deadline = time.monotonic() + patience_s
         while (job := self.client.use(self._read_job)) is None:
             if time.monotonic() > deadline:
-                raise NoJobError(f"got {self.client.address}, at which no job has begun; start one with --listen")
+                raise self._not_begun()
             time.sleep(_POLL_S)
         challenge = secrets.token_hex(8)
         deadline = time.monotonic() + _ANSWER_S
@@ -144,7 +144,7 @@ class JobAddress:
             job = self._read_job(store)
             records = self._records(store, job)
             if job is None or (stored := records.get(ROSTER)) is None:
-                raise NoJobError(f"got {self.client.address}, at which no job has begun; start one with --listen")
+                raise self._not_begun()
             roster = Roster.model_validate(stored)
             statuses = {host: records.get(status_record(host)) for host in roster.hosts}
             return job, roster, {host: HostStatus.model_validate(one) for host, one in statuses.items() if one}
@@ -189,6 +189,9 @@ class JobAddress:
         if any(status["ending"] for status in answering):
             raise UserError(f"got {self.client.address}, whose job has made all its steps and is ending")
         return bool(answering)
+
+    def _not_begun(self) -> NoJobError:
+        return NoJobError(f"got {self.client.address}, at which no job has begun; start one with --listen")
 
     def _ended(self, what: str) -> NoJobError:
         return NoJobError(

@@ -15,10 +15,11 @@ from gosgd.gossip.membership.signed_records import SECRET, secret_file
 from gosgd.gossip.transports.remote.nixl import check_installed
 from gosgd.gossip.transports.rendezvous import interface
 from gosgd.launch.errors import DONE, say
+from gosgd.launch.job.exit_message import describe_ranks
 from gosgd.launch.job.hosts.address import Address
 from gosgd.launch.job.hosts.host_membership import HostMembership, RanksLostError
 from gosgd.launch.job.hosts.job_record import JobAddress, JobRecord, NoJobError, key_for, own_versions
-from gosgd.launch.job.hosts.relay import Relay, describe_ranks
+from gosgd.launch.job.hosts.relay import Relay
 from gosgd.launch.job.hosts.roster import Roster
 from gosgd.launch.job.hosts.tcp_store import AddressTakenError, StoreClient, StoreLostError, serve
 from gosgd.launch.job.job_membership import JobMembership, Placement

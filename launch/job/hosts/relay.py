@@ -22,6 +22,7 @@ from gosgd.gossip.membership.job_history import JobHistory
 from gosgd.gossip.membership.job_view import JobView
 from gosgd.gossip.membership.members import JobMembers
 from gosgd.gossip.transports.relayed_store import RelayedStore
+from gosgd.launch.job.exit_message import describe_ranks
 from gosgd.launch.job.hosts.host_status import HostStatus, WorkerWatch
 from gosgd.launch.job.hosts.roster import Roster
 from gosgd.launch.job.hosts.sealed_records import SealedRecords
@@ -45,12 +46,6 @@ def status_record(host: str) -> str:
 
 def _relayed_record(host: str) -> str:
     return f"records/{host}"
-
-
-def describe_ranks(ranks: Sequence[int]) -> str:
-    """Name workers in a message."""
-    noun = "workers" if len(ranks) > 1 else "worker"
-    return f"{noun} {', '.join(map(str, ranks))}"
 
 
 @dataclass
