@@ -11,8 +11,8 @@ from gosgd.gossip.supervision import GossipSupervision, Supervision
 from gosgd.launch.cluster.control_characters import refuse_control_characters
 from gosgd.launch.cluster.node_job import NodeJob, check_count, create_directory
 from gosgd.launch.errors import say
-from gosgd.launch.job.job_spec import Limits
-from gosgd.launch.script.plan import OPTIONS, limits_of, stored_plan
+from gosgd.launch.job.job_spec import Limits, limits_of
+from gosgd.launch.script.plan import OPTIONS, stored_plan
 from gosgd.trainers.run_directory import RunDirectory
 from gosgd.trainers.scripts.config import Script, ScriptOptions, ScriptRun
 

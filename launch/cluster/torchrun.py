@@ -13,7 +13,7 @@ from gosgd.gossip.supervision import Supervision
 from gosgd.launch.cluster.control_characters import refuse_control_characters
 from gosgd.launch.cluster.node_job import NodeJob, check_count, create_directory
 from gosgd.launch.errors import say
-from gosgd.launch.job.job_spec import Limits
+from gosgd.launch.job.job_spec import Limits, limits_of
 from gosgd.launch.load_config import exchange_options, read, run_folder
 from gosgd.trainers.config import Run
 from gosgd.trainers.run_directory import RunDirectory
@@ -70,8 +70,7 @@ class ClusterJob(NodeJob):
     @property
     def limits(self) -> Limits:
         """The limits for the processes."""
-        options = self.run.run
-        return Limits(options.max_workers, options.restarts, options.grace_s, self.run.train.threads)
+        return limits_of(self.run.run, self.run.train.threads)
 
     @property
     def folder(self) -> str:

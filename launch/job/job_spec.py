@@ -49,6 +49,22 @@ class Limits(NamedTuple):
     threads: int
 
 
+class _RunOptions(Protocol):
+    """The section `run` of a YAML job or of a script."""
+
+    @property
+    def max_workers(self) -> int: ...
+    @property
+    def restarts(self) -> int: ...
+    @property
+    def grace_s(self) -> float: ...
+
+
+def limits_of(options: _RunOptions, threads: int) -> Limits:
+    """Return the limits that the options of a run set."""
+    return Limits(options.max_workers, options.restarts, options.grace_s, threads)
+
+
 class JobSpec(Protocol):
     """A job that a supervisor can run."""
 

@@ -24,7 +24,7 @@ from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.supervision import Supervision
 from gosgd.launch.argument_parser import NOT_RESUMED
 from gosgd.launch.errors import say
-from gosgd.launch.job.job_spec import Command, Fallback, Limits
+from gosgd.launch.job.job_spec import Command, Fallback, Limits, limits_of
 from gosgd.launch.job.memory_check import (
     check_gpu_memory,
     check_memory,
@@ -105,8 +105,7 @@ class Plan:
     @property
     def limits(self) -> Limits:
         """The limits for the processes."""
-        options = self.run.run
-        return Limits(options.max_workers, options.restarts, options.grace_s, self.run.train.threads)
+        return limits_of(self.run.run, self.run.train.threads)
 
     def setting(self, name: str) -> str:
         """Return the YAML key of a limit."""

@@ -18,7 +18,7 @@ from gosgd.configs.errors import UserError
 from gosgd.configs.usable_processors import usable_processors
 from gosgd.gossip.supervision import GossipSupervision, Supervision
 from gosgd.launch.argument_parser import NOT_RESUMED
-from gosgd.launch.job.job_spec import Command, Fallback, Limits
+from gosgd.launch.job.job_spec import Command, Fallback, Limits, limits_of
 from gosgd.trainers.run_directory import RunDirectory
 from gosgd.trainers.scripts.config import Script, ScriptOptions, ScriptRun
 
@@ -104,11 +104,6 @@ class ScriptPlan:
     def resumed(self) -> Self:
         """Return this plan. Workers continue from the checkpoint whenever the run directory has one."""
         return self
-
-
-def limits_of(options: ScriptOptions, threads: int) -> Limits:
-    """Return the limits for the processes of a script."""
-    return Limits(options.max_workers, options.restarts, options.grace_s, threads)
 
 
 def plan_script(script: Script, folder: str | None, resume: str, **options: float) -> ScriptPlan:
