@@ -375,6 +375,17 @@ def read_object(path: Path) -> dict[str, Any]:
     return found if isinstance(found, dict) else {}
 
 
+def timed_objects(text: str) -> Iterator[dict[str, Any]]:
+    """Yield the objects with a time among JSON lines, such as metrics. Damaged or incomplete lines are skipped."""
+    for line in text.splitlines():
+        try:
+            found = json.loads(line)
+        except ValueError:
+            continue
+        if isinstance(found, dict) and isinstance(found.get("time"), int | float):
+            yield found
+
+
 def environment() -> dict[str, Any]:
     """Command line, machine and package versions, for reproducing a run."""
     return {

@@ -5,7 +5,6 @@ The run may still be in progress: incomplete lines and missing files are skipped
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,7 +14,7 @@ import yaml
 
 from gosgd.configs.errors import UserError
 from gosgd.configs.loader import flatten
-from gosgd.trainers.run_directory import RunDirectory, task_figures
+from gosgd.trainers.run_directory import RunDirectory, task_figures, timed_objects
 
 Line = dict[str, Any]
 _FAULTS = ("failure", "restart", "restart_all", "leave")
@@ -141,15 +140,8 @@ def _start(first: Line, config: dict[str, Any], samples_per_step: int) -> float:
 
 def read_lines(path: Path) -> list[Line]:
     """The objects with a time in a file of JSON lines, sorted by time; damaged lines are skipped."""
-    found = []
-    for line in path.read_text(errors="replace").splitlines() if path.is_file() else []:
-        try:
-            one = json.loads(line)
-        except ValueError:
-            continue
-        if isinstance(one, dict) and isinstance(one.get("time"), int | float):
-            found.append(one)
-    return sorted(found, key=lambda one: one["time"])
+    text = path.read_text(errors="replace") if path.is_file() else ""
+    return sorted(timed_objects(text), key=lambda one: one["time"])
 
 
 def differences(runs: Sequence[RunData]) -> dict[str, list[Any]]:

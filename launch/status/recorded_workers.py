@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
-import json
 import os
 import time
 from datetime import datetime
@@ -11,7 +9,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from gosgd.launch.status.job_status import Worker
-from gosgd.trainers.run_directory import RunDirectory
+from gosgd.trainers.run_directory import RunDirectory, timed_objects
 
 _TAIL_BYTES = 1 << 16
 _LINES_MISSED = 3
@@ -85,11 +83,7 @@ def _last_lines(path: Path, since: float) -> list[dict[str, Any]]:
     try:
         with path.open("rb") as file:
             file.seek(max(0, file.seek(0, os.SEEK_END) - _TAIL_BYTES))
-            texts = file.read().splitlines()
+            tail = file.read().decode(errors="replace")
     except FileNotFoundError:
         return []
-    lines = []
-    for text in texts:
-        with contextlib.suppress(ValueError):  # the first and the last line may be incomplete
-            lines.append(json.loads(text))
-    return [line for line in lines if isinstance(line, dict) and line.get("time", -1) >= since]
+    return [line for line in timed_objects(tail) if line["time"] >= since]
