@@ -123,11 +123,9 @@ class FlatParameters:
             frozen = []
         _check_alike(parameters)
         dtype = functools.reduce(torch.promote_types, (one.tensor.dtype for one in parameters))
-        first = (
-            parameters[0].tensor
-            if parameters[0].tensor.dtype == dtype
-            else parameters[0].tensor.new_empty(0, dtype=dtype)
-        )
+        first = parameters[0].tensor  # stands for the device and the dtype of the vector
+        if first.dtype != dtype:
+            first = first.new_empty(0, dtype=dtype)
         buffers = [found for found in _tensors(model, "_buffers") if _alike(found, first) and _finite(found.tensor)]
         found = parameters + buffers  # distances exclude buffers, whose scale (running variances) can be much larger
         align = _ALIGNMENT // first.element_size()

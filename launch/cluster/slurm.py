@@ -72,11 +72,10 @@ def run(given: argparse.Namespace) -> int:
     if elastic is not None:
         scripts[JOIN_SCRIPT] = fill(Path(__file__).with_name("slurm_join.sh"))
         explain_length(job)
-    for name, text in (
-        (CONFIGURATION, configuration),
-        *scripts.items(),
-        *([] if directory.secret.exists() else [(directory.secret.name, secrets.token_hex(32) + "\n")]),
-    ):
+    files = {CONFIGURATION: configuration, **scripts}
+    if not directory.secret.exists():
+        files[directory.secret.name] = secrets.token_hex(32) + "\n"
+    for name, text in files.items():
         write_atomically(path / name, lambda draft, text=text: draft.write_text(text))  # type: ignore[misc]
     for name in scripts:
         (path / name).chmod(0o700)

@@ -25,7 +25,9 @@ class GrowingLog:
                 text = file.read()
         except OSError:
             return []
-        self._position += max(text.rfind(b"\n"), text.rfind(b"\r") - 1) + 1  # a bar keeps its carriage return
+        after_last_line = text.rfind(b"\n") + 1
+        # A progress bar is read again from its last carriage return, by which it is recognized when its line ends.
+        self._position += max(after_last_line, text.rfind(b"\r"))
         lines = text.decode(errors="replace").split("\n")[:-1]
         return [line for line in lines if "\r" not in line.rstrip("\r")]
 
