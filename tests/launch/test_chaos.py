@@ -39,7 +39,7 @@ run: {workers: 8, log_every: 10, eval_every: 25, tensorboard: false}
 
 
 @pytest.mark.slow
-def test_fifteen_faults_on_eight_workers(tmp_path, monkeypatch, capsys):
+def test_eight_workers_survive_fifteen_faults_and_keep_their_mass(tmp_path, monkeypatch, capsys):
     """The faults begin while workers start, end while they leave, and also hit restarted workers."""
     monkeypatch.syspath_prepend(str(ROOT))
     (tmp_path / "sleepy.yaml").write_text(SLEEPY)
@@ -99,7 +99,7 @@ def test_the_command_compares_a_run_with_itself_undisturbed(tmp_path, monkeypatc
         (["--partition-every", "5s", "exchange={method: none}"], "--partition-every: got exchange.method none"),
     ],
 )
-def test_mistakes_are_named(options, expected, tmp_path, capsys):
+def test_invalid_options_of_chaos_are_refused(options, expected, tmp_path, capsys):
     arguments = ["chaos", "digits", *options, "--out", str(tmp_path / "out")]
     try:
         code = main(arguments)
@@ -119,7 +119,7 @@ def test_jobs_that_are_too_short_are_not_compared_and_the_home_directory_may_be_
     assert f"--out: got {job}/out, which is not empty" in capsys.readouterr().err
 
 
-def test_a_signal_ends_the_comparison_whatever_it_is_to_a_job(job, capsys):
+def test_sigterm_ends_the_comparison_although_the_job_exits_with_code_0(job, capsys):
     """A job ends with exit code 0 after SIGTERM, but there are no results to compare."""
     (job / "slowly").touch()
     command = ["chaos", "own.yaml", "--steps", "1500", "--kill-every", "5s", "--out", "out"]
@@ -191,7 +191,7 @@ def told(steps, down=(), waits=(), recoveries=(), workers=2) -> JobRecord:
     return JobRecord(workers, 100.0, snapshots, [], list(recoveries), list(down), list(waits), [True], summary)
 
 
-def test_figures_by_hand():
+def test_the_metrics_of_a_comparison_equal_those_computed_by_hand():
     """Two workers with ten steps per second each, for ten seconds; with faults one of them is down for four seconds."""
     undisturbed = told([20 * second for second in range(11)], waits=[(0, 100.0, 101.0, 3.0)])
     steps = [0, 20, 40, 50, 60, 70, 80, 100, 120, 140, 160]

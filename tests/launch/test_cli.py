@@ -24,7 +24,7 @@ def run(*arguments: str, stdout=subprocess.PIPE, **options) -> subprocess.Comple
 
 
 @pytest.mark.parametrize("unbuffered", ["", "1"])  # without a buffer `print` fails, as with a long output
-def test_a_reader_that_has_seen_enough_is_no_failure_but_a_full_disk_is(unbuffered):
+def test_a_closed_output_pipe_is_no_failure_but_a_full_disk_is(unbuffered):
     given = {"env": BUFFERED | {"PYTHONUNBUFFERED": unbuffered}}
     ours, theirs = os.pipe()
     os.close(ours)
@@ -47,7 +47,7 @@ def test_a_full_disk_is_named_and_keeps_no_part_of_a_file(capsys, command):
     assert out.startswith("consensus error") == (command[0] == "consensus")
 
 
-def test_a_job_is_trained_where_a_daemon_has_left_little_to_stand_on(job):
+def test_a_job_trains_with_closed_streams_few_file_descriptors_and_an_ascii_locale(job):
     """Closed standard streams, a low limit of open files, ignored SIGCHLD and an ASCII locale."""
 
     def bare() -> None:
@@ -75,14 +75,14 @@ def test_a_path_whose_bytes_are_no_text_is_printed(job):
 
 
 @pytest.mark.parametrize("arguments", [["recipes", "copy", "digits"], ["replay"], ["train", "small.yaml", "--resume"]])
-def test_a_path_that_cannot_be_is_the_users_mistake(job, capsys, arguments):
+def test_a_path_that_is_too_long_ends_with_code_2(job, capsys, arguments):
     assert main([*arguments, "x" * 300]) == 2
     err = capsys.readouterr().err
     assert err.startswith("gosgd: got x")
     assert err.endswith("which cannot be used (File name too long); expected another path\n")
 
 
-def test_ctrl_c_is_heard_while_modules_are_imported():
+def test_ctrl_c_ends_the_command_while_modules_are_imported():
     """Slow modules are imported after the handler for Ctrl-C is installed."""
     program = """
 import signal, sys

@@ -77,7 +77,7 @@ def test_a_key_has_a_kind_a_default_and_a_meaning():
     assert all(key.meaning for key in found.values())
 
 
-def test_what_a_key_takes_reads_well():
+def test_the_type_and_range_of_a_key_are_described_in_words():
     kinds = {key.name: key.kind for config in (Train, CnnConfig, TableConfig, Shade.Options) for key in keys(config)}
     assert kinds["steps"] == "whole number, at least 1, or null"
     assert kinds["compile"] == "true | false | reduce-overhead"

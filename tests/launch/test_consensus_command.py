@@ -33,7 +33,7 @@ def document(capsys, *arguments):
     return json.loads(capsys.readouterr().out)
 
 
-def test_the_table_says_level_theory_and_messages(here, capsys):
+def test_the_table_shows_the_simulated_and_the_theoretical_error_and_the_messages(here, capsys):
     methods = ["--methods", "gosgd_uniform,persyn"]
     assert main(["consensus", "--dim", "20", "--steps", "200", "--repeats", "10", "--rhos", "0.4", *methods]) == 0
     said = capsys.readouterr().out
@@ -81,7 +81,7 @@ def test_seed_and_variance_scale_and_repeat_the_figures(here, capsys):
     assert larger["runs"][0]["mean"] == pytest.approx(four_times, rel=1e-4)
 
 
-def test_many_steps_are_measured_out_of_step_with_every_period(here, capsys):
+def test_a_long_simulation_is_sampled_at_a_stride_that_divides_no_period(here, capsys):
     found = document(capsys, "--clock", "tick", "--steps", "9000", "--rhos", "0.2", "--repeats", "1")["runs"]
     steps = found[0]["steps"]
     assert len(steps) <= 2000 and steps[-1] == 9000
@@ -105,7 +105,7 @@ def test_one_worker_is_always_in_consensus(here, capsys):
     assert all(run["mean"] == [0.0] * 40 for run in runs)
 
 
-def test_live_processes_hold_the_simulated_level(here, capsys):
+def test_real_processes_have_the_simulated_consensus_error(here, capsys):
     """A file in the working directory does not hide a package of the same name."""
     (here / "launch.py").write_text("raise RuntimeError('theirs')\n")
     before = job_directories()
@@ -225,7 +225,7 @@ BAD = {
 
 
 @pytest.mark.parametrize(("arguments", "says"), BAD.values(), ids=BAD.keys())
-def test_what_is_refused(arguments, says, here, capsys):
+def test_invalid_options_end_with_code_2_and_at_most_two_lines(arguments, says, here, capsys):
     try:
         code = main([*SMALL, *arguments])
     except SystemExit as stopped:  # argparse

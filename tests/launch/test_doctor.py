@@ -16,7 +16,7 @@ from gosgd.launch.doctor import checks, exchange_test, summary
 from gosgd.launch.doctor.checks import Finding
 
 
-def test_a_machine_in_order_exchanges_between_two_processes_and_gives_nothing_away(tmp_path, monkeypatch, capsys):
+def test_a_working_machine_passes_and_the_output_has_no_secret_or_user_name(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("GOSGD_SECRET", "never to be seen")
     monkeypatch.setattr(getpass, "getuser", lambda: "marianne")
@@ -105,7 +105,7 @@ def test_rdma_needs_memory_that_can_be_locked(monkeypatch, up, limit, broken, sa
     assert (found.broken, said in found.value) == (broken, True), found.value
 
 
-def test_what_keeps_a_section_from_being_looked_at_is_found_and_the_others_are_looked_at(monkeypatch):
+def test_an_exception_in_one_check_is_reported_and_the_other_checks_run(monkeypatch):
     def fail() -> bool:
         raise RuntimeError("CUDA error: out of memory\nCompile with TORCH_USE_CUDA_DSA")
 

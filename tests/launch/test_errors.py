@@ -75,7 +75,7 @@ def test_a_file_with_options_that_the_exchange_refuses_is_not_valid(job, capsys)
     assert run(["validate", "small.yaml", "exchange={method: easgd, beta: 1.2}", "run={}"]) == 0, "4 workers can use it"
 
 
-def test_what_is_said_has_two_lines_at_most_and_is_found_again(capsys):
+def test_an_error_message_has_at_most_two_lines_and_is_found_in_a_log(capsys):
     say("one\n\ntwo\nthree")
     text = capsys.readouterr().err
     assert text == "gosgd: one\ntwo three\n"

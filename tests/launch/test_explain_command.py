@@ -106,7 +106,7 @@ def test_every_method_is_explained(job, capsys, roughly, exchange, gap, error):
     assert figures["this"]["grows"] == (exchange == "{method: none}")
 
 
-def test_a_person_reads_a_drawing_and_a_table(job, capsys, roughly):
+def test_the_text_output_shows_the_matrix_and_abbreviates_a_large_one(job, capsys, roughly):
     assert main(["explain", "small.yaml", "--workers", "12"]) == 0
     text = capsys.readouterr().out
     assert "K of a message from worker 1 to worker 2 at equal masses, a = 1/3" in text

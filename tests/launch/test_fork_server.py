@@ -158,7 +158,7 @@ def test_its_exit_code_is_what_it_returns_what_it_fails_with_or_what_kills_it(se
     assert code_of(pid) == -signal.SIGKILL
 
 
-def test_forking_takes_no_interpreter_and_the_next_is_as_the_first(tmp_path, monkeypatch):
+def test_processes_are_forked_without_a_new_interpreter_and_start_in_the_same_state(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(str(tmp_path))
     monkeypatch.setattr(fork_server_module, "_IMPORTS", (*fork_server_module._IMPORTS, "gate"))
     (tmp_path / "craft.py").write_text(CRAFT)
@@ -175,11 +175,11 @@ def test_forking_takes_no_interpreter_and_the_next_is_as_the_first(tmp_path, mon
         assert code_of(server.start(start(tmp_path, "return"))) == 8, "the user's modules are imported again"
 
 
-def test_one_may_be_started_before_the_fork_server_is_ready(server, tmp_path):
+def test_a_process_can_be_started_before_the_fork_server_is_ready(server, tmp_path):
     assert code_of(server.start(start(tmp_path, "return"))) == 7
 
 
-def test_what_its_modules_leave_to_the_end_is_done(server, tmp_path, monkeypatch):
+def test_a_forked_process_runs_its_exit_handlers(server, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     until(lambda: server.ready)
     assert code_of(server.start(start(tmp_path, "tidy"))) == 0
@@ -239,7 +239,7 @@ def count_started(folder, monkeypatch, patience_s: float = 0.0) -> int:
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
-def test_a_fork_server_that_is_killed_or_hangs_is_done_without(tmp_path, monkeypatch, number):
+def test_processes_start_without_a_fork_server_that_is_killed_or_hangs(tmp_path, monkeypatch, number):
     monkeypatch.syspath_prepend(str(tmp_path))
     monkeypatch.setattr("gosgd.launch.job.fork_server._ANSWER_S", 0.5)
     (tmp_path / "craft.py").write_text(CRAFT)
@@ -252,7 +252,7 @@ def test_a_fork_server_that_is_killed_or_hangs_is_done_without(tmp_path, monkeyp
         assert server.pid is None
 
 
-def test_nobody_in_a_job_misses_a_fork_server_that_is_killed(job):
+def test_a_job_continues_when_its_fork_server_is_killed(job):
     (job / "slowly").touch()
     with started(job, "train", "own.yaml", "train.steps=3000", f"run.dir={job}/run") as process:
         until(lambda: steps_made(0) > 20 and steps_made(1) > 20)

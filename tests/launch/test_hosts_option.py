@@ -126,7 +126,7 @@ def test_hosts_are_read_with_and_without_a_port():
         (["--run"], "got --run without --hosts"),
     ],
 )
-def test_what_cannot_be_is_refused_in_one_line(job, capsys, arguments, said):
+def test_invalid_options_are_refused_in_one_line(job, capsys, arguments, said):
     assert main(["train", "small.yaml", *arguments]) == 2
     captured = capsys.readouterr()
     assert re.search(said, captured.err), captured.err

@@ -104,7 +104,7 @@ def refused(capsys, *arguments: str) -> str:
     return capsys.readouterr().err
 
 
-def test_what_cannot_be_joined_is_refused_in_a_line(job, capsys, announced):
+def test_an_invalid_join_is_refused_in_one_line(job, capsys, announced):
     said = refused(capsys, "--join", "nowhere")
     assert said == "gosgd: --join: got nowhere, expected the run directory of a job that is running\n"
     assert "expected --join RUN_DIR alone" in refused(capsys, "own.yaml", "--join", "run")

@@ -101,7 +101,7 @@ def pods(manifests):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_the_manifests_are_whole_and_fit_together(job, capsys, kind):
+def test_all_manifests_of_a_kind_are_written_with_the_same_name_and_namespace(job, capsys, kind):
     found = write(job, "small.yaml", "--kind", kind, "--namespace", "lab", "--storage-claim", "shared")
     out = "runs/small/kubernetes.yaml\nkubectl apply -f runs/small/kubernetes.yaml\n"
     assert capsys.readouterr().out == out
@@ -238,7 +238,7 @@ def test_shared_memory_is_sized_from_the_model_with_room_to_spare(job):
         (["--kind", "job"], "--kind: got 'job', expected one of"),
     ],
 )
-def test_what_cannot_be_is_refused_in_one_line_and_nothing_is_written(job, capsys, options, said):
+def test_invalid_options_are_refused_in_one_line_and_nothing_is_written(job, capsys, options, said):
     before = sorted(job.rglob("*"))
     fill = [("--nodes", "2"), ("--image", "lab/train:1")]
     more = [word for pair in fill if pair[0] not in options for word in pair]
@@ -253,7 +253,7 @@ def test_what_cannot_be_is_refused_in_one_line_and_nothing_is_written(job, capsy
     assert sorted(path for path in job.rglob("*") if "__pycache__" not in path.parts) == before
 
 
-def test_names_become_such_as_kubernetes_takes():
+def test_names_are_converted_to_valid_kubernetes_names():
     assert name_of("My_run.v2") == "my-run-v2"
     assert name_of("2fast") == "job-2fast"
     assert name_of("...") == "job"

@@ -339,7 +339,7 @@ def test_a_job_that_waits_in_the_queue_keeps_its_configuration(slurm, capsys):
         (["--gpus-per-node", "2"], "not allowed with argument --workers-per-node"),
     ],
 )
-def test_what_cannot_be_is_refused_in_one_line_and_nothing_is_written(slurm, capsys, options, said):
+def test_invalid_options_are_refused_in_one_line_and_nothing_is_written(slurm, capsys, options, said):
     before = sorted(slurm.rglob("*"))
     nodes = [] if "--nodes" in options else ["--nodes", "1"]
     try:

@@ -76,7 +76,7 @@ class Breaks(nn.Linear):
         ("a driver that is too old for torch", 4, [H200], OLD_DRIVER, "shared memory"),
     ],
 )
-def test_machines_are_used_as_documented(monkeypatch, machine, workers, gpus, error, memory):
+def test_workers_and_messages_are_placed_on_the_documented_devices(monkeypatch, machine, workers, gpus, error, memory):
     with monkeypatch.context() as patch:
         simulate(patch, gpus, error)
         run = load("digits", [], Run).config

@@ -83,7 +83,7 @@ def test_no_worker_or_server_outlives_a_supervisor_that_is_killed(job, exchange)
     assert all(list((job / "run" / "checkpoints" / f"worker-{rank}").glob("step-*.safetensors")) for rank in range(2))
 
 
-def test_a_stuck_worker_has_as_long_as_any_when_its_supervisor_is_killed(job):
+def test_a_stuck_worker_ends_after_the_grace_period_when_its_supervisor_is_killed(job):
     (job / "slowly").touch()
     with started(job, "train", "own.yaml", "run.grace_s=1", run_dir(job)) as process:
         until(lambda: steps_made(0) > 5 and steps_made(1) > 5)

@@ -81,7 +81,7 @@ end_process(3)
 """
 
 
-def test_a_worker_leaves_with_everything_done_and_its_interpreter_not_taken_down():
+def test_a_worker_joins_its_threads_and_runs_exit_handlers_but_skips_finalization():
     done = subprocess.run([sys.executable, "-c", LEAVES], stdout=subprocess.PIPE, text=True, check=False)
     assert (done.returncode, done.stdout.splitlines()) == (3, ["a thread's work", "at the end"])
 

@@ -26,7 +26,7 @@ def built(name, **options):
     return build(CONFIG.validate_python({"name": f"support.custom_data:{name}", **options}))
 
 
-def test_a_dataset_is_split_once_and_for_all():
+def test_a_single_dataset_is_split_into_disjoint_training_and_test_sets():
     data = built("squares", batch_size=4)
     assert (data.shape, data.classes, *sizes(data)) == ((2,), 4, 36, 4)
     train, test = (whole(half)[0][:, 0].tolist() for half in (data.train_eval_batches(), data.test_batches()))
@@ -44,7 +44,7 @@ def test_a_class_gets_the_options_that_are_not_ours():
     assert (data.classes, sizes(data)[0], data.batch_size) == (5, 18, 3)
 
 
-def test_a_pair_of_datasets_with_known_labels():
+def test_a_pair_of_datasets_with_labels_gives_the_classes_and_a_balanced_subset():
     data = built("pair", batch_size=4, train_samples=10)
     assert (data.shape, data.classes, *sizes(data)) == ((1,), 5, 10, 10)
     assert torch.bincount(whole(data.train_eval_batches())[1]).tolist() == [2] * 5

@@ -60,7 +60,7 @@ def test_mnist_is_read_from_every_usual_place(tmp_path, folder, zipped):
     assert classes(data) == [0, 1, 2, 3]
 
 
-def test_fashion_mnist_lies_beside_mnist(tmp_path):
+def test_mnist_and_fashion_mnist_are_read_from_the_same_root(tmp_path):
     write(tmp_path / "MNIST" / "raw", mnist_files(train=6))
     write(tmp_path / "FashionMNIST" / "raw", mnist_files(train=8), zipped=True)
     assert sizes(built(name="mnist", root=str(tmp_path)))[0] == 6
@@ -228,7 +228,7 @@ def svhn_files(folder, **train):
     return images
 
 
-def test_svhn_calls_ten_zero(tmp_path):
+def test_the_label_10_of_svhn_becomes_class_0(tmp_path):
     images = svhn_files(tmp_path)
     data = built(name="svhn", root=str(tmp_path), normalize=False)
     assert classes(data) == [1, 9, 0, 3]

@@ -18,7 +18,7 @@ def folder(root, counts, size=(6, 6), start=0):
 
 
 @pytest.mark.parametrize("in_memory", [True, False])
-def test_a_folder_of_images_with_its_own_test_half(tmp_path, in_memory):
+def test_the_train_and_test_folders_of_images_share_their_classes(tmp_path, in_memory):
     folder(tmp_path / "train", {"cat": 3, "dog": 2}, size=(12, 6))
     folder(tmp_path / "test", {"dog": 2}, start=100)
     data = built(name="image_folder", root=str(tmp_path), size=4, batch_size=2, normalize=False, in_memory=in_memory)
