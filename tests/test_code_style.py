@@ -1,4 +1,4 @@
-"""The house rules as tests: style, types."""
+"""The code passes the linters and the type checker, and the package installs correctly."""
 
 import os
 import shutil
@@ -21,7 +21,7 @@ ROOT = Path(__file__).parent.parent
     ],
     ids=["ruff", "ruff-format", "mypy", "import-linter"],
 )
-def test_the_house_is_in_order(command: list[str]) -> None:
+def test_linters_and_the_type_checker_report_nothing(command: list[str]) -> None:
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
 

@@ -189,7 +189,7 @@ def run(words):
     raise AssertionError(f"no way to run {shlex.join(words)}: add it to NOT_HERE with the reason, or here")
 
 
-def test_a_reason_is_given_for_commands_that_there_are():
+def test_every_pattern_of_skipped_commands_matches_a_command():
     for pattern in NOT_HERE:
         assert any(re.match(pattern, line) for line in EVERY), f"{pattern}: no such command any more"
 
@@ -198,7 +198,7 @@ class Understood(Exception):  # noqa: N818 (nothing is wrong)
     """In place of what a benchmark would do after it has read its options."""
 
 
-def test_commands_of_benchmarks_have_options_that_there_are(monkeypatch):
+def test_commands_of_benchmarks_use_existing_options(monkeypatch):
     def parse_args(parser, arguments):
         _, unknown = parser.parse_known_args(arguments)
         raise Understood(unknown)
@@ -227,7 +227,7 @@ def test_commands_of_benchmarks_have_options_that_there_are(monkeypatch):
         assert subprocess.run(["bash", "-n", script], cwd=ROOT).returncode == 0, script
 
 
-def test_commands_in_sentences_have_options_that_there_are():
+def test_commands_in_sentences_use_existing_options():
     parsers = next(action for action in command_line.parser()._actions if action.dest == "command").choices
     found = 0
     for page in PAGES:
@@ -251,7 +251,7 @@ def anchors(page):
     }
 
 
-def test_links_lead_somewhere():
+def test_links_point_to_existing_files_and_headings():
     for page in [*PAGES, *RESULTS]:
         for target in re.findall(r"\]\(([^)\s]+)\)", prose(page)):
             if re.match(r"\w+:", target):

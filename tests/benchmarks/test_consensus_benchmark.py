@@ -8,7 +8,7 @@ from benchmarks.accuracy import consensus
 
 
 @pytest.mark.slow
-def test_levels_costs_and_a_crowd(tmp_path, capsys):
+def test_the_benchmark_reports_consensus_errors_costs_and_a_run_with_many_workers(tmp_path, capsys):
     arguments = ["--quick", "--repeats", "10", "--json", str(tmp_path / "out.json"), "--plot", str(tmp_path / "f.png")]
     consensus.main(arguments)
     document = json.loads((tmp_path / "out.json").read_text())

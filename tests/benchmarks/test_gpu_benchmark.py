@@ -12,7 +12,7 @@ ROOT = Path(__file__).parent.parent.parent
 
 
 @pytest.mark.slow
-def test_every_part_measures_what_its_bars_speak_of(tmp_path, capsys):
+def test_every_part_reports_the_metrics_that_its_targets_name(tmp_path, capsys):
     given = [
         "--device",
         "cpu",

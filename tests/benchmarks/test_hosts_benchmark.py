@@ -68,6 +68,6 @@ def test_the_largest_rho_loads_the_link_as_much_as_is_allowed():
     assert most_rho(1e3, 0.02, NET, RATES) == 1
 
 
-def test_the_slowest_of_many_is_later():
+def test_the_delay_of_the_slowest_worker_grows_with_their_number():
     assert 0 < slowest(2) < slowest(1_000) < slowest(1_000_000) < 0.05 * 5
     assert slowest(1_000, 4) == pytest.approx(2 * slowest(1_000))

@@ -102,7 +102,7 @@ def test_a_library_without_an_environment_is_skipped_with_the_reason(tmp_path):
 
 
 @pytest.mark.slow
-def test_survivors_go_on_or_do_not_and_nothing_is_left_behind(tmp_path, capsys, monkeypatch):
+def test_the_benchmark_reports_which_engines_survive_a_kill_and_leaves_nothing(tmp_path, capsys, monkeypatch):
     (shared := tmp_path / "shared").mkdir()
     monkeypatch.setenv("GOSGD_SHM_DIR", str(shared))
     tiny = ["--models", "200k", "--rounds", "1", "--steps", "24", "--patience", "5", "--scenarios", "killed"]
@@ -133,7 +133,7 @@ def test_engines_take_turns_with_a_plain_loop_and_a_slowed_worker_takes_its_time
     assert np.diff(job_result.steps[1][:, 0]).min() >= slept
 
 
-def test_an_engine_that_cannot_be_imported_is_told_of():
+def test_an_engine_that_cannot_be_imported_is_reported():
     task = peers.task(engine_table.BY_NAME["none"], result_tables.PLAIN, "200k", 10)
     images = synthetic_files.images(20, 10, 28, 3, seed=0)
     with job_processes.ForkServer(Path(sys.executable), "unknown") as fork_server:

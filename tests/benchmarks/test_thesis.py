@@ -201,7 +201,7 @@ def test_a_recipe_without_its_data_is_skipped(tmp_path, capsys, monkeypatch):
     assert "(figure_a_2.md)" in (tmp_path / "smoke" / "README.md").read_text()
 
 
-def test_what_is_not_there_is_said_in_one_line(tmp_path, capsys, monkeypatch):
+def test_an_unknown_recipe_or_missing_results_are_reported_in_one_line(tmp_path, capsys, monkeypatch):
     monkeypatch.setattr(thesis, "RESULTS", tmp_path)
     wrong = {
         ("kept",): "which contains no results; expected a folder with a NAME.json",
@@ -238,7 +238,7 @@ def test_the_kept_results_are_made_again_at_their_scale(tmp_path, capsys, monkey
 
 
 @pytest.mark.parametrize("name", [path.stem for path in sorted(RESULTS.glob("*.json"))])
-def test_a_page_is_what_its_figures_say(name):
+def test_a_page_of_results_matches_its_stored_metrics(name):
     found = json.loads((RESULTS / f"{name}.json").read_text())
     assert (RESULTS / f"{name}.md").read_text() == result_pages.render(name, recipe.read(name), found), (
         "docs/results is made by `python -m benchmarks.papers pages`, not by hand"
@@ -246,11 +246,11 @@ def test_a_page_is_what_its_figures_say(name):
     assert (RESULTS / f"{name}.png").is_file()
 
 
-def test_the_list_of_results_is_whole():
+def test_the_index_lists_all_stored_results():
     assert (RESULTS / "README.md").read_text() == result_pages.index(thesis.kept(RESULTS))
 
 
-def test_a_change_replaces_another_component_and_completes_the_same():
+def test_a_change_replaces_a_section_with_another_name_and_is_merged_otherwise():
     base = {"model": {"name": "cnn", "width": 2.0}, "train": {"epochs": 3, "clip": 1.0}, "seed": 0}
     other = recipe.merged(base, {"model": {"name": "mlp"}, "train": {"steps": 5}})
     assert other == {"model": {"name": "mlp"}, "train": {"steps": 5, "clip": 1.0}, "seed": 0}
@@ -259,7 +259,7 @@ def test_a_change_replaces_another_component_and_completes_the_same():
     assert base["train"] == {"epochs": 3, "clip": 1.0}
 
 
-def test_a_recipe_like_another_has_its_runs_but_not_its_words():
+def test_a_derived_recipe_inherits_the_runs_but_not_the_text():
     one, other = recipe.read("table_5_1"), recipe.read("table_5_2")
     assert other.job["data"]["name"] == "svhn" and other.job["optimizer"] == one.job["optimizer"]
     assert (other.arms, other.scales, other.measure) == (one.arms, one.scales, one.measure)
@@ -396,7 +396,7 @@ def test_the_level_of_the_last_half_is_that_of_whole_periods():
     assert found["PerSyn rho=0.1"]["level"] == pytest.approx(4 * 7 * 4.5, rel=0.02)
 
 
-def test_pretended_images_show_their_class():
+def test_synthetic_images_have_a_bright_mark_and_cover_all_classes():
     x, y = synthetic_files.images(40, 10, 32, 3, 0)
     assert x.shape == (40, 3, 32, 32)
     assert all(image.max() >= 200 or (image >= 100).any() for image in x)

@@ -134,7 +134,7 @@ def test_weights_that_were_moved_away_are_noticed_at_the_next_step(alone, method
         ("nowhere:Method", {}, "cannot import 'nowhere'"),
     ],
 )
-def test_what_is_wrong_is_named_and_nothing_is_left(alone, method, options, complaint):
+def test_an_invalid_argument_is_named_and_leaves_no_job_directory(alone, method, options, complaint):
     with pytest.raises(ValueError, match=complaint):
         gosgd.build(method, make_model("mlp"), **options)
     assert not list(root().glob("*gosgd-*"))

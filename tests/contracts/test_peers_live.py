@@ -22,7 +22,7 @@ def test_adaptive_gossip_keeps_its_rate_and_everybody_hears_of_it(team):
     job.last(job.ask("close"))
 
 
-def test_mail_that_is_unread_is_expected(team):
+def test_a_worker_sees_that_a_peer_has_an_unread_message(team):
     job = team("gosgd", 3, {"rho": 1.0, "peers": "support.peer_choosers:last"})
     job.ask("start")
     sender, other, receiver = job.workers

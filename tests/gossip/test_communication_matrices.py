@@ -186,14 +186,14 @@ def test_methods_without_a_master_leave_row_and_column_0_alone(config, workers):
 
 
 @given(many, st.floats(0.01, 0.2))
-def test_eigenvalues_of_easgd(workers, alpha):
+def test_the_eigenvalues_of_easgd_have_their_closed_form(workers, alpha):
     k = exchange(EASGDConfig(alpha=alpha), workers)
     expected = np.sort([1.0, *[1 - alpha] * (workers - 1), 1 - (workers + 1) * alpha])
     np.testing.assert_allclose(np.sort(np.linalg.eigvalsh(k)), expected, atol=1e-12)
     assert spectral_gap(k) == pytest.approx(1 - max(abs(1 - alpha), abs(1 - (workers + 1) * alpha)))
 
 
-def test_easgd_is_as_printed():
+def test_the_matrix_of_easgd_has_the_published_entries():
     expected = [[0.4, 0.3, 0.3], [0.3, 0.7, 0.0], [0.3, 0.0, 0.7]]
     np.testing.assert_allclose(exchange(EASGDConfig(alpha=0.3), 2), expected)
 
@@ -229,7 +229,7 @@ def test_a_push_of_downpour_adds_the_accumulator_and_clears_it():
     np.testing.assert_allclose(state, [10.25, 10.25, 2.0, 0.5, 0.0])
 
 
-def test_what_worker_1_keeps_does_not_travel_to_it():
+def test_a_mix_counts_no_message_for_vectors_that_worker_1_holds():
     assert Mix(range(4), np.eye(4)).vectors == 0
     assert Mix(range(4), matrix([Average(range(1, 4))], 3)).vectors == 6
     elastic = matrix([Elastic(range(1, 4), 0, 0.1)], 3)
@@ -260,7 +260,7 @@ def test_a_diverging_elastic_rate_is_refused(options, says):
     [GoSGDConfig(rho=1.0), GoSGDConfig(rho=0.0), PerSynConfig(tau=1), PerSynConfig(rho=0.02), EASGDConfig(tau=1)],
     ids=named,
 )
-def test_what_else_could_be_configured_is_something_else_and_named_once(config):
+def test_alternatives_differ_from_the_configuration_and_have_distinct_names(config):
     found = list(alternatives(config, 4))
     assert config not in [other for _, other in found]
     names = [name for name, _ in found]

@@ -346,7 +346,7 @@ def test_that_memory_cannot_be_page_locked_is_said_once(caplog):
     assert len(caplog.records) == 1
 
 
-def test_on_the_cpu_everything_is_over_at_once():
+def test_copies_on_the_cpu_are_complete_when_the_call_returns():
     device, slot, vector = CopyBackend(), torch.zeros(D), torch.ones(D)
     assert device.snapshot(slot, vector, D) is None
     assert slot.tolist() == vector.tolist()

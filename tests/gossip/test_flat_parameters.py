@@ -48,7 +48,7 @@ def test_every_floating_tensor_is_a_view_and_keeps_its_values():
     assert not flat.vector.requires_grad
 
 
-def test_changes_go_both_ways():
+def test_a_change_of_the_vector_reaches_the_model_and_the_reverse():
     model = convolutional()
     flat = FlatParameters(model)
     flat.vector.fill_(0.5)
@@ -231,7 +231,7 @@ def test_broken_aliasing_is_noticed(how):
     ],
     ids=["load_state_dict", "to the same device", "requires_grad", "eval", "zero_grad", "training"],
 )
-def test_what_keeps_the_tensors_is_not_complained_about(harmless):
+def test_operations_that_keep_the_tensors_pass_the_check(harmless):
     model = convolutional()
     flat = FlatParameters(model)
     harmless(model)

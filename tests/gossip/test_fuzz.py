@@ -196,7 +196,7 @@ def test_a_description_of_a_job_is_read_or_refused(job, content):
     ],
     ids=lambda text: text[:40],
 )
-def test_a_job_that_cannot_be_is_refused(job, text):
+def test_an_invalid_description_of_a_job_is_refused(job, text):
     (job.path / "job.json").write_text(text)
     with pytest.raises(ValueError, match="got job directory"):
         JobDirectory.open(job.path)

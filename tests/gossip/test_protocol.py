@@ -64,7 +64,7 @@ def explore(programs, founders, check_end=held_is_what_the_words_say, **options)
     return Explorer(Scenario(programs, founders, **options), check_end).run()
 
 
-def test_two_members_pushing_at_each_other():
+def test_mass_is_conserved_when_two_members_push_to_each_other():
     mine = [meet, push(1), poll, push(1), poll]
     theirs = [meet, push(0), poll, push(0), poll]
     assert explore({A: mine, B: theirs}, 2, crashes=1).states > 1000
@@ -81,12 +81,12 @@ def test_one_slot_is_never_reused_before_it_was_read():
     assert explore({A: mine, B: [meet, poll, poll, poll]}, 2, slots=1).ends > 10
 
 
-def test_three_members_in_a_ring_with_a_death():
+def test_mass_is_accounted_for_when_one_of_three_members_in_a_ring_dies():
     programs = {A: [meet, push(1), poll, remove_dead], B: [meet, push(2), poll], C: [meet, push(0), poll]}
     assert explore(programs, 3, crashes=1).states > 10_000
 
 
-def test_two_senders_and_one_receiver_that_dies():
+def test_mass_is_accounted_for_when_the_receiver_of_two_senders_dies():
     programs = {A: [meet, push(1), remove_dead], B: [meet, poll, poll], C: [meet, push(1), remove_dead]}
     assert explore(programs, 3, crashes=1).ends > 10
 
@@ -108,7 +108,7 @@ def test_two_receivers_read_both_blocks_from_one_copy_of_each():
     assert explore(programs, 3, crashes=0, blocks=2, slots=3).states > 1000
 
 
-def test_members_that_are_out_of_reach_and_back_at_any_moment():
+def test_mass_is_accounted_for_when_members_are_unreachable_for_a_while():
     programs = {A: [meet, push(1), remove_dead, poll, push(1)], B: [meet, poll, push(0), remove_dead]}
     assert explore(programs, 2, crashes=1, cut=True).ends > 10
 
@@ -136,7 +136,7 @@ def test_mail_returns_from_whole_lives_that_went_by_unnoticed():
     assert ("fed",) in report.outcomes
 
 
-def test_a_joiner_fed_by_two_of_whom_anybody_dies():
+def test_mass_is_accounted_for_when_a_joiner_or_one_of_its_two_senders_dies():
     feeder = [meet, feed, remove_dead]
     report = explore({A: feeder, B: feeder, C: join(2)}, 2, crashes=1, born_later=frozenset({C}))
     assert {("fed",), ("hungry",), ()} <= report.outcomes

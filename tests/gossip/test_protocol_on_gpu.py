@@ -39,7 +39,7 @@ def test_one_copy_is_announced_to_both_receivers_when_it_is_over():
     assert explore(programs, 3, crashes=1, mortal=frozenset({C})).states > 500
 
 
-def test_two_members_pushing_at_each_other():
+def test_mass_is_conserved_when_two_members_push_to_each_other():
     mine = [meet, push(1), poll, push(1)]
     theirs = [meet, push(0), poll, poll]
     assert explore({A: mine, B: theirs}, 2, crashes=1).states > 1000
@@ -85,7 +85,7 @@ class SaysTheNewestFirst(CompletionQueue):
 
 
 @pytest.mark.parametrize(("broken", "complaint"), [(SaysAtOnce, "torn"), (SaysTheNewestFirst, "balance")])
-def test_the_explorer_finds_what_is_said_too_early(monkeypatch, broken, complaint):
+def test_the_explorer_detects_announcements_and_acknowledgements_before_the_copy_ends(monkeypatch, broken, complaint):
     monkeypatch.setattr("gosgd.gossip.queue.protocol.CompletionQueue", broken)
     programs = {A: [meet, push(1), poll], B: [meet, poll, push(2, whole=True), poll], C: [meet, poll, push(1)]}
     with pytest.raises(AssertionError, match=complaint):

@@ -221,7 +221,7 @@ def test_a_member_opens_more_files_than_processes_usually_may(directory):
     there.close()
 
 
-def test_where_it_must_not_that_is_said(directory):
+def test_a_hard_limit_of_open_files_that_is_too_low_is_reported(directory):
     there = enter(directory, 1)
     process = in_new_process(Cramped, str(directory.path), 2, 3)
     process.answer()

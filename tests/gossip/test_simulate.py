@@ -174,7 +174,7 @@ def test_mass_accumulates_at_a_slow_worker_with_uniform_peers_only(clock):
 
 
 @given(st.integers(2, 30), st.data())
-def test_others_are_all_but_one(workers, data):
+def test_the_sequence_of_other_workers_equals_the_list_without_one(workers, data):
     one = data.draw(st.integers(0, workers - 1))
     others, expected = Others(workers, one), [worker for worker in range(workers) if worker != one]
     assert list(others) == expected
@@ -239,7 +239,7 @@ def test_the_cost_of_an_event_does_not_depend_on_the_number_of_workers(config, d
     assert memory[1] < memory[0] + 200_000  # mail in flight; a byte a worker would be a million
 
 
-def test_a_million_workers_fit():
+def test_a_million_workers_are_simulated_in_100_mib():
     result = simulate(GoSGDConfig(rho=0.1), Settings(1_000_000, 16, 200, clock="tick"), [200])
     assert result.events == 200 and result.seconds > 0
     assert result.nbytes < 100 * 2**20
@@ -261,6 +261,6 @@ def test_a_million_workers_fit():
         (lambda: PerSynConfig.of(rho=1.5), r"rho: got 1\.5"),
     ],
 )
-def test_what_is_refused(make, says):
+def test_invalid_settings_are_refused(make, says):
     with pytest.raises(ValueError, match=says):
         make()

@@ -63,7 +63,7 @@ def persyn_variance(since, clock, variance):
 
 
 @pytest.mark.parametrize("clock", ["round", "tick"])
-def test_variance_of_persyn_between_two_synchronisations(clock):
+def test_the_variance_of_persyn_between_synchronisations_has_its_closed_form(clock):
     since, repeats = (4, 4000) if clock == "round" else (4 * M, 2000)
     world = Settings(M, D, since, clock=clock, variance=2.0, repeats=repeats, seed=6)
     errors = simulate(PerSynConfig(tau=5), world, [since]).errors[:, 0]
@@ -110,7 +110,7 @@ def test_easgd_follows_the_covariance_under_its_matrix(order):
         assert found[step] == pytest.approx(np.trace(mean @ covariance[1:, 1:]))
 
 
-def test_stationary_levels():
+def test_the_stationary_consensus_error_has_its_closed_form():
     # Disagreement shrinks by 1 - alpha where it moves: u = (1 - alpha)^2 (u + 1) in every one of M - 1 modes.
     shrunk = 0.8**2
     level = expected_error.stationary(EASGDConfig(alpha=0.2, tau=1), M)
@@ -131,7 +131,7 @@ def test_stationary_levels():
     )
 
 
-def test_the_stationary_level_of_a_long_period():
+def test_the_stationary_error_of_a_long_period_has_its_closed_form():
     """Right after a move u = (1 - alpha)^2 (u + tau) in each of M - 1 modes, and s steps later u + s."""
     tau = 20_000
     u = 0.8**2 * tau / (1 - 0.8**2)
@@ -163,7 +163,7 @@ def test_messages_sent_are_those_that_costs_names(clock):
         assert result.messages == pytest.approx(messages(config, M), rel=0.05), config
 
 
-def test_costs():
+def test_each_method_states_its_messages_per_step():
     assert messages(NoneConfig(), 8) == 0.0
     assert messages(GoSGDConfig(rho=0.1), 8) == 0.1
     assert messages(GoSGDConfig(rho=0.1), 1) == 0.0

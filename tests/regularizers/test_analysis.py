@@ -134,7 +134,7 @@ def accuracy(model, x, y):
     return (model(x).argmax(1) == y).float().mean().item()
 
 
-def test_the_binary_activation_is_the_thesis():
+def test_the_binary_activation_gives_zero_or_the_value_of_its_neuron():
     y = torch.tensor([[0.5, -1.0], [2.0, 3.0]])
     binary = BinaryActivation(torch.tensor([1.0, 1.5]))
     assert binary(y).tolist() == [[0, 0], [1, 1.5]]

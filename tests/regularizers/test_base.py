@@ -119,7 +119,7 @@ def test_it_sees_what_the_layers_gave_whatever_is_done_to_it_next(inplace):
         torch.testing.assert_close(mine, parameter.grad, rtol=1e-10, atol=1e-13)
 
 
-def test_critics_of_large_maps_bear_activations_in_place():
+def test_inplace_activations_do_not_change_the_gradients_with_pooled_critics():
     gradients = []
     for inplace in (False, True):
         model = network(inplace)
@@ -276,7 +276,7 @@ def test_evaluation_and_copies_change_nothing():
     assert unchanged()
 
 
-def test_the_last_pass_counts():
+def test_the_loss_is_that_of_the_last_forward_pass():
     model = network()
     square = MeanSquare(model, weight=1.0)
     model(images(1))

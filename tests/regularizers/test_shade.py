@@ -73,7 +73,7 @@ def test_its_gradient_is_right_and_none_flows_through_the_means(form):
     assert means.grad is None
 
 
-def test_the_gradient_of_appendix_b_2():
+def test_the_gradient_of_one_neuron_equals_that_of_appendix_b_2():
     """(delta_1 + delta_2) x for a single linear neuron and sample; its discussion is true of the sigmoid only."""
     torch.manual_seed(1)
     x, weight = torch.randn(5).double(), torch.randn(5).double().requires_grad_()

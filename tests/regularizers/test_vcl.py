@@ -109,7 +109,7 @@ def test_only_the_first_2n_samples_get_a_gradient_from_it():
     assert (x.grad[6:] == 0).all()
 
 
-def test_what_it_cannot_work_with_is_said():
+def test_invalid_options_and_inputs_are_refused():
     x = torch.randn(8, 2, 6, 6)
     with pytest.raises(ValueError, match="got no example_inputs, expected a batch"):
         VarianceConstancy(network())

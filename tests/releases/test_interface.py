@@ -59,12 +59,12 @@ def assert_change(section, old, new, expected):
         (property(), "changed from function to property"),
     ],
 )
-def test_changes_of_a_function(new, expected):
+def test_the_guard_accepts_only_compatible_changes_of_a_function(new, expected):
     old = describe_object("build", lambda model, rho=0.1, *, seed=0, **options: 0)
     assert_change("python", old, describe_object("build", new), expected)
 
 
-def test_the_removal_of_a_method(monkeypatch):
+def test_the_guard_reports_the_removal_of_a_method(monkeypatch):
     old = describe_object("Job", gosgd.Job)
     monkeypatch.delattr(gosgd.Job, "from_environment")
     assert_change("python", old, describe_object("Job", gosgd.Job), "Job:from_environment: removed")
@@ -81,7 +81,7 @@ def test_the_removal_of_a_method(monkeypatch):
         ({"--kind": {"default": "a"}, "--new": {"required": True}}, "gosgd --new: new and required"),
     ],
 )
-def test_changes_of_a_command(options, expected):
+def test_the_guard_accepts_only_compatible_changes_of_a_command(options, expected):
     def described(options):
         command = argparse.ArgumentParser()
         for name, settings in options.items():
@@ -104,7 +104,7 @@ def test_changes_of_a_command(options, expected):
         ({"new": (int, ...)}, "new: new and required"),
     ],
 )
-def test_changes_of_yaml_keys(keys, expected):
+def test_the_guard_accepts_only_compatible_changes_of_yaml_keys(keys, expected):
     old = {"rho": (Annotated[float, Field(gt=0, le=1)], 0.1), "mode": (Literal["sync", "async"], "sync")}
     new = {name: field for name, field in (old | keys).items() if field is not None}
     descriptions = [describe_yaml(create_model("Run", **fields)) for fields in (old, new)]

@@ -182,7 +182,7 @@ VECTOR = {"dtype": "F32", "shape": [4], "data_offsets": [0, 16]}
 PAIR = '["vector", {"tensor": "vector"}]'
 
 
-def test_the_forger_of_these_tests_can_write_a_good_one(tmp_path):
+def test_a_valid_file_from_the_helper_that_forges_files_is_read(tmp_path):
     path = tmp_path / "good.safetensors"
     path.write_bytes(forged(TOLD | {"tree": f'{{"dict": [{PAIR}]}}'}, {"vector": VECTOR}, bytes(16)))
     about, got = read(path)

@@ -79,7 +79,7 @@ def test_the_newest_few_are_kept_and_drafts_of_the_dead_are_removed(tmp_path):
     assert found[0].step == 100
 
 
-def test_what_lies_beyond_the_newest_was_given_up_and_is_forgotten(tmp_path):
+def test_a_new_checkpoint_removes_those_of_later_steps_of_an_earlier_job(tmp_path):
     for step in (10, 20):
         save(tmp_path, 0, step)
     save(tmp_path, 0, 15, job=1)

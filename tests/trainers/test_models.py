@@ -103,7 +103,7 @@ def test_the_seed_decides_the_weights(name):
         ({"name": "vgg16", "normalization": "none", "hidden": [4096, 4096]}, (3, 224, 224), 134_301_514),
     ],
 )
-def test_parameter_counts_at_the_sizes_in_use(config, shape, count):
+def test_the_models_have_their_known_parameter_counts(config, shape, count):
     with torch.device("meta"):
         assert parameter_count(build(ADAPTER.validate_python(config), shape, 10)) == count
 

@@ -73,7 +73,7 @@ def test_maxmin_has_the_parameters_of_its_relu_twin(name, shape):
         ("cnn", {"width": 2.5}),
     ],
 )
-def test_the_match_holds_for_the_variants_in_use(name, options):
+def test_variants_with_maxmin_have_as_many_parameters_as_with_relu(name, options):
     twin = count(name, (3, 28, 28), **options)
     assert count(name, (3, 28, 28), activation="maxmin", **options) == pytest.approx(twin, rel=0.02)
 

@@ -48,7 +48,7 @@ def made(folder, written):
     return model, found
 
 
-def test_its_options_and_a_batch_reach_it(tmp_path):
+def test_a_custom_regularizer_receives_its_options_and_a_batch(tmp_path):
     model, own = made(tmp_path, f"{{name: '{__name__}:Own', weight: 0.5, power: 3.0}}")
     x = torch.randn(4, 1, 8, 8)
     model(x)
@@ -69,6 +69,6 @@ def test_its_options_and_a_batch_reach_it(tmp_path):
         (f"{{name: '{__name__}:Own', powr: 1.0}}", "powr: got an unknown key, .*did you mean 'power'"),
     ],
 )
-def test_what_is_none_is_refused(tmp_path, written, said):
+def test_a_class_that_is_no_valid_regularizer_is_refused(tmp_path, written, said):
     with pytest.raises(ValueError, match=said):
         made(tmp_path, written)
