@@ -101,10 +101,10 @@ def test_a_corpus_is_tokenized_again_only_if_it_has_changed_or_the_cache_is_dama
     [
         ("a.jsonl", b'{"body": "x"}\n', "got the columns 'body', expected 'text' or 'messages'; set data.column"),
         ("a.jsonl", b'{"text": "x"}\n{"text": "y', "a.jsonl, line 2: got invalid JSON"),
-        ("a.jsonl", b'{"text": "x"}\n{"text": "caf\xe9"}', "line 2: got the byte 0xe9, .* set data.encoding"),
-        ("a.csv", b"id,text\n1,a, b\n", "a.csv, line 2: got 3 cells, expected 2"),
-        ("a.parquet", b"PAR1\0\0\0", "a.parquet: got a damaged or incomplete file"),
-        ("a.txt.gz", gzip.compress(JOINED.encode(), mtime=0)[:-20], "a.txt.gz: got a damaged or incomplete file"),
+        ("a.jsonl", b'{"text": "\xc3\xa9"}\n{"text": "\xe9"}', "line 2: got the byte 0xe9, .* set data.encoding"),
+        ("a.csv", b"id,text\n1,a, b\n", "a.csv:2: got 3 cells, expected 2"),
+        ("a.parquet", b"PAR1\0\0\0", "a.parquet: the file is damaged or incomplete"),
+        ("a.txt.gz", gzip.compress(JOINED.encode(), mtime=0)[:-20], "a.txt.gz: the file is damaged or incomplete"),
     ],
     ids=["column", "json", "encoding", "csv", "parquet", "gzip"],
 )

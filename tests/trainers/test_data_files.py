@@ -117,7 +117,7 @@ def test_a_damaged_idx_file_is_named(tmp_path, damage, says):
 def test_a_damaged_gzip_file_is_named(tmp_path, damage):
     path = tmp_path / "images.gz"
     path.write_bytes(damage(gzip.compress(idx(np.zeros((1, 28, 28))))))
-    with pytest.raises(ValueError, match=r"images\.gz: cannot be read"):
+    with pytest.raises(ValueError, match=r"images\.gz: (the file is damaged|starts with)"):
         read_idx(path, 3)
 
 

@@ -130,9 +130,9 @@ def test_a_doubtful_table_gets_a_warning(content, says):
         ("a,b,label\n?,?,ant\n" + TEXT_BODY, r"t\.csv:2: column 'a': got '\?'"),
         (TEXT_BODY + '1,2,"ant\n3,4,bee\n', r"t\.csv:31: .* close its quote"),
         ("kind,a,b\nx,1,2\ny,3,4\n", "column 'kind': got 'x', .* data.target .* data.ignore"),
-        (FRAME.to_parquet()[:-20], "cannot be read as Parquet"),
+        (FRAME.to_parquet()[:-20], "the file is damaged or incomplete"),
         (FRAME.assign(a=np.nan).to_parquet(), "row 1: column 'a'"),
-        (b"PK\x03\x04", "got a ZIP archive, expected CSV"),
+        (b"\x89HDF", "got an HDF5 file, expected CSV"),
     ],
     ids=range(11),
 )

@@ -14,7 +14,8 @@ import torch
 
 from gosgd.configs.schema_base import Field
 from gosgd.trainers.data.base import DATA, FilesConfig
-from gosgd.trainers.data.downloads import PublishedDataset, RemoteFile, damaged
+from gosgd.trainers.data.downloads import PublishedDataset, RemoteFile
+from gosgd.trainers.data.files.errors import damaged
 from gosgd.trainers.data.samples import RawData, TensorSource
 
 _PIXELS = 3 * 32 * 32

@@ -26,7 +26,6 @@ class RemoteFile:
     """File to download.
 
     Args:
-        md5: checksum of the file.
         unpack: writes the contents of the downloaded archive to a folder; None if the file is not an archive.
     """
 
@@ -36,12 +35,7 @@ class RemoteFile:
 
 
 class MissingFilesError(UserError):
-    """Files of a published data set are missing.
-
-    Args:
-        sought: missing files and searched folders.
-        home: web page of the data set.
-    """
+    """Files of a published data set are missing. `sought` names them and the folders, and `home` is a web page."""
 
     def __init__(self, sought: str, home: str) -> None:
         super().__init__(f"{sought}\nget the files from {home} and set data.root, or set data.download=true")
@@ -55,7 +49,6 @@ class PublishedDataset:
     Args:
         folders: subfolders of the root to search after the root itself; downloads are written to the first one.
         home: web page of the data set.
-        files: download of each file.
         gzipped: whether the files may also be compressed, with the suffix `.gz`.
     """
 
@@ -130,8 +123,3 @@ def _fetch(remote: RemoteFile, folder: Path) -> None:
         raise UserError(f"cannot download {remote.url}: {error}; get it by other means and set data.root") from error
     finally:
         partial.unlink(missing_ok=True)
-
-
-def damaged(path: Path, what: str) -> UserError:
-    """Error for a damaged file or a file with unexpected contents."""
-    return UserError(f"{path}: {what}; check it or get it again")

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import glob
 import os
-from collections.abc import Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -42,30 +43,47 @@ def is_hidden(path: Path) -> bool:
     return path.name.startswith(".") or path.name.lower() in _LEFT_BY_SYSTEMS
 
 
+def matches(pattern: Path) -> list[Path]:
+    """Return the files and folders that a path or pattern names, sorted by path."""
+    if pattern.is_file() or pattern.is_dir():  # its name may contain brackets
+        return [pattern]
+    return sorted(map(Path, glob.glob(str(pattern), recursive=True)))  # noqa: PTH207 (it may be absolute)
+
+
 def list_folder(folder: Path, suffixes: Sequence[str]) -> Listing:
-    """List a folder with its subfolders, also those that are links. `suffixes` are in lower case and match any case."""
-    files: list[Path] = []
-    hidden: list[Path] = []
-    followed = [folder.resolve()]
-    for place, subfolders, names in os.walk(folder, followlinks=True):
-        entered = []
-        for path in (Path(place, name) for name in sorted(subfolders)):
-            if is_hidden(path):
-                hidden.append(path)
-            elif not path.is_symlink():
-                entered.append(path.name)
-            elif not any(_overlap(path.resolve(), other) for other in followed):  # it would repeat files
-                followed.append(path.resolve())
-                entered.append(path.name)
-        subfolders[:] = entered
-        for path in (Path(place, name) for name in names):
-            (hidden if is_hidden(path) else files).append(path)
-    wanted = sorted(path for path in files if path.suffix.lower() in suffixes)
-    return Listing(wanted, [path for path in files if path.suffix.lower() not in suffixes], hidden)
+    """List a folder with its subfolders. `suffixes` are in lower case and match any case."""
+    listing = Listing([], [], [])
+    for path in sorted(walk(folder)):
+        if is_hidden(path):
+            listing.hidden.append(path)
+        elif path.suffix.lower() in suffixes:
+            listing.files.append(path)
+        else:
+            listing.others.append(path)
+    return listing
 
 
-def _overlap(first: Path, second: Path) -> bool:
-    return first.is_relative_to(second) or second.is_relative_to(first)
+def walk(folder: Path, markers: Collection[str] = ()) -> Iterator[Path]:
+    """Return all files, also those in linked folders, and the hidden folders without their content.
+
+    Args:
+        markers: a folder is left out if it has a file with one of these names.
+    """
+    waiting = [folder]
+    visited = set()
+    while waiting:
+        for place, folders, names in os.walk(waiting.pop(0)):
+            real = Path(place).resolve()
+            if real in visited or any(marker in names for marker in markers):
+                folders.clear()
+                continue
+            visited.add(real)
+            hidden = [name for name in folders if is_hidden(Path(name))]
+            folders[:] = sorted(name for name in folders if name not in hidden)
+            # Links come last, so that a folder is read under its own name. A link to a parent would add its siblings.
+            links = [Path(place, name) for name in folders if Path(place, name).is_symlink()]
+            waiting += [link for link in links if not folder.resolve().is_relative_to(link.resolve())]
+            yield from (Path(place, name) for name in names + hidden)
 
 
 def skipped_files(others: Sequence[Path], hidden: Sequence[Path]) -> list[str]:

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import gzip
 import math
-import zlib
 from pathlib import Path
 from typing import Literal
 
@@ -14,7 +12,9 @@ import torch
 
 from gosgd.configs.errors import UserError
 from gosgd.trainers.data.base import DATA, FilesConfig
-from gosgd.trainers.data.downloads import PublishedDataset, RemoteFile, damaged
+from gosgd.trainers.data.downloads import PublishedDataset, RemoteFile
+from gosgd.trainers.data.files.data_file import DataFile
+from gosgd.trainers.data.files.errors import damaged
 from gosgd.trainers.data.samples import RawData, TensorSource
 
 _UINT8 = 8
@@ -107,10 +107,8 @@ def read_idx(path: Path, dimensions: int) -> npt.NDArray[np.uint8]:
     Raises:
         UserError: the file is truncated, too long, or no idx file of bytes with that many dimensions.
     """
-    try:
-        data = gzip.decompress(path.read_bytes()) if path.suffix == ".gz" else path.read_bytes()
-    except (OSError, EOFError, zlib.error) as error:
-        raise damaged(path, f"cannot be read ({error})") from error
+    with DataFile(path).open() as file:
+        data = file.read()
     header = 4 + 4 * dimensions
     if len(data) < header or data[:4] != bytes([0, 0, _UINT8, dimensions]):
         raise damaged(path, f"starts with {data[:4].hex(' ')!r}, expected '00 00 08 {dimensions:02x}' and the sizes")

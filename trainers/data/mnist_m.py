@@ -15,7 +15,7 @@ import torch
 from gosgd.configs.errors import UserError
 from gosgd.configs.schema_base import Field
 from gosgd.trainers.data.base import DATA, FilesConfig
-from gosgd.trainers.data.downloads import damaged
+from gosgd.trainers.data.files.errors import damaged
 from gosgd.trainers.data.image_files import SUFFIXES, image_files, read_image
 from gosgd.trainers.data.mnist import MnistConfig, mnist
 from gosgd.trainers.data.samples import RawData, TensorSource

@@ -1,8 +1,6 @@
-"""Tables of numbers with a column of classes, from CSV, Parquet or .npz files."""
+"""Tables of numbers with a column of classes, from CSV, Parquet, Arrow or .npz files."""
 
 from __future__ import annotations
-
-from importlib.util import find_spec
 
 import numpy as np
 import numpy.typing as npt
@@ -10,6 +8,7 @@ import torch
 
 from gosgd.configs.errors import UserError
 from gosgd.trainers.data.base import DATA
+from gosgd.trainers.data.files.errors import require_pyarrow
 from gosgd.trainers.data.samples import RawData, TensorSource
 from gosgd.trainers.data.stratified_split import Indices, stratified_split
 from gosgd.trainers.data.tables.options import TableConfig as TableConfig
@@ -24,8 +23,7 @@ def table(config: TableConfig) -> RawData:
     Raises:
         UserError: a file is missing, damaged or ambiguous, a cell is not a number, or the table is too large.
     """
-    if find_spec("pyarrow") is None:  # an editable installation that was updated without pip
-        raise UserError("data set 'table' needs pyarrow, a dependency of gosgd: pip install pyarrow")
+    require_pyarrow(config.path)
     try:
         return _read_and_split(config)
     except MemoryError as error:

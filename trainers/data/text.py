@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 import dataclasses
 import sys
 import sysconfig
@@ -10,7 +9,6 @@ from pathlib import Path
 from typing import Literal, NamedTuple
 
 import numpy as np
-from pydantic import field_validator
 
 from gosgd.configs.errors import UserError
 from gosgd.configs.schema_base import Field
@@ -19,11 +17,13 @@ from gosgd.trainers import tokenizer as tokenizers
 from gosgd.trainers.data.base import DATA, Data
 from gosgd.trainers.data.conversations import ConversationData, Conversations
 from gosgd.trainers.data.corpus import cache, local_files
-from gosgd.trainers.data.corpus.decoding import CorpusFile, format_by_name, suffix_of
+from gosgd.trainers.data.corpus.corpus_file import CorpusFile
 from gosgd.trainers.data.corpus.hub_dataset import HubSplit
 from gosgd.trainers.data.corpus.local_files import HELD_OUT_SPLITS, LocalFiles
-from gosgd.trainers.data.corpus.reading import Account, Format, ReadOptions
+from gosgd.trainers.data.corpus.reading import Account, ReadOptions
 from gosgd.trainers.data.corpus.tokenizing import arrays_of
+from gosgd.trainers.data.files.formats import Format, format_by_name, suffix_of
+from gosgd.trainers.data.files.text_file import Encoding
 from gosgd.trainers.data.summary_line import counted
 from gosgd.trainers.data.text_sequences import TextData
 from gosgd.trainers.data.token_sequences import NextTokenConfig, map_file
@@ -70,20 +70,12 @@ class TextConfig(NextTokenConfig):
         default=None, min_length=1, description="Jinja file that formats chats; null: the tokenizer's template"
     )
     format: Format | None = Field(default=None, description="of all files; null: determined from content and name")
-    encoding: str | None = Field(
-        default=None, description="of the files that are not UTF-8 and have no byte order mark, such as cp1252"
+    encoding: Encoding | None = Field(
+        default=None, description="of files that are not Unicode, such as cp1251; null: cp1252 with a warning"
     )
     subset: str | None = Field(default=None, description="configuration of a data set on the Hub; null: its default")
     split: str = Field(default="train", min_length=1, description="training split of a data set on the Hub")
     trust_remote_code: bool = Field(default=False, description="run the Python code that comes with the tokenizer")
-
-    @field_validator("encoding")
-    @classmethod
-    def _known_encoding(cls, encoding: str | None) -> str | None:
-        try:
-            return None if encoding is None else codecs.lookup(encoding).name
-        except LookupError:
-            raise UserError(f"got {encoding!r}, expected an encoding such as cp1252 or shift_jis") from None
 
 
 class _Corpus(NamedTuple):
@@ -185,10 +177,10 @@ def _load_tokenizer(config: TextConfig) -> Tokenizer | None:
 
 def _read(source: Source, config: TextConfig, options: ReadOptions, tokenizer: Tokenizer | None) -> _Corpus:
     if tokenizer is None and isinstance(source, LocalFiles) and source.kind == "file":
-        file = CorpusFile(source.paths[0], options)
+        account = Account(files=1, documents=1)
+        file = CorpusFile(source.paths[0], options, account)
         if file.is_plain and file.head:  # its bytes are the tokens, so it needs no copy in the cache
-            account = Account(files=1, documents=1)
-            local_files.check_text_file(file, options, account)
+            file.check_document()
             return _Corpus(source.name, {"tokens": map_file(file.path, np.uint8)}, account)
     arrays, account = cache.cached(
         identity=[source.identity(), dataclasses.asdict(options), config.tokenizer, config.separator],

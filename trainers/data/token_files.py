@@ -13,8 +13,8 @@ import numpy as np
 import numpy.typing as npt
 
 from gosgd.configs.errors import UserError
-from gosgd.trainers.data.downloads import damaged
-from gosgd.trainers.data.file_formats import NPY, file_format
+from gosgd.trainers.data.files.errors import damaged
+from gosgd.trainers.data.files.formats import NPY, describe_format
 from gosgd.trainers.data.token_sequences import map_file
 
 # The header of llm.c has 256 numbers of type int32. The first one names the format, the third one counts the ids.
@@ -31,7 +31,6 @@ class TokenFile:
     """Consecutive token ids in a file.
 
     Attributes:
-        format: name of the file's format.
         offset: bytes before the first id.
         count: number of ids.
     """
@@ -56,7 +55,8 @@ def inspect_file(path: Path, dtype: str | None) -> TokenFile:
     Raises:
         UserError: the file has another format, or is incomplete.
     """
-    found = file_format(path)
+    with path.open("rb") as opened:
+        found = describe_format(path, opened.read(32))
     if found == NPY:
         return _inspect_npy(path)
     if found is not None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import mmap
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from itertools import count
 from pathlib import Path
 from typing import Any, Protocol
@@ -72,8 +72,6 @@ class NextTokenData(Data):
 
     Args:
         train: training tokens; those of 8 bits are the bytes of a text.
-        test: held-out tokens.
-        vocab_size: number of token ids.
 
     Raises:
         UserError: a part is shorter than a sequence, or a token id is too large.
@@ -159,19 +157,3 @@ def map_file(path: Path, dtype: npt.DTypeLike) -> Tokens:
     if len(mapped) > MOST_BYTES_CHECKED:
         mapped.madvise(mmap.MADV_RANDOM)  # otherwise each sequence reads 128 KiB of the disk
     return np.frombuffer(mapped, dtype)
-
-
-def read_parts(config: NextTokenConfig, path: Path, read: Callable[[Path], Tokens]) -> tuple[Tokens, Tokens]:
-    """Training and held-out tokens.
-
-    Args:
-        read: returns the tokens of a file or folder.
-    """
-    if config.test_path is not None:
-        return read(path), read(Path(config.test_path).expanduser())
-    beside = path.parent / path.name.replace("train", "val")
-    if beside != path and beside.exists():
-        return read(path), read(beside)
-    tokens = read(path)
-    cut = len(tokens) - round(config.test_fraction * len(tokens))
-    return tokens[:cut], tokens[cut:]

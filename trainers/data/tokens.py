@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import glob
 import os
 from collections.abc import Sequence
 from pathlib import Path
@@ -12,7 +11,7 @@ from gosgd.configs.errors import UserError
 from gosgd.configs.schema_base import Field
 from gosgd.trainers.data import split_names
 from gosgd.trainers.data.base import DATA
-from gosgd.trainers.data.folder_listing import list_folder, skipped_files
+from gosgd.trainers.data.folder_listing import list_folder, matches, skipped_files
 from gosgd.trainers.data.summary_line import counted, listed, summary_line
 from gosgd.trainers.data.token_files import JoinedTokens, inspect_file
 from gosgd.trainers.data.token_sequences import MOST_BYTES_CHECKED, NextTokenConfig, NextTokenData
@@ -94,10 +93,7 @@ def _find(path: Path) -> tuple[list[Path], list[str]]:
 
 
 def _matches(pattern: Path) -> list[Path]:
-    if pattern.is_file():  # its name may contain brackets
-        return [pattern]
-    matches = map(Path, glob.glob(str(pattern), recursive=True))  # noqa: PTH207 (Path.glob refuses absolute patterns)
-    return sorted(path for path in matches if path.is_file())
+    return [path for path in matches(pattern) if path.is_file()]
 
 
 def _beside(path: Path) -> list[Path]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import glob
 import os
 import re
 from collections.abc import Iterator, Sequence
@@ -14,11 +13,13 @@ from tqdm import tqdm
 
 from gosgd.configs.errors import UserError
 from gosgd.trainers.data.corpus.cache import CACHE_TAG, progress_bar
-from gosgd.trainers.data.corpus.decoding import ArchiveError, CorpusFile, format_by_name, suffix_of
+from gosgd.trainers.data.corpus.corpus_file import CorpusFile
 from gosgd.trainers.data.corpus.documents import documents_in
 from gosgd.trainers.data.corpus.reading import Account, Document, ReadOptions, Text
 from gosgd.trainers.data.corpus.records import MissingColumnError, rows
-from gosgd.trainers.data.folder_listing import is_hidden
+from gosgd.trainers.data.files.data_file import ArchiveError
+from gosgd.trainers.data.files.formats import format_by_name, suffix_of
+from gosgd.trainers.data.folder_listing import is_hidden, matches, walk
 from gosgd.trainers.data.split_names import TEST, TRAINING, VALIDATION, words
 
 HELD_OUT_SPLITS = (*VALIDATION, *TEST)
@@ -39,7 +40,6 @@ class LocalFiles:
     """The files of a corpus, in the order in which they are read.
 
     Attributes:
-        name: of the corpus in messages.
         kind: `file` if the user named one file. Several files are `records` if most of their bytes are in formats with
             columns, and otherwise `texts`, such as a repository of source code.
         skipped: the reason for each file that its name excludes.
@@ -73,7 +73,7 @@ class LocalFiles:
             done = 0
             for path, size in zip(self.paths, sizes, strict=True):
                 try:
-                    file = CorpusFile(path, options)
+                    file = CorpusFile(path, options, account)
                 except ArchiveError:
                     if self.kind == "file":
                         raise
@@ -105,7 +105,7 @@ class LocalFiles:
         if file.is_binary and self.kind != "file":
             account.skip("file of binary data", str(file.path))
             return
-        check_text_file(file, options, account)
+        file.check_document()
         account.files += 1
         yield Text(file.blocks())
 
@@ -116,21 +116,6 @@ class LocalFiles:
             return isinstance(error, MissingColumnError) or (suffix_of(file.path) == ".json" and not account.columns)
         has_other_formats = any(format_by_name(path) != "text" and suffix_of(path) != ".json" for path in self.paths)
         return isinstance(error, MissingColumnError) and suffix_of(file.path) == ".json" and has_other_formats
-
-
-def check_text_file(file: CorpusFile, options: ReadOptions, account: Account) -> None:
-    """Check a file that is read as one document.
-
-    Raises:
-        UserError: a tokenizer would get binary data.
-    """
-    if file.is_binary:
-        got = f"{file.path}: got binary data, expected text, JSON Lines, CSV or Parquet"
-        if not options.as_bytes:
-            raise UserError(f"{got}; for token ids use data.name=tokens")
-        account.warn("binary", f"{got}; each byte is a token, but for token ids use data.name=tokens")
-    elif options.as_bytes and not file.begins_as_unicode():
-        account.warn("encoding", f"{file.path} is not UTF-8, and its bytes are used as they are; set data.encoding")
 
 
 def _with_progress(text: Text, file: CorpusFile, bar: tqdm[Any], done: int) -> Iterator[str]:
@@ -149,32 +134,16 @@ def find_files(name: str, options: ReadOptions) -> LocalFiles | None:
     path = Path(name).expanduser()
     if path.is_file():
         return LocalFiles(str(path), [path], "file")
-    pattern = glob.escape(str(path)) if path.is_dir() else str(path)
-    found = [Path(match) for match in glob.glob(pattern, recursive=True)]  # noqa: PTH207 (it may be absolute)
+    found = matches(path)
     if not found:
         return None
     files = {file for match in found for file in (_files_in(match) if match.is_dir() else [match]) if file.is_file()}
     return _classified(str(path), sorted(files), options)
 
 
-def _files_in(folder: Path) -> Iterator[Path]:
-    """Return all files, also in linked folders, except hidden ones and those of runs, whose logs grow in training."""
-    waiting = [folder]
-    visited = set()
-    while waiting:
-        for place, folders, names in os.walk(waiting.pop(0)):
-            real = Path(place).resolve()
-            if real in visited or _RUN in names or CACHE_TAG in names:
-                folders.clear()
-                continue
-            visited.add(real)
-            folders[:] = sorted(name for name in folders if not is_hidden(Path(name)))
-            # Links come last, so that a folder is read under its own name. A link to a parent would add its siblings.
-            links = [Path(place, name) for name in folders if Path(place, name).is_symlink()]
-            waiting += [link for link in links if not folder.resolve().is_relative_to(link.resolve())]
-            for name in names:
-                if not is_hidden(Path(name)):
-                    yield Path(place, name)
+def _files_in(folder: Path) -> list[Path]:
+    """Return all files except hidden ones and those of runs, whose logs grow in training."""
+    return [path for path in walk(folder, markers=(_RUN, CACHE_TAG)) if not is_hidden(path)]
 
 
 def _classified(name: str, paths: list[Path], options: ReadOptions) -> LocalFiles:

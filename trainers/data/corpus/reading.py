@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import Any, Literal, NamedTuple
+from typing import Any, NamedTuple
 
+from gosgd.trainers.data.files.formats import Format
 from gosgd.trainers.data.summary_line import counted
-
-Format = Literal["text", "json", "csv", "parquet", "arrow"]
 
 
 class Conversation(NamedTuple):
@@ -53,7 +52,7 @@ class Account:
     """What was read and skipped. The cache stores it with the tokens.
 
     Attributes:
-        columns: from which the documents were taken.
+        columns: the columns from which the documents were taken.
         skipped: for each reason, the number of files or rows and the first of them.
         splits: all splits of a data set on the Hub.
     """

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import csv
-import io
 import itertools
 import json
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 from gosgd.configs.errors import UserError, clip, suggestion
-from gosgd.trainers import hub
-from gosgd.trainers.data.corpus.decoding import CorpusFile, damaged
+from gosgd.trainers.data.corpus.corpus_file import CorpusFile
+from gosgd.trainers.data.files.csv_rows import csv_rows, wrong_width
+from gosgd.trainers.data.files.errors import require_pyarrow
+from gosgd.trainers.data.files.formats import LFS_POINTER, describe_format
 
 Row = tuple[str, dict[str, Any]]
 """The place of a row, such as `a.jsonl, line 3`, and its values by column."""
@@ -20,7 +21,6 @@ DEFAULT_COLUMNS = ("text", "messages", "conversations")
 TOOLS = "tools"
 _SEPARATORS = ",;\t|"
 _MOST_TITLE_LINES = 20
-_LONGEST_CELL = 2**31 - 1
 _ROWS_AT_ONCE = 256
 
 
@@ -53,18 +53,18 @@ def rows(file: CorpusFile, column: str | None) -> Iterator[Row]:
     Raises:
         UserError: the file is damaged, or its header lacks the column.
     """
-    if file.head.startswith(b"version https://git-lfs"):
-        raise UserError(f"{file.path}: got a pointer of Git LFS, expected the data; run `git lfs pull`")
+    if describe_format(file.path, file.head) == LFS_POINTER:
+        raise UserError(f"{file.path}: got {LFS_POINTER}, expected the data")
     match file.format():
         case "json":
             return _json_rows(file, column)
         case "csv":
             return _csv_rows(file, column)
-    return _arrow_rows(file, column)
+    return _columnar_rows(file, column)
 
 
 def _json_rows(file: CorpusFile, column: str | None) -> Iterator[Row]:
-    lines = file.lines()
+    lines = file.text().lines()
     first = True
     for number, line in enumerate(lines, start=1):
         if not line.strip():
@@ -115,33 +115,19 @@ def _rows_in(value: Any, place: str, column: str | None) -> Iterator[Row]:
 
 
 def _csv_rows(file: CorpusFile, column: str | None) -> Iterator[Row]:
-    csv.field_size_limit(_LONGEST_CELL)
-    lines = file.lines()
-    start = list(itertools.islice(lines, _MOST_TITLE_LINES))
+    text = file.text()
+    start = list(itertools.islice(text.lines(), _MOST_TITLE_LINES))
     titles, separator, header = _find_header(file, start, column)
     wanted = matching_columns(header, column)
     if wanted.count(wanted[0]) > 1:
         raise UserError(f"{file.path}: got several columns {wanted[0]!r}, expected one; rename the others")
     named = max(at for at, name in enumerate(header) if name.strip()) + 1
-    reader = csv.reader(itertools.chain(start[titles + 1 :], lines), delimiter=separator, strict=True)
-    while True:
-        place = f"{file.path}, line {titles + reader.line_num + 2}"
-        try:
-            cells = next(reader, None)
-        except csv.Error as error:
-            raise UserError(
-                f"{place}: got invalid CSV ({error}), expected quotes around the whole text, with inner quotes doubled"
-            ) from None
-        if cells is None:
-            return
-        if cells == header or not "".join(cells).strip():
+    for row in csv_rows(text, separator, titles + 1, strict=True):
+        if row.cells == header:
             continue
-        if len(cells) < named or "".join(cells[len(header) :]).strip():
-            raise UserError(
-                f"{place}: got {len(cells)} cells, expected {named} as in the header; put quotes around texts that"
-                f" contain {separator!r} or line breaks"
-            )
-        yield place, dict(zip(header, cells, strict=False))
+        if len(row.cells) < named or "".join(row.cells[len(header) :]).strip():
+            raise wrong_width(file.path, row, named, separator, "put quotes around texts with it or with line breaks")
+        yield f"{file.path}, line {row.line}", dict(zip(header, row.cells, strict=False))
 
 
 def _find_header(file: CorpusFile, lines: Sequence[str], column: str | None) -> tuple[int, str, list[str]]:
@@ -171,37 +157,15 @@ def _is_table_row(line: str, following: Sequence[str], separator: str) -> bool:
     return is_full and any(len(other) == len(cells) and "".join(other).strip() for other in others)
 
 
-def _arrow_rows(file: CorpusFile, column: str | None) -> Iterator[Row]:
-    pyarrow = hub.require("pyarrow", str(file.path))
-    with file.open() as stream:
-        # Both formats have their index at the end, which a decompressor cannot seek.
-        source = stream if file.compression is None else io.BytesIO(stream.read())
-        number = 0
-        try:
-            for batch in _record_batches(pyarrow, file, source, column):
-                for values in batch.to_pylist():
-                    number += 1
-                    yield f"{file.path}, row {number}", values
-        except pyarrow.ArrowException as error:
-            raise damaged(file.path, error) from error
+def _columnar_rows(file: CorpusFile, column: str | None) -> Iterator[Row]:
+    require_pyarrow(file.path)
+    from gosgd.trainers.data.files.columnar_file import ColumnarFile  # other corpora start without pyarrow
 
-
-def _record_batches(pyarrow: Any, file: CorpusFile, source: Any, column: str | None) -> Iterator[Any]:
-    if file.format() == "parquet":
-        parquet = hub.require("pyarrow.parquet", str(file.path))
-        # With a buffer, pyarrow reads pages instead of whole row groups, which may have gigabytes.
-        table = parquet.ParquetFile(source, buffer_size=1 << 20, pre_buffer=False)
-        columns = needed_columns(file.path, table.schema_arrow.names, column)
-        yield from table.iter_batches(_ROWS_AT_ONCE, columns=columns, use_threads=False)
-        return
-    if file.head.startswith(b"ARROW1"):
-        reader = pyarrow.ipc.open_file(source)
-        batches = map(reader.get_batch, range(reader.num_record_batches))
-    else:
-        batches = reader = pyarrow.ipc.open_stream(source)
-    columns = needed_columns(file.path, reader.schema.names, column)
-    for batch in batches:
-        yield batch.select(columns)
+    table = ColumnarFile(file, is_parquet=file.format() == "parquet")
+    batches = table.batches(_ROWS_AT_ONCE, needed_columns(file.path, table.schema.names, column))
+    all_values = (values for batch in batches for values in batch.to_pylist())
+    for number, values in enumerate(all_values, start=1):
+        yield f"{file.path}, row {number}", values
 
 
 def needed_columns(where: object, names: Sequence[str], column: str | None) -> list[str]:

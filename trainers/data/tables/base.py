@@ -1,4 +1,4 @@
-"""The interface that CSV, Parquet and .npz files have in common."""
+"""The interface that tables in all formats have in common."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pyarrow as pa
 
-Row = list[str]
+Cells = list[str]
 """The cells of a row as text, without surrounding spaces."""
 
 PREVIEW_ROWS = 1000
@@ -30,11 +30,10 @@ class TableFile(ABC):
         index_columns: the columns that the file itself marks as an index.
         notes: unusual properties of the file, for `Data.summary`.
         skipped: the parts of the file that are not data.
-        warnings: see `Data`.
     """
 
     names: list[str] | None
-    preview: list[Row]
+    preview: list[Cells]
     most_rows: int
 
     def __init__(self, path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Tables in Parquet and .npz files."""
+"""Tables in Parquet, Arrow and .npz files."""
 
 from __future__ import annotations
 
@@ -9,40 +9,36 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
-import pyarrow.parquet as pq
 
 from gosgd.configs.errors import UserError
-from gosgd.trainers.data.downloads import damaged
-from gosgd.trainers.data.tables.base import Row, TableFile, preview_rows
+from gosgd.trainers.data.files.columnar_file import ColumnarFile
+from gosgd.trainers.data.files.errors import damaged
+from gosgd.trainers.data.tables.base import Cells, TableFile, preview_rows
 
 _CELLS_IN_BLOCK = 2**15
-_BYTES_BUFFERED = 2**16
 
 
 def _rows_in_block(width: int) -> int:
     return max(256, _CELLS_IN_BLOCK // width)
 
 
-def _as_text(columns: Sequence[pa.Array]) -> list[Row]:
+def _as_text(columns: Sequence[pa.Array]) -> list[Cells]:
     rows = zip(*(column.to_pylist() for column in columns), strict=True)
     return [["" if value is None else str(value).strip() for value in row] for row in rows]
 
 
-class ParquetFile(TableFile):
-    """A Parquet file.
+class ColumnarTable(TableFile):
+    """A Parquet or Arrow file.
 
     Raises:
         UserError: the file is damaged or has no rows.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, file: ColumnarFile) -> None:
         super().__init__(path)
-        try:
-            with pq.ParquetFile(path) as file:
-                schema = file.schema_arrow
-                self.most_rows = file.metadata.num_rows
-        except (pa.ArrowInvalid, OSError) as error:
-            raise damaged(path, f"cannot be read as Parquet ({error})") from error
+        self._file = file
+        schema = file.schema
+        self.most_rows = file.count_rows()
         if not self.most_rows:
             raise UserError(f"{path}: has no rows of data")
         self.names = [name.strip() for name in schema.names]
@@ -56,16 +52,11 @@ class ParquetFile(TableFile):
 
     def blocks(self, columns: Sequence[int]) -> Iterator[list[pa.Array]]:
         """Return the columns in the types of the file."""
-        try:
-            # Without a buffer size, a whole row group would be in memory.
-            with pq.ParquetFile(self.path, buffer_size=_BYTES_BUFFERED, pre_buffer=False) as file:
-                for batch in file.iter_batches(_rows_in_block(self._width), use_threads=False):
-                    yield [batch.column(column) for column in columns]
-        except (pa.ArrowInvalid, OSError) as error:
-            raise damaged(self.path, f"cannot be read as Parquet ({error})") from error
+        for batch in self._file.batches(_rows_in_block(self._width)):
+            yield [batch.column(column) for column in columns]
 
 
-class NpzFile(TableFile):
+class NpzTable(TableFile):
     """The arrays `x` [N, F] and `y` [N] of an .npz file, as a table whose last column is `y`.
 
     Raises:

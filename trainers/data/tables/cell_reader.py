@@ -9,7 +9,7 @@ import pyarrow as pa
 from gosgd.configs.errors import UserError, clip
 from gosgd.trainers.data.tables.base import TableFile
 from gosgd.trainers.data.tables.columns import Columns
-from gosgd.trainers.data.tables.csv_file import CsvFile
+from gosgd.trainers.data.tables.csv_file import CsvTable
 from gosgd.trainers.data.tables.numbers import Decimal, decimal_separator, is_number, number, to_numbers
 
 
@@ -17,11 +17,7 @@ class CellReader:
     """Converts the cells of one file.
 
     Args:
-        decimal: the decimal separator of the configuration.
         usual_decimal: the separator to use if the file's own cells do not show one.
-
-    Attributes:
-        rows: the number of rows that have been read.
     """
 
     def __init__(
@@ -55,7 +51,7 @@ class CellReader:
             self.rows = block.stop
 
     def _find_decimal(self, usual: Decimal | None) -> Decimal | None:
-        if not isinstance(self.file, CsvFile):
+        if not isinstance(self.file, CsvTable):
             return None
         decimal, ambiguous = decimal_separator(row[at] for row in self.file.preview for at in self.columns.features)
         if decimal or usual or ambiguous is None:
@@ -69,7 +65,7 @@ class CellReader:
 
     def _features(self, arrays: list[pa.Array]) -> npt.NDArray[np.float64]:
         """Return the features of a block, [rows, F]."""
-        if isinstance(self.file, CsvFile):  # one call for all columns is much faster for wide tables
+        if isinstance(self.file, CsvTable):  # one call for all columns is much faster for wide tables
             x = to_numbers(pa.concat_arrays(arrays), self.decimal).reshape(len(arrays), -1).T
         else:
             x = np.stack([self._typed(*pair) for pair in zip(self.columns.features, arrays, strict=True)], axis=1)
@@ -129,7 +125,7 @@ class CellReader:
     def _problem_of_class(self, value: str) -> str | None:
         if not value:
             return "got an empty cell, expected a class; fill it in or remove its row, or set data.target"
-        if isinstance(self.file, CsvFile) and self.file.delimiter in value.partition("\n")[2]:
+        if isinstance(self.file, CsvTable) and self.file.delimiter in value.partition("\n")[2]:
             return "got a cell that contains the following rows, expected a class; close its quote"
         return None
 

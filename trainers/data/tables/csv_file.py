@@ -2,24 +2,23 @@
 
 from __future__ import annotations
 
-import csv
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from itertools import islice
-from pathlib import Path
-from typing import TextIO
 
 import pyarrow as pa
 import pyarrow.csv as arrow_csv
 
-from gosgd.configs.errors import UserError, clip
-from gosgd.trainers.data.downloads import damaged
+from gosgd.configs.errors import UserError
+from gosgd.trainers.data.files.csv_rows import CsvRow, csv_rows, wrong_width
+from gosgd.trainers.data.files.data_file import DataFile
+from gosgd.trainers.data.files.errors import unreadable
+from gosgd.trainers.data.files.text_file import TextFile
 from gosgd.trainers.data.summary_line import counted, listed
 from gosgd.trainers.data.tables.base import TableFile, preview_rows
-from gosgd.trainers.data.tables.csv_layout import Layout, Record, find_delimiter, find_layout
+from gosgd.trainers.data.tables.csv_layout import Layout, find_delimiter, find_layout
 from gosgd.trainers.data.tables.numbers import counts_rows, is_number
 from gosgd.trainers.data.tables.options import TableConfig
-from gosgd.trainers.data.tables.text_files import GUESSED_ENCODINGS, encoding_and_lines, open_text
 
 # Arrow's handler for Ctrl-C keeps a pipe that it closes after every fork, when the number may belong to another file.
 pa.enable_signal_handlers(False)
@@ -31,22 +30,21 @@ _CHARACTERS_PER_COLUMN = 2**10
 _BLANK = ' \t\n\xa0"`\x1a\0'
 
 
-class CsvFile(TableFile):
+class CsvTable(TableFile):
     """A table of text.
 
     Args:
         expected: the names that the columns are likely to have.
 
-    Attributes:
-        delimiter: the character between the columns.
-
     Raises:
         UserError: the file cannot be decoded, has no rows, or has rows of different widths.
     """
 
-    def __init__(self, path: Path, config: TableConfig, expected: Sequence[str]) -> None:
-        super().__init__(path)
-        self._encoding, self.most_rows = encoding_and_lines(path, config.encoding)
+    def __init__(self, file: DataFile, config: TableConfig, expected: Sequence[str]) -> None:
+        super().__init__(file.path)
+        # A wrong guess garbles only the names of columns and classes.
+        self._text = TextFile(file, config.encoding, guess="always")
+        self.most_rows = 1 + sum(block.count("\n") for block in self._text.blocks())
         self.delimiter = config.delimiter
         if self.delimiter in '"\r\n':
             raise UserError(f"got data.delimiter {self.delimiter!r}, expected a character such as ';'")
@@ -55,12 +53,12 @@ class CsvFile(TableFile):
             self.delimiter = find_delimiter(lambda one: self._first_records(one, skip, _ROWS_FOR_DELIMITER))
         records = self._first_records(self.delimiter, skip, _ROWS_FOR_DELIMITER)
         if not records:
-            raise UserError(f"{path}: has no rows of data")
+            raise UserError(f"{self.path}: has no rows of data")
         rows = max(preview_rows(len(records[-1].cells)), _ROWS_FOR_DELIMITER)
         records = self._first_records(self.delimiter, skip, rows)
         layout = find_layout(records, config.header, config.skip_rows is None, config.target, expected)
         if not layout.body:
-            raise UserError(f"{path}: has no rows of data")
+            raise UserError(f"{self.path}: has no rows of data")
         self._lines_above = layout.body[0].line - 1
         self.preview = [record.cells for record in layout.body]
         self.names = self._names(layout)
@@ -89,7 +87,7 @@ class CsvFile(TableFile):
             except pa.ArrowInvalid as error:
                 for record in self._records(self.delimiter, self._lines_above):
                     self._check_width(record, self.width)
-                raise damaged(self.path, f"cannot be read as a table of text ({clip(str(error), 200)})") from error
+                raise unreadable(self.path, error) from error
             for batch in block.to_batches():
                 yield batch.columns
 
@@ -103,7 +101,9 @@ class CsvFile(TableFile):
         size = max(_CHARACTERS_IN_BLOCK, _CHARACTERS_PER_COLUMN * self.width)
         blank = _BLANK + self.delimiter
         empty_rows = 0
-        with self._open(self._lines_above) as file:
+        with self._text.open() as file:
+            for _ in range(self._lines_above):
+                file.readline()
             while lines := file.readlines(size):
                 in_quotes = "".join(lines).count('"') % 2
                 # A quoted cell may have several lines. A single quote, as in 5" for inches, must not join all rows.
@@ -118,29 +118,13 @@ class CsvFile(TableFile):
         if empty_rows:
             self.skipped.append(counted(empty_rows, "empty row"))
 
-    def _open(self, skip: int) -> TextIO:
-        file = open_text(self.path, self._encoding)
-        for _ in islice(file, skip):
-            pass
-        return file
-
-    def _records(self, delimiter: str, skip: int) -> Iterator[Record]:
+    def _records(self, delimiter: str, skip: int) -> Iterator[CsvRow]:
         """Return the rows that are not empty, after the first `skip` lines."""
-        with self._open(skip) as file:
-            reader = csv.reader(file, delimiter=delimiter)
-            line = skip + 1
-            try:
-                for cells in reader:
-                    if "".join(cells).strip(_BLANK):
-                        yield Record(line, [cell.strip() for cell in cells])
-                    line = skip + reader.line_num + 1
-            except csv.Error as error:
-                if delimiter == self.delimiter:
-                    raise UserError(
-                        f"{self.path}:{line}: cannot be read as a row ({error}); check its quotes"
-                    ) from None
+        for line, cells in csv_rows(self._text, delimiter, skip, strict=False):
+            if "".join(cells).strip(_BLANK):
+                yield CsvRow(line, [cell.strip() for cell in cells])
 
-    def _first_records(self, delimiter: str, skip: int, count: int) -> list[Record]:
+    def _first_records(self, delimiter: str, skip: int, count: int) -> list[CsvRow]:
         return list(islice(self._records(delimiter, skip), count))
 
     def _names(self, layout: Layout) -> list[str] | None:
@@ -159,7 +143,7 @@ class CsvFile(TableFile):
             return ["", *names]  # as R writes the names of the rows
         return names
 
-    def _check_width(self, record: Record, width: int) -> None:
+    def _check_width(self, record: CsvRow, width: int) -> None:
         if len(record.cells) == width:
             return
         fix = "correct the line"
@@ -167,21 +151,16 @@ class CsvFile(TableFile):
             fix = "check the quotes in this line"
         elif record.line == self._lines_above + 1:
             fix = "correct the line, or set data.delimiter, or data.skip_rows for lines above the table"
-        raise UserError(
-            f"{self.path}:{record.line}: got {counted(len(record.cells), 'cell')}, expected {width} separated by"
-            f" {self.delimiter!r}; {fix}"
-        )
+        raise wrong_width(self.path, record, width, self.delimiter, fix)
 
-    def _report(self, config: TableConfig, records: list[Record], layout: Layout) -> None:
-        """Record what was decided about the file."""
+    def _report(self, config: TableConfig, records: list[CsvRow], layout: Layout) -> None:
+        """CsvRow what was decided about the file."""
         if self.delimiter != ",":
             self.notes.append(f"separated by {self.delimiter!r}")
-        if self._encoding != "utf-8":
-            self.notes.append(self._encoding)
-        if config.encoding is None and self._encoding in GUESSED_ENCODINGS:
-            self.warnings.append(
-                f"{self.path} is not UTF-8 and was read as {self._encoding}; data.encoding sets the encoding"
-            )
+        if self._text.encoding != "utf-8":
+            self.notes.append(self._text.encoding)
+        if self._text.warning is not None:
+            self.warnings.append(self._text.warning)
         first = layout.header or layout.body[0]
         if layout.header is None:
             self.notes.append("no header")

@@ -6,9 +6,9 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import NamedTuple
 
-from gosgd.trainers.data.tables.base import Row
+from gosgd.trainers.data.files.csv_rows import CsvRow
+from gosgd.trainers.data.tables.base import Cells
 from gosgd.trainers.data.tables.columns import TARGET_NAMES, folded
 from gosgd.trainers.data.tables.numbers import is_number, is_whole
 
@@ -18,29 +18,20 @@ _DELIMITERS = (";", "\t", "|", ",")
 _ROWS_TO_COMPARE = 5
 
 
-class Record(NamedTuple):
-    """A row of a CSV file with the number of its first line, counted from 1."""
-
-    line: int
-    cells: Row
-
-
 @dataclass
 class Layout:
     """The parts of the first rows of a CSV file.
 
     Attributes:
-        header: the row with the names of the columns.
-        body: the rows of data.
         doubtful: whether the first row could be a header as well as data.
     """
 
-    header: Record | None
-    body: list[Record]
+    header: CsvRow | None
+    body: list[CsvRow]
     doubtful: bool = False
 
 
-def find_delimiter(records_with: Callable[[str], Sequence[Record]]) -> str:
+def find_delimiter(records_with: Callable[[str], Sequence[CsvRow]]) -> str:
     """Return the delimiter that separates the most numbers, given a function that splits the first rows by one."""
     scores = {delimiter: _score(records_with(delimiter)) for delimiter in _DELIMITERS}
     best = max(scores, key=scores.__getitem__)
@@ -49,7 +40,7 @@ def find_delimiter(records_with: Callable[[str], Sequence[Record]]) -> str:
     return " " if _score(records_with(" ")) > (0, 0.0) else ","
 
 
-def _score(records: Sequence[Record]) -> tuple[int, float]:
+def _score(records: Sequence[CsvRow]) -> tuple[int, float]:
     """Return the number of rows that have the usual width and a number, and the share of numbers in their cells."""
     rows = [record.cells for record in records if len(record.cells) > 1 and _numbers(record)]
     if not rows:
@@ -59,14 +50,13 @@ def _score(records: Sequence[Record]) -> tuple[int, float]:
 
 
 def find_layout(
-    records: list[Record], header: bool | None, has_title: bool, target: str | int, expected: Sequence[str]
+    records: list[CsvRow], header: bool | None, has_title: bool, target: str | int, expected: Sequence[str]
 ) -> Layout:
     """Divide the first rows of a file, which must not be empty; rows that belong to no part are titles or units.
 
     Args:
         header: whether the table has a header; None if unknown.
         has_title: whether rows above the table are possible.
-        target: the column of the classes.
         expected: the names that the columns are likely to have.
     """
     start = _first_with_numbers(records)
@@ -87,11 +77,11 @@ def find_layout(
     return Layout(first, others, doubtful)
 
 
-def _numbers(record: Record) -> int:
+def _numbers(record: CsvRow) -> int:
     return sum(map(is_number, record.cells))
 
 
-def _first_with_numbers(records: Sequence[Record]) -> int:
+def _first_with_numbers(records: Sequence[CsvRow]) -> int:
     """Return the position of the first row that has the usual width, and more than half of the usual numbers."""
     shapes = [(len(record.cells), _numbers(record)) for record in records]
     usual = Counter(shape for shape in shapes if shape[1]).most_common(1)
@@ -101,7 +91,7 @@ def _first_with_numbers(records: Sequence[Record]) -> int:
     return next(at for at, (width, count) in enumerate(shapes) if width == usual_width and 2 * count > usual_numbers)
 
 
-def _row_of_names(records: Sequence[Record], start: int, target: str | int) -> int | None:
+def _row_of_names(records: Sequence[CsvRow], start: int, target: str | int) -> int | None:
     """Return the position of the row without numbers above `start` that is most likely the header."""
     width = len(records[start].cells)
     filled = sum(map(bool, records[start].cells))
@@ -116,7 +106,7 @@ def _row_of_names(records: Sequence[Record], start: int, target: str | int) -> i
     return max(ranks, key=ranks.__getitem__, default=None)
 
 
-def _holds_units(record: Record, below: Sequence[Record]) -> bool:
+def _holds_units(record: CsvRow, below: Sequence[CsvRow]) -> bool:
     """Return whether a row below the header has no number, and no class or other cell that recurs in its column."""
     if _numbers(record) or not _numbers(below[-1]):
         return False
@@ -125,7 +115,7 @@ def _holds_units(record: Record, below: Sequence[Record]) -> bool:
     )
 
 
-def _is_header(first: Row, others: list[Row], target: str | int, expected: Sequence[str]) -> tuple[bool, bool]:
+def _is_header(first: Cells, others: list[Cells], target: str | int, expected: Sequence[str]) -> tuple[bool, bool]:
     """Return whether the first row is a header, and whether that is doubtful. Columns may be named by numbers."""
     if not any(map(is_number, first)):
         return True, False
@@ -151,7 +141,7 @@ def _is_header(first: Row, others: list[Row], target: str | int, expected: Seque
     return _are_numbered_names(first, others, odd_label)
 
 
-def _are_numbered_names(first: Row, others: list[Row], odd_label: bool) -> tuple[bool, bool]:
+def _are_numbered_names(first: Cells, others: list[Cells], odd_label: bool) -> tuple[bool, bool]:
     """Decide on a row such as `0,1,2` or `2019,2020,kind`; see `_is_header` for the result.
 
     Args:

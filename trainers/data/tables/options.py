@@ -6,13 +6,14 @@ from typing import Literal
 
 from gosgd.configs.schema_base import Field
 from gosgd.trainers.data.base import DataConfig
+from gosgd.trainers.data.files.text_file import Encoding
 
 
 class TableConfig(DataConfig):
     """Options of a table."""
 
     name: Literal["table"] = "table"
-    path: str = Field(min_length=1, description="CSV file, Parquet file, or .npz with arrays x [N, F] and y [N]")
+    path: str = Field(min_length=1, description="CSV, Parquet or Arrow file, or .npz with arrays x [N, F] and y [N]")
     test_path: str | None = Field(
         default=None,
         min_length=1,
@@ -42,10 +43,8 @@ class TableConfig(DataConfig):
     decimal: Literal["point", "comma"] | None = Field(
         default=None, description="decimal separator; null: determined from the first rows"
     )
-    encoding: str | None = Field(
-        default=None,
-        min_length=1,
-        description="encoding of a CSV file, such as cp1251; null: UTF-8, UTF-16 or UTF-32, else cp1252 with a warning",
+    encoding: Encoding | None = Field(
+        default=None, description="of files that are not Unicode, such as cp1251; null: cp1252 with a warning"
     )
     test_fraction: float = Field(default=0.2, gt=0, lt=1, description="share of the rows of each class for testing")
     split_seed: int = Field(default=0, ge=0, lt=2**32, description="determines the test rows")

@@ -13,19 +13,21 @@ import pyarrow as pa
 
 from gosgd.configs.errors import UserError
 from gosgd.configs.usable_memory import available_memory
-from gosgd.trainers.data.file_formats import PARQUET, file_format
+from gosgd.trainers.data.files.columnar_file import ColumnarFile
+from gosgd.trainers.data.files.data_file import DataFile
+from gosgd.trainers.data.files.formats import ARROW, PARQUET, describe_format, format_by_name
 from gosgd.trainers.data.summary_line import counted, listed, summary_line
 from gosgd.trainers.data.tables.base import TableFile
-from gosgd.trainers.data.tables.binary_files import NpzFile, ParquetFile
+from gosgd.trainers.data.tables.binary_files import ColumnarTable, NpzTable
 from gosgd.trainers.data.tables.cell_reader import CellReader
 from gosgd.trainers.data.tables.classes import doubts_about_classes, number_classes
 from gosgd.trainers.data.tables.columns import choose_columns, likely_target, match_columns
-from gosgd.trainers.data.tables.csv_file import CsvFile
+from gosgd.trainers.data.tables.csv_file import CsvTable
 from gosgd.trainers.data.tables.options import TableConfig
-from gosgd.trainers.data.tables.text_files import COMPRESSIONS
 
 # A feature is read as float64, and is normalized into float32.
 _BYTES_PER_CELL = 12
+_KINDS_BY_NAME = {"parquet": PARQUET, "json": "JSON"}
 
 
 @dataclass
@@ -36,7 +38,6 @@ class Table:
         x: the features, [N, F].
         y: the classes, [N].
         first_rows: the number of rows of the training file.
-        summary, warnings: see `Data`.
     """
 
     x: npt.NDArray[np.float64]
@@ -109,24 +110,22 @@ def _readers(config: TableConfig) -> list[CellReader]:
 
 def _options_for(file: TableFile, config: TableConfig) -> TableConfig:
     """Return the configuration for one file: the classes of an .npz file are always its array `y`."""
-    return config.model_copy(update={"target": -1}) if isinstance(file, NpzFile) else config
+    return config.model_copy(update={"target": -1}) if isinstance(file, NpzTable) else config
 
 
 def _open(config: TableConfig, key: str, name: str, expected: list[str]) -> TableFile:
     path = Path(name).expanduser()
     if not path.is_file():
         raise UserError(f"table: found no file {path} (in {Path.cwd()}); set {key} to a CSV, Parquet or .npz file")
-    found = file_format(path)
-    suffix = path.suffix.lower()
-    if suffix == ".npz":
-        return NpzFile(path)
-    if found == PARQUET or (found is None and suffix == ".parquet"):
-        return ParquetFile(path)
-    if found is not None and suffix not in COMPRESSIONS:
-        raise UserError(f"{path}: got {found}, expected CSV, Parquet or .npz; unpack it, or save the table as CSV")
-    if suffix in (".json", ".jsonl"):
-        raise UserError(f"{path}: got JSON, expected CSV, Parquet or .npz; save the table in one of these formats")
-    return CsvFile(path, config, expected)
+    if path.suffix.lower() == ".npz":
+        return NpzTable(path)
+    file = DataFile(path)
+    found = describe_format(path, file.head) or _KINDS_BY_NAME.get(format_by_name(path))
+    if found is None:
+        return CsvTable(file, config, expected)
+    if found in (PARQUET, ARROW):
+        return ColumnarTable(path, ColumnarFile(file, is_parquet=found == PARQUET))
+    raise UserError(f"{path}: got {found}, expected CSV, Parquet, Arrow or .npz; save the table in such a format")
 
 
 def _allocate(path: Path, rows: int, features: int) -> npt.NDArray[np.float64]:

@@ -1,0 +1,173 @@
+"""Corpora and tables accept the same compressions, encodings and formats, and refuse the same damaged files."""
+
+import bz2
+import gzip
+import io
+import lzma
+import zipfile
+from pathlib import Path
+
+import pyarrow as pa
+import pyarrow.parquet
+import pytest
+from support.batches import same
+from test_data_build import built
+
+from gosgd.configs.errors import UserError
+from gosgd.trainers.data.folder_listing import list_folder
+
+GERMAN = ["Größe", "„Spaß“ für 5 €"]
+RUSSIAN = ["размер", "удовольствие"]
+JAPANESE = ["大きさ", "楽しみ"]
+
+
+@pytest.fixture(autouse=True)
+def in_empty_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("GOSGD_CACHE_DIR", str(tmp_path / "cache"))
+
+
+@pytest.fixture(params=["text", "table"])
+def read(request):
+    """A function that saves a file and reads it as a corpus or as a table."""
+    own_options = {"text": {"context": 4}, "table": {"target": "text"}}[request.param]
+
+    def save_and_read(name, content, **options):
+        Path(name).write_bytes(content)
+        return built(name=request.param, path=name, batch_size=2, **own_options, **options)
+
+    return save_and_read
+
+
+def csv_of(texts):
+    return "size,text\n" + "".join(f"{row}.5,{texts[row % 2]}\n" for row in range(40))
+
+
+def has_batches_of_clean_file(data, read, texts=GERMAN):
+    clean = read("clean.csv", csv_of(texts).encode())
+    return same(data.train_eval_batches(), clean.train_eval_batches())
+
+
+def zipped(content, names=("t.csv",)):
+    buffer = io.BytesIO()
+    with zipfile.ZipFile(buffer, "w", zipfile.ZIP_DEFLATED) as archive:
+        for name in names:
+            archive.writestr(zipfile.ZipInfo(name), content)
+    return buffer.getvalue()
+
+
+def columnar(writer):
+    table = pa.table({"size": [row + 0.5 for row in range(40)], "text": GERMAN * 20})
+    buffer = io.BytesIO()
+    with writer(buffer, table.schema) as file:
+        file.write_table(table.slice(0, 25))
+        file.write_table(table.slice(25))
+    return buffer.getvalue()
+
+
+CSV = csv_of(GERMAN).encode()
+PARQUET = columnar(pyarrow.parquet.ParquetWriter)
+ZSTD = pa.compress(CSV, "zstd", asbytes=True)
+SAME = {
+    "t.csv.gz": gzip.compress(CSV),
+    "t.csv.bz2": bz2.compress(CSV),
+    "t.csv.xz": lzma.compress(CSV),
+    "t.csv.zst": ZSTD,
+    "pzstd.csv.zst": b"\x50\x2a\x4d\x18\x04\0\0\0" + len(ZSTD).to_bytes(4, "little") + ZSTD,
+    "t.csv.lz4": pa.compress(CSV, "lz4", asbytes=True),
+    "t.csv.zip": zipped(CSV),
+    "compressed_without_suffix.csv": gzip.compress(CSV),
+    "unpacked_by_browser.csv.gz": CSV,
+    "t.parquet": PARQUET,
+    "t.parquet.gz": gzip.compress(PARQUET),
+    "file.arrow": columnar(pa.ipc.new_file),
+    "stream.arrow": columnar(pa.ipc.new_stream),
+}
+
+
+@pytest.mark.parametrize("name", SAME)
+def test_compression_and_format_do_not_change_the_batches(read, name):
+    data = read(name, SAME[name])
+    assert has_batches_of_clean_file(data, read)
+    assert not data.warnings
+
+
+@pytest.mark.parametrize(
+    ("texts", "encoding", "given"),
+    [
+        *((GERMAN, name, None) for name in ("utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32")),
+        (GERMAN, "cp1252", "cp1252"),
+        (GERMAN, "utf-8", "cp1252"),
+        (GERMAN, "utf-16", "cp1252"),
+        (GERMAN, "utf-32-be", "utf-32-be"),
+        (RUSSIAN, "cp1251", "cp1251"),
+        (JAPANESE, "shift_jis", "shift_jis"),
+        (JAPANESE, "iso2022_jp", "iso2022_jp"),
+    ],
+)
+def test_the_encoding_does_not_change_the_batches(read, texts, encoding, given):
+    data = read("t.csv", csv_of(texts).encode(encoding), encoding=given)
+    assert has_batches_of_clean_file(data, read, texts)
+    assert not data.warnings
+
+
+def test_western_text_that_is_not_unicode_is_read_as_cp1252_with_a_warning(read):
+    data = read("t.csv", csv_of(GERMAN).encode("cp1252"))
+    assert has_batches_of_clean_file(data, read)
+    assert data.warnings == ["t.csv is not UTF-8 and was read as cp1252; data.encoding sets the encoding"]
+
+
+@pytest.mark.parametrize(
+    ("content", "says"),
+    [
+        (csv_of(RUSSIAN).encode("cp1251"), "line 2: got the byte 0xf0"),
+        (CSV + b"1,\xe9\n", "line 42: got the byte 0xe9"),
+    ],
+    ids=["another alphabet", "damaged UTF-8"],
+)
+def test_a_corpus_is_not_read_as_cp1252_if_that_would_garble_it(content, says):
+    Path("t.csv").write_bytes(content)
+    with pytest.raises(UserError, match=f"{says}, expected utf-8; set data.encoding"):
+        built(name="text", path="t.csv")
+
+
+def test_a_cell_may_be_longer_than_the_default_limit_of_csv(read):
+    assert read("t.csv", csv_of(["a" * 200_000, "b"]).encode()).summary
+
+
+REFUSED = {
+    "cut.csv.gz": (gzip.compress(CSV)[:-20], {}, "the file is damaged or incomplete"),
+    "cut.csv.xz": (lzma.compress(CSV)[:-20], {}, "the file is damaged or incomplete"),
+    "cut.csv.zst": (ZSTD[:-20], {}, "the file is damaged or incomplete"),
+    "cut.csv.zip": (zipped(CSV)[:-20], {}, "the file is damaged or incomplete"),
+    "cut.parquet": (PARQUET[:-20], {}, "the file is damaged or incomplete"),
+    "two.csv.zip": (zipped(CSV, ["a.csv", "b.csv"]), {}, "got a ZIP archive, .* unpack or export it"),
+    "t.xlsx": (zipped(CSV, ["a.xml", "b.xml"]), {}, "got an Excel workbook, .* unpack or export it"),
+    "pointer.parquet": (b"version https://git-lfs.github.com/spec/v1\n", {}, "run git lfs pull"),
+    "given.csv": (CSV + b"1,\xe9\n", {"encoding": "utf-8"}, "line 42: got the byte 0xe9, expected utf-8"),
+    "odd.csv": (b"size,text\n1,\xe9\n1", {"encoding": "utf-32"}, "cannot be read as utf-32 .* set data.encoding"),
+    "wide.csv": (CSV + b"1,a,b\n", {}, "42: got 3 cells, expected 2 separated by ','"),
+}
+
+
+@pytest.mark.parametrize("name", REFUSED)
+def test_a_damaged_file_is_refused_with_its_name_and_the_cause(read, name):
+    content, options, says = REFUSED[name]
+    with pytest.raises(UserError, match=f"^{name}.*{says}"):
+        read(name, content, **options)
+
+
+@pytest.mark.parametrize("encoding", ["cp0", "hex"])
+def test_an_unknown_encoding_is_refused(read, encoding):
+    with pytest.raises(ValueError, match=f"'{encoding}', expected an encoding such as cp1252"):
+        read("t.csv", CSV, encoding=encoding)
+
+
+def test_linked_folders_that_overlap_give_each_file_once():
+    for name in ("store/a.bin", "store/inner/b.bin"):
+        Path(name).parent.mkdir(exist_ok=True)
+        Path(name).touch()
+    Path("folder").mkdir()
+    Path("folder/first").symlink_to("../store/inner")
+    Path("folder/second").symlink_to("../store")
+    assert list_folder(Path("folder"), [".bin"]).files == [Path("folder/first/b.bin"), Path("folder/second/a.bin")]

@@ -1,0 +1,1 @@
+"""Reading of the user's files, whatever they hold: formats, compressions, encodings, folders and downloads."""

@@ -1,0 +1,49 @@
+"""The rows of a CSV file with their line numbers."""
+
+from __future__ import annotations
+
+import csv
+from collections.abc import Iterator
+from itertools import islice
+from pathlib import Path
+from typing import NamedTuple
+
+from gosgd.configs.errors import UserError
+from gosgd.trainers.data.files.text_file import TextFile
+from gosgd.trainers.data.summary_line import counted
+
+_LONGEST_CELL = 2**31 - 1
+
+
+class CsvRow(NamedTuple):
+    """A row of a CSV file with the number of its first line, counted from 1."""
+
+    line: int
+    cells: list[str]
+
+
+def csv_rows(file: TextFile, delimiter: str, skip: int, *, strict: bool) -> Iterator[CsvRow]:
+    """Read the rows that are not empty, after the first `skip` lines.
+
+    Args:
+        strict: whether misplaced quotes raise a `UserError`. Otherwise they are dropped.
+    """
+    csv.field_size_limit(_LONGEST_CELL)
+    reader = csv.reader(islice(file.lines(), skip, None), delimiter=delimiter, strict=strict)
+    line = skip + 1
+    try:
+        for cells in reader:
+            if "".join(cells).strip():
+                yield CsvRow(line, cells)
+            line = skip + reader.line_num + 1
+    except csv.Error as error:
+        raise UserError(
+            f"{file.path}:{line}: got invalid CSV ({error}), expected quotes around the whole cell, with inner quotes"
+            " doubled"
+        ) from None
+
+
+def wrong_width(path: Path, row: CsvRow, width: int, delimiter: str, fix: str) -> UserError:
+    """Return the error for a row that has too few or too many cells."""
+    got = counted(len(row.cells), "cell")
+    return UserError(f"{path}:{row.line}: got {got}, expected {width} separated by {delimiter!r}; {fix}")

@@ -1,0 +1,97 @@
+"""The bytes of a file that may be compressed."""
+
+from __future__ import annotations
+
+import bz2
+import gzip
+import io
+import lzma
+import zipfile
+import zlib
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import IO, Any
+
+from gosgd.configs.errors import UserError
+from gosgd.trainers.data.files.errors import require_pyarrow, unreadable
+from gosgd.trainers.data.files.formats import compression_of, describe_format, format_by_name
+
+BLOCK = 1 << 16
+
+
+class ArchiveError(UserError):
+    """A file is an archive of several files, or an office document."""
+
+    def __init__(self, path: Path, kind: str | None) -> None:
+        super().__init__(f"{path}: got {kind}, expected a single file of data; unpack or export it")
+
+
+class DataFile:
+    """A file that is decompressed while it is read. Its first bytes determine the compression, not its name.
+
+    Attributes:
+        head: the first bytes after decompression.
+
+    Raises:
+        ArchiveError: the file is an archive of several files.
+        UserError: the file is damaged or cannot be read.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.compression: str | None = None
+        self.head = self._read_head()
+        self.compression = compression_of(self.head)
+        if self.compression is not None:
+            self.head = self._read_head()
+        if self.head[257:263] in (b"ustar\0", b"ustar ") and b"\0" in self.head[:257]:
+            raise ArchiveError(path, "a tar archive")
+
+    @property
+    def position(self) -> int:
+        """The number of bytes on the disk that the open reader has read."""
+        return 0 if self._raw.closed else self._raw.tell()
+
+    @contextmanager
+    def open(self) -> Iterator[IO[bytes]]:
+        """Open the decompressed bytes. Errors of the disk and of the compression become a `UserError`."""
+        try:
+            with self.path.open("rb") as self._raw, self._decompressed(self._raw) as file:
+                yield file
+        except PermissionError as error:
+            raise UserError(f"{self.path}: cannot be read ({error.strerror}); change its permissions") from error
+        except (OSError, EOFError, zlib.error, lzma.LZMAError, zipfile.BadZipFile) as error:
+            raise unreadable(self.path, error) from error
+
+    def _read_head(self) -> bytes:
+        with self.open() as file:
+            return file.read(BLOCK)
+
+    def _decompressed(self, raw: IO[bytes]) -> Any:
+        match self.compression:
+            case None:
+                return raw
+            case "gzip":
+                return gzip.open(raw)
+            case "bz2":
+                return bz2.open(raw)
+            case "xz":
+                return lzma.open(raw)
+            case "zip":
+                return self._only_member(raw)
+        require_pyarrow(self.path)
+        import pyarrow  # other data sets start without it
+
+        return io.BufferedReader(pyarrow.CompressedInputStream(raw, self.compression))
+
+    def _only_member(self, raw: IO[bytes]) -> IO[bytes]:
+        kind = describe_format(self.path, raw.read(BLOCK))
+        archive = zipfile.ZipFile(raw)
+        names = [name for name in archive.namelist() if not name.endswith("/") and not name.startswith("__MACOSX/")]
+        if len(names) != 1 or format_by_name(Path(names[0])) != format_by_name(self.path):
+            raise ArchiveError(self.path, kind)
+        try:
+            return archive.open(names[0])
+        except RuntimeError as error:  # it has a password, or a compression that Python lacks
+            raise ArchiveError(self.path, f"{kind} that Python cannot open") from error

@@ -1,0 +1,25 @@
+"""Errors that all readers of files raise."""
+
+from __future__ import annotations
+
+from importlib.util import find_spec
+from pathlib import Path
+
+from gosgd.configs.errors import UserError, clip
+
+
+def damaged(path: Path, what: str) -> UserError:
+    """Return the error for a damaged file or a file with unexpected contents."""
+    return UserError(f"{path}: {what}; check it or get it again")
+
+
+def unreadable(path: Path, error: Exception) -> UserError:
+    """Return the error for a file that a library cannot read."""
+    cause = str(error).strip().partition("\n")[0]
+    return damaged(path, f"the file is damaged or incomplete ({clip(cause, 200)})")
+
+
+def require_pyarrow(path: object) -> None:
+    """Raise a `UserError` if pyarrow is missing, as in an editable installation that was updated without pip."""
+    if find_spec("pyarrow") is None:
+        raise UserError(f"reading {path} needs pyarrow, a dependency of gosgd: pip install pyarrow")

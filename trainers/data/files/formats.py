@@ -1,0 +1,94 @@
+"""Recognition of formats and compressions by the first bytes of a file and by its name."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Literal
+
+Format = Literal["text", "json", "csv", "parquet", "arrow"]
+
+PARQUET = "a Parquet file"
+ARROW = "an Arrow file"
+NPY = "a .npy file"
+LFS_POINTER = "a pointer of Git LFS (run git lfs pull)"
+
+# Each signature has at least four bytes, because a file of token ids may begin with any two.
+_COMPRESSIONS = {
+    "gzip": (rb"\x1f\x8b\x08[\x00-\x1f]", "a gzip archive"),
+    "bz2": (rb"BZh[1-9]1AY&SY", "a bzip2 archive"),
+    "xz": (rb"\xfd7zXZ\x00", "an xz archive"),
+    "zstd": (rb"\x28\xb5\x2f\xfd|P\*M\x18", "a Zstandard archive"),  # pzstd begins with a skippable frame
+    "lz4": (rb"\x04\x22\x4d\x18", "an LZ4 archive"),
+    "zip": (rb"PK\x03\x04", "a ZIP archive"),
+}
+_SIGNATURES = {
+    b"PAR1": PARQUET,
+    b"ARROW1": ARROW,
+    b"\xff\xff\xff\xff": ARROW,
+    b"\x93NUMPY": NPY,
+    b"\x80\x02\x8a\x0a": "a file of torch.save",
+    b"\x89HDF": "an HDF5 file",
+    b"\xd0\xcf\x11\xe0": "an Excel workbook",
+    b"MMIDIDX": "an index of Megatron",
+    b"version https://git-lfs": LFS_POINTER,
+}
+_ZIP_ARCHIVES = {
+    ".pt": "a file of torch.save",
+    ".pth": "a file of torch.save",
+    ".bin": "a file of torch.save",
+    ".npz": "an .npz file",
+    ".xlsx": "an Excel workbook",
+    ".ods": "an OpenDocument spreadsheet",
+}
+_WITHOUT_SIGNATURE = {".safetensors": "a safetensors file", ".pkl": "a pickle", ".pickle": "a pickle"}
+_COMPRESSED_SUFFIXES = {".gz", ".gzip", ".bz2", ".xz", ".zst", ".zstd", ".lz4", ".zip"}
+_FORMATS: dict[str, Format] = {
+    ".jsonl": "json",
+    ".ndjson": "json",
+    ".json": "json",
+    ".csv": "csv",
+    ".tsv": "csv",
+    ".parquet": "parquet",
+    ".arrow": "arrow",
+    ".feather": "arrow",
+}
+
+
+def suffix_of(path: Path) -> str:
+    """Return the suffix of a file in lower case, without that of a compression."""
+    if path.suffix.lower() in _COMPRESSED_SUFFIXES:
+        path = path.with_suffix("")
+    return path.suffix.lower()
+
+
+def format_by_name(path: Path) -> Format:
+    """Return the format that the name of a file suggests."""
+    return _FORMATS.get(suffix_of(path), "text")
+
+
+def format_of(path: Path, head: bytes) -> Format:
+    """Return the format that the first bytes of a file show, else that of its name."""
+    if head.startswith(b"PAR1") and b"\0" in head:
+        return "parquet"
+    if head.startswith(b"ARROW1\0\0"):
+        return "arrow"
+    return format_by_name(path)
+
+
+def compression_of(head: bytes) -> str | None:
+    """Return the name of the compression of a file that begins with `head`, or None if it has none."""
+    return next((name for name, (signature, _) in _COMPRESSIONS.items() if re.match(signature, head)), None)
+
+
+def describe_format(path: Path, head: bytes) -> str | None:
+    """Return the name of a file's format with its article; None for text, and for binary data without a header."""
+    compression = compression_of(head)
+    if compression == "zip" and suffix_of(path) in _ZIP_ARCHIVES:
+        return _ZIP_ARCHIVES[suffix_of(path)]
+    if compression is not None:
+        return _COMPRESSIONS[compression][1]
+    for signature, name in _SIGNATURES.items():
+        if head.startswith(signature):
+            return name
+    return _WITHOUT_SIGNATURE.get(suffix_of(path))
