@@ -18,7 +18,7 @@ from gosgd.configs import suggestion
 from gosgd.configs.errors import UserError
 from gosgd.launch.argument_parser import Help, Parser
 from gosgd.launch.errors import INVALID_INPUT
-from gosgd.trainers.data.downloads import MissingFilesError
+from gosgd.trainers.data.files.downloads import MissingFilesError
 
 
 def parser(name: str, description: str | None) -> Parser:

@@ -14,7 +14,7 @@ from support.batches import same
 from test_data_build import built
 
 from gosgd.configs.errors import UserError
-from gosgd.trainers.data.folder_listing import list_folder
+from gosgd.trainers.data.files.folder_listing import list_folder
 
 GERMAN = ["Größe", "„Spaß“ für 5 €"]
 RUSSIAN = ["размер", "удовольствие"]

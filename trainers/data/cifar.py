@@ -14,7 +14,7 @@ import torch
 
 from gosgd.configs.schema_base import Field
 from gosgd.trainers.data.base import DATA, FilesConfig
-from gosgd.trainers.data.downloads import PublishedDataset, RemoteFile
+from gosgd.trainers.data.files.downloads import PublishedDataset, RemoteFile
 from gosgd.trainers.data.files.errors import damaged
 from gosgd.trainers.data.samples import RawData, TensorSource
 

@@ -13,7 +13,7 @@ import numpy.typing as npt
 from gosgd.configs.errors import UserError
 from gosgd.configs.installed_packages import install_command
 from gosgd.trainers.data.files.errors import damaged
-from gosgd.trainers.data.folder_listing import list_folder
+from gosgd.trainers.data.files.folder_listing import list_folder
 
 if TYPE_CHECKING:
     from PIL.Image import Image

@@ -14,7 +14,7 @@ from torch.utils.data import Dataset
 from gosgd.configs.errors import UserError, suggestion
 from gosgd.configs.schema_base import Field
 from gosgd.trainers.data.base import DATA, ImageConfig
-from gosgd.trainers.data.folder_listing import is_hidden, list_folder, skipped_files
+from gosgd.trainers.data.files.folder_listing import is_hidden, list_folder, skipped_files
 from gosgd.trainers.data.image_files import SUFFIXES, Background, brightest_deep_pixel, read_image, usual_white
 from gosgd.trainers.data.image_splits import find_splits, look_like_splits, subfolders
 from gosgd.trainers.data.samples import DatasetSource, RawData, TensorSource

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from gosgd.configs.errors import UserError
-from gosgd.trainers.data import split_names
-from gosgd.trainers.data.folder_listing import is_hidden
+from gosgd.trainers.data.files import split_names
+from gosgd.trainers.data.files.folder_listing import is_hidden
 from gosgd.trainers.data.image_files import SUFFIXES
 from gosgd.trainers.data.summary_line import listed
 

@@ -12,8 +12,8 @@ import torch
 
 from gosgd.configs.errors import UserError
 from gosgd.trainers.data.base import DATA, FilesConfig
-from gosgd.trainers.data.downloads import PublishedDataset, RemoteFile
 from gosgd.trainers.data.files.data_file import DataFile
+from gosgd.trainers.data.files.downloads import PublishedDataset, RemoteFile
 from gosgd.trainers.data.files.errors import damaged
 from gosgd.trainers.data.samples import RawData, TensorSource
 

@@ -11,7 +11,7 @@ import torch
 from gosgd.configs.errors import UserError
 from gosgd.configs.installed_packages import install_command
 from gosgd.trainers.data.base import DATA, FilesConfig
-from gosgd.trainers.data.downloads import PublishedDataset, RemoteFile
+from gosgd.trainers.data.files.downloads import PublishedDataset, RemoteFile
 from gosgd.trainers.data.files.errors import damaged
 from gosgd.trainers.data.samples import RawData, TensorSource
 

@@ -9,9 +9,9 @@ from typing import Literal
 
 from gosgd.configs.errors import UserError
 from gosgd.configs.schema_base import Field
-from gosgd.trainers.data import split_names
 from gosgd.trainers.data.base import DATA
-from gosgd.trainers.data.folder_listing import list_folder, matches, skipped_files
+from gosgd.trainers.data.files import split_names
+from gosgd.trainers.data.files.folder_listing import list_folder, matches, skipped_files
 from gosgd.trainers.data.summary_line import counted, listed, summary_line
 from gosgd.trainers.data.token_files import JoinedTokens, inspect_file
 from gosgd.trainers.data.token_sequences import MOST_BYTES_CHECKED, NextTokenConfig, NextTokenData
