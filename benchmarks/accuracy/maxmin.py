@@ -19,8 +19,8 @@ from gosgd.trainers import models
 from gosgd.trainers.data import DATA
 from gosgd.trainers.data.cifar import Cifar10Config
 from gosgd.trainers.data.normalization import moments
-from gosgd.trainers.data.samples import TensorSource
-from gosgd.trainers.data.stratified_split import first_samples
+from gosgd.trainers.data.sampling.samples import TensorSource
+from gosgd.trainers.data.sampling.stratified_split import first_samples
 from gosgd.trainers.models import parameter_count
 from gosgd.trainers.models.cnn import CnnConfig
 

@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from benchmarks.common import command_line, paired_training, report
 from gosgd.regularizers import VarianceConstancy
 from gosgd.trainers import models
-from gosgd.trainers.data.stratified_split import stratified_split
+from gosgd.trainers.data.sampling.stratified_split import stratified_split
 from gosgd.trainers.models.mlp import MlpConfig
 
 BATCH_SIZE = 20

@@ -26,7 +26,7 @@ from gosgd.trainers.config import Run
 from gosgd.trainers.data.augmentation import Augment
 from gosgd.trainers.data.base import Batches, ImageConfig
 from gosgd.trainers.data.map_style_dataset import MapStyleData
-from gosgd.trainers.data.samples import RawData, TensorSource
+from gosgd.trainers.data.sampling.samples import RawData, TensorSource
 from gosgd.trainers.loggers import Metrics
 from gosgd.trainers.train_step import LocalTrainer
 

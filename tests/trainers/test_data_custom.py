@@ -13,7 +13,7 @@ from gosgd.trainers.data import DATA, build
 from gosgd.trainers.data.batch import pinned_for
 from gosgd.trainers.data.custom_dataloader import copy_loader
 from gosgd.trainers.data.map_style_dataset import load
-from gosgd.trainers.data.samples import as_batch
+from gosgd.trainers.data.sampling.samples import as_batch
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore:This DataLoader will create"),

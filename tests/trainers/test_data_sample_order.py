@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gosgd.trainers.data.sample_order import Order, Reader, stream
-from gosgd.trainers.data.stratified_split import stratified_order, stratified_split
+from gosgd.trainers.data.sampling.sample_order import Order, Reader, stream
+from gosgd.trainers.data.sampling.stratified_split import stratified_order, stratified_split
 
 labels = st.lists(st.integers(0, 4), min_size=1, max_size=80)
 

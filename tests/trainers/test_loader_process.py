@@ -9,7 +9,7 @@ from functools import partial
 from support.remote_objects import PATIENCE_S
 from torch.utils.data import DataLoader
 
-from gosgd.trainers.data.loader_process import init_worker
+from gosgd.trainers.data.sampling.loader_process import init_worker
 
 STREAM = """
 from gosgd.trainers import data

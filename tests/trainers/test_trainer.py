@@ -19,7 +19,7 @@ from gosgd.gossip.job import Job
 from gosgd.gossip.recovery import DivergedError
 from gosgd.trainers.config import Run
 from gosgd.trainers.data.base import Batches
-from gosgd.trainers.data.sample_order import Reader
+from gosgd.trainers.data.sampling.sample_order import Reader
 from gosgd.trainers.run_directory import RunDirectory
 from gosgd.trainers.train_step import LocalTrainer, step_count
 from gosgd.trainers.trainer import Worker

@@ -13,7 +13,7 @@ from gosgd.configs.errors import UserError
 from gosgd.configs.schema_base import Config, Field
 from gosgd.trainers.data.augmentation import Augment
 from gosgd.trainers.data.batch import Batch, map_tensors
-from gosgd.trainers.data.sample_order import Reader, Sampling
+from gosgd.trainers.data.sampling.sample_order import Reader, Sampling
 
 TrainSamples = Annotated[
     int | None,

@@ -30,10 +30,10 @@ from gosgd.trainers.data.batch import (
     to_device,
 )
 from gosgd.trainers.data.iterable_dataset import Shard
-from gosgd.trainers.data.loader_process import init_worker
 from gosgd.trainers.data.normalization import eight_bit
-from gosgd.trainers.data.sample_order import Reader, stream
-from gosgd.trainers.data.samples import as_batch
+from gosgd.trainers.data.sampling.loader_process import init_worker
+from gosgd.trainers.data.sampling.sample_order import Reader, stream
+from gosgd.trainers.data.sampling.samples import as_batch
 
 _log = logging.getLogger("gosgd")
 

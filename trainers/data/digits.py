@@ -13,8 +13,8 @@ import torch
 from gosgd.configs.errors import UserError
 from gosgd.configs.installed_packages import install_command
 from gosgd.trainers.data.base import DATA, ImageConfig
-from gosgd.trainers.data.samples import RawData, TensorSource
-from gosgd.trainers.data.stratified_split import stratified_split
+from gosgd.trainers.data.sampling.samples import RawData, TensorSource
+from gosgd.trainers.data.sampling.stratified_split import stratified_split
 
 _TEST_SIZE = 360
 _BRIGHTEST = 16.0

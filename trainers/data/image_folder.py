@@ -17,8 +17,8 @@ from gosgd.trainers.data.base import DATA, ImageConfig
 from gosgd.trainers.data.files.folder_listing import is_hidden, list_folder, skipped_files
 from gosgd.trainers.data.image_files import SUFFIXES, Background, brightest_deep_pixel, read_image, usual_white
 from gosgd.trainers.data.image_splits import find_splits, look_like_splits, subfolders
-from gosgd.trainers.data.samples import DatasetSource, RawData, TensorSource
-from gosgd.trainers.data.stratified_split import stratified_split
+from gosgd.trainers.data.sampling.samples import DatasetSource, RawData, TensorSource
+from gosgd.trainers.data.sampling.stratified_split import stratified_split
 from gosgd.trainers.data.summary_line import counted, listed, summary_line
 
 _NEEDED_BY = "data set 'image_folder'"

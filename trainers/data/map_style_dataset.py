@@ -22,11 +22,11 @@ from gosgd.trainers.data.batch import (
     start_method,
     to_device,
 )
-from gosgd.trainers.data.loader_process import init_worker
 from gosgd.trainers.data.normalization import normalized
-from gosgd.trainers.data.sample_order import Order, Reader
-from gosgd.trainers.data.samples import DatasetSource, RawData, Source, TensorSource, check_classes
-from gosgd.trainers.data.stratified_split import first_samples
+from gosgd.trainers.data.sampling.loader_process import init_worker
+from gosgd.trainers.data.sampling.sample_order import Order, Reader
+from gosgd.trainers.data.sampling.samples import DatasetSource, RawData, Source, TensorSource, check_classes
+from gosgd.trainers.data.sampling.stratified_split import first_samples
 from gosgd.trainers.rng_state import seed_cpu
 
 

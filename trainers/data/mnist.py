@@ -15,7 +15,7 @@ from gosgd.trainers.data.base import DATA, FilesConfig
 from gosgd.trainers.data.files.data_file import DataFile
 from gosgd.trainers.data.files.downloads import PublishedDataset, RemoteFile
 from gosgd.trainers.data.files.errors import damaged
-from gosgd.trainers.data.samples import RawData, TensorSource
+from gosgd.trainers.data.sampling.samples import RawData, TensorSource
 
 _UINT8 = 8
 _FIRST_LABELS = {"mnist": [5, 0, 4, 1, 9, 2, 1, 3, 1, 4], "fashion_mnist": [9, 0, 0, 3, 0, 2, 7, 2, 5, 5]}

@@ -18,7 +18,7 @@ from gosgd.trainers.data.base import DATA, FilesConfig
 from gosgd.trainers.data.files.errors import damaged
 from gosgd.trainers.data.image_files import SUFFIXES, image_files, read_image
 from gosgd.trainers.data.mnist import MnistConfig, mnist
-from gosgd.trainers.data.samples import RawData, TensorSource
+from gosgd.trainers.data.sampling.samples import RawData, TensorSource
 
 _VALIDATION_SHARE = 12
 """The last twelfth of MNIST's training images, 5,000 of 60,000, is for validation."""

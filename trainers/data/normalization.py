@@ -11,7 +11,7 @@ from torch import Tensor
 
 from gosgd.configs.errors import UserError
 from gosgd.trainers.data.batch import inputs_of
-from gosgd.trainers.data.samples import DatasetSource, Source, TensorSource
+from gosgd.trainers.data.sampling.samples import DatasetSource, Source, TensorSource
 
 # Number of samples for mean and standard deviation if samples are read one by one; sufficient for two digits.
 _SAMPLES_FOR_MOMENTS = 2000

@@ -13,7 +13,7 @@ from gosgd.configs.installed_packages import install_command
 from gosgd.trainers.data.base import DATA, FilesConfig
 from gosgd.trainers.data.files.downloads import PublishedDataset, RemoteFile
 from gosgd.trainers.data.files.errors import damaged
-from gosgd.trainers.data.samples import RawData, TensorSource
+from gosgd.trainers.data.sampling.samples import RawData, TensorSource
 
 _ADDRESS = "http://ufldl.stanford.edu/housenumbers/"
 SVHN = PublishedDataset(

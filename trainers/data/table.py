@@ -9,8 +9,8 @@ import torch
 from gosgd.configs.errors import UserError
 from gosgd.trainers.data.base import DATA
 from gosgd.trainers.data.files.errors import require_pyarrow
-from gosgd.trainers.data.samples import RawData, TensorSource
-from gosgd.trainers.data.stratified_split import Indices, stratified_split
+from gosgd.trainers.data.sampling.samples import RawData, TensorSource
+from gosgd.trainers.data.sampling.stratified_split import Indices, stratified_split
 from gosgd.trainers.data.tables.options import TableConfig as TableConfig
 
 _CELLS_AT_ONCE = 2**14

@@ -17,7 +17,7 @@ from gosgd.configs.errors import UserError
 from gosgd.configs.schema_base import Config, Field
 from gosgd.trainers.data.base import Batches, Data, LocatedBatch
 from gosgd.trainers.data.batch import Batch, pinned_for, to_device
-from gosgd.trainers.data.sample_order import Order, Reader
+from gosgd.trainers.data.sampling.sample_order import Order, Reader
 
 Tokens = npt.NDArray[Any]
 """Token ids, unsigned integers [N]."""

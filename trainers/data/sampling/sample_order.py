@@ -9,7 +9,7 @@ import numpy as np
 import numpy.typing as npt
 
 from gosgd.configs.errors import UserError
-from gosgd.trainers.data.stratified_split import place_in_class
+from gosgd.trainers.data.sampling.stratified_split import place_in_class
 
 Sampling = Literal["independent", "sharded"]
 

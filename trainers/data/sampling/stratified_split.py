@@ -8,7 +8,7 @@ import numpy as np
 import numpy.typing as npt
 
 from gosgd.configs.errors import UserError
-from gosgd.trainers.data.samples import Source
+from gosgd.trainers.data.sampling.samples import Source
 
 Indices = npt.NDArray[np.int64]
 

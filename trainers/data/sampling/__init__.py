@@ -1,0 +1,1 @@
+"""Access to samples by index, their order for each worker, and splits."""
