@@ -25,7 +25,7 @@ from gosgd.trainers import data as datasets
 from gosgd.trainers import models
 from gosgd.trainers.data.augmentation import Augment
 from gosgd.trainers.data.base import Batches, Data
-from gosgd.trainers.data.cifar import Cifar10Config
+from gosgd.trainers.data.images.cifar import Cifar10Config
 from gosgd.trainers.models.cnn import CnnConfig
 from gosgd.trainers.optim.learning_rate_schedule import CosineConfig
 from gosgd.trainers.optim.learning_rate_schedule import build as build_schedule

@@ -17,7 +17,7 @@ from torch import Tensor
 from benchmarks.common import command_line, paired_training, report
 from gosgd.trainers import models
 from gosgd.trainers.data import DATA
-from gosgd.trainers.data.cifar import Cifar10Config
+from gosgd.trainers.data.images.cifar import Cifar10Config
 from gosgd.trainers.data.normalization import moments
 from gosgd.trainers.data.sampling.samples import TensorSource
 from gosgd.trainers.data.sampling.stratified_split import first_samples

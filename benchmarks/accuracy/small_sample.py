@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from benchmarks.common import command_line, paired_training, report
 from gosgd.regularizers import REGULARIZERS, Regularizer
 from gosgd.trainers import models
-from gosgd.trainers.data.mnist_m import MnistMConfig, mnist_m
+from gosgd.trainers.data.images.mnist_m import MnistMConfig, mnist_m
 from gosgd.trainers.data.sampling.samples import RawData, TensorSource
 from gosgd.trainers.data.sampling.stratified_split import first_samples
 from gosgd.trainers.models.lenet import LeNetConfig

@@ -16,7 +16,7 @@ from benchmarks.accuracy import gap_to_fully_sync, maxmin, small_sample, tabular
 from benchmarks.common import paired_training, synthetic_files
 from gosgd.trainers import data as datasets
 from gosgd.trainers import models
-from gosgd.trainers.data.cifar import Cifar10Config
+from gosgd.trainers.data.images.cifar import Cifar10Config
 from gosgd.trainers.models.cnn import CnnConfig
 from gosgd.trainers.optim import QHM
 

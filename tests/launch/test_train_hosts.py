@@ -46,7 +46,7 @@ SLOWLY = '''\
 import time
 
 import torch
-from gosgd.trainers.data.digits import _table  # the import of scikit-learn takes a second in every worker
+from gosgd.trainers.data.images.digits import _table  # the import of scikit-learn takes a second in every worker
 from torch.utils.data import Dataset
 
 

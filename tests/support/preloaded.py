@@ -10,7 +10,7 @@ from typing import Any
 
 from support import commands, hosts, interpreters, remote_workers  # noqa: F401
 
-digits: Any = importlib.import_module("gosgd.trainers.data.digits")
+digits: Any = importlib.import_module("gosgd.trainers.data.images.digits")
 digits._table = functools.cache(digits._table)
 digits._table()
 gc.collect()

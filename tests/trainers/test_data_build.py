@@ -11,8 +11,9 @@ from hypothesis import strategies as st
 from pydantic import TypeAdapter, ValidationError
 from support.batches import same, sizes, take, whole
 
-from gosgd.trainers.data import DATA, build, digits
+from gosgd.trainers.data import DATA, build
 from gosgd.trainers.data.augmentation import Crops
+from gosgd.trainers.data.images import digits
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore:This DataLoader will create"),

@@ -11,8 +11,8 @@ import pytest
 from support.batches import sizes
 from test_data_files import built, cifar10_files, mnist_files, write
 
-from gosgd.trainers.data import cifar, mnist
 from gosgd.trainers.data.files.downloads import RemoteFile
+from gosgd.trainers.data.images import cifar, mnist
 
 
 @pytest.fixture

@@ -12,8 +12,8 @@ from support.batches import sizes
 from support.idx_format import idx
 
 from gosgd.trainers.data import DATA, build
-from gosgd.trainers.data.cifar import read_arrays
-from gosgd.trainers.data.mnist import read_idx
+from gosgd.trainers.data.images.cifar import read_arrays
+from gosgd.trainers.data.images.mnist import read_idx
 
 CONFIG = TypeAdapter(DATA.field())
 

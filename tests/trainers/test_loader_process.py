@@ -13,7 +13,7 @@ from gosgd.trainers.data.sampling.loader_process import init_worker
 
 STREAM = """
 from gosgd.trainers import data
-from gosgd.trainers.data.digits import DigitsConfig
+from gosgd.trainers.data.images.digits import DigitsConfig
 stream = data.build(DigitsConfig(loader_workers=1)).batches(rank=0, world_size=1, seed=0)
 next(stream)
 """

@@ -16,8 +16,8 @@ from gosgd.configs.errors import UserError
 from gosgd.configs.schema_base import Field
 from gosgd.trainers.data.base import DATA, FilesConfig
 from gosgd.trainers.data.files.errors import damaged
-from gosgd.trainers.data.image_files import SUFFIXES, image_files, read_image
-from gosgd.trainers.data.mnist import MnistConfig, mnist
+from gosgd.trainers.data.images.image_files import SUFFIXES, image_files, read_image
+from gosgd.trainers.data.images.mnist import MnistConfig, mnist
 from gosgd.trainers.data.sampling.samples import RawData, TensorSource
 
 _VALIDATION_SHARE = 12

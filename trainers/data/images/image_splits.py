@@ -8,7 +8,7 @@ from pathlib import Path
 from gosgd.configs.errors import UserError
 from gosgd.trainers.data.files import split_names
 from gosgd.trainers.data.files.folder_listing import is_hidden
-from gosgd.trainers.data.image_files import SUFFIXES
+from gosgd.trainers.data.images.image_files import SUFFIXES
 from gosgd.trainers.data.summary_line import listed
 
 

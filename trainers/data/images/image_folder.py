@@ -15,8 +15,8 @@ from gosgd.configs.errors import UserError, suggestion
 from gosgd.configs.schema_base import Field
 from gosgd.trainers.data.base import DATA, ImageConfig
 from gosgd.trainers.data.files.folder_listing import is_hidden, list_folder, skipped_files
-from gosgd.trainers.data.image_files import SUFFIXES, Background, brightest_deep_pixel, read_image, usual_white
-from gosgd.trainers.data.image_splits import find_splits, look_like_splits, subfolders
+from gosgd.trainers.data.images.image_files import SUFFIXES, Background, brightest_deep_pixel, read_image, usual_white
+from gosgd.trainers.data.images.image_splits import find_splits, look_like_splits, subfolders
 from gosgd.trainers.data.sampling.samples import DatasetSource, RawData, TensorSource
 from gosgd.trainers.data.sampling.stratified_split import stratified_split
 from gosgd.trainers.data.summary_line import counted, listed, summary_line
