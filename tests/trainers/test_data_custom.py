@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader, Dataset
 from gosgd.trainers import tasks
 from gosgd.trainers.data import DATA, build
 from gosgd.trainers.data.batch import pinned_for
-from gosgd.trainers.data.custom_dataloader import copy_loader
+from gosgd.trainers.data.custom.custom_dataloader import copy_loader
 from gosgd.trainers.data.map_style_dataset import load
 from gosgd.trainers.data.sampling.samples import as_batch
 

@@ -15,7 +15,7 @@ from gosgd.configs.errors import UserError
 from gosgd.configs.user_components import import_object
 from gosgd.trainers.data.base import DATA, CustomData, Data, DataConfig
 from gosgd.trainers.data.batch import default_task, reads_token_ids, targets_of
-from gosgd.trainers.data.custom_dataloader import LoaderData, is_plain
+from gosgd.trainers.data.custom.custom_dataloader import LoaderData, is_plain
 from gosgd.trainers.data.map_style_dataset import MapStyleData
 from gosgd.trainers.data.sampling.samples import DatasetSource, RawData
 from gosgd.trainers.rng_state import seed_all

@@ -29,7 +29,7 @@ from gosgd.trainers.data.batch import (
     targets_of,
     to_device,
 )
-from gosgd.trainers.data.iterable_dataset import Shard
+from gosgd.trainers.data.custom.iterable_dataset import Shard
 from gosgd.trainers.data.normalization import eight_bit
 from gosgd.trainers.data.sampling.loader_process import init_worker
 from gosgd.trainers.data.sampling.sample_order import Reader, stream

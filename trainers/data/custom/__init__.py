@@ -1,0 +1,1 @@
+"""Data sets and DataLoaders of the user."""
