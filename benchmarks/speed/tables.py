@@ -20,7 +20,7 @@ import pyarrow.parquet as pq
 
 from benchmarks.common import command_line, peak_memory, report
 from gosgd.trainers.data import build
-from gosgd.trainers.data.table import TableConfig
+from gosgd.trainers.data.tables.table_dataset import TableConfig
 
 FORMATS = ("csv", "parquet")
 READERS = ("gosgd", "pandas")

@@ -11,7 +11,7 @@ from gosgd.launch.cli import main, parser
 from gosgd.launch.cli.completion import SHELLS, script
 from gosgd.regularizers import Shade
 from gosgd.trainers.config import Run, RunOptions, Train
-from gosgd.trainers.data.table import TableConfig
+from gosgd.trainers.data.tables.table_dataset import TableConfig
 from gosgd.trainers.models.cnn import CnnConfig
 
 CASES = [
