@@ -12,7 +12,7 @@ from gosgd.configs.schema_base import Config
 from gosgd.gossip import METHODS
 from gosgd.regularizers import REGULARIZERS
 from gosgd.trainers.data import DATA
-from gosgd.trainers.data.text import TextConfig
+from gosgd.trainers.data.text.text_dataset import TextConfig
 from gosgd.trainers.models import MODELS
 from gosgd.trainers.models.pretrained import PretrainedConfig
 from gosgd.trainers.optim.optimizers import OPTIMIZERS

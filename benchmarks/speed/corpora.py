@@ -19,8 +19,8 @@ from pydoc_data.topics import topics
 from typing import Any
 
 from benchmarks.common import command_line, peak_memory, report
-from gosgd.trainers.data.corpus.cache import FOLDER_VARIABLE
-from gosgd.trainers.data.text import TextConfig, text
+from gosgd.trainers.data.text.corpus.cache import FOLDER_VARIABLE
+from gosgd.trainers.data.text.text_dataset import TextConfig, text
 from gosgd.trainers.tokenizer import BYTES
 
 _SMALL_BYTES = 20_000

@@ -8,8 +8,8 @@ from torch.nn import functional
 from torch.optim import Optimizer
 
 from benchmarks.time_to_loss.trial import Task, Trial
-from gosgd.trainers.data.text import TextConfig, text
-from gosgd.trainers.data.token_sequences import NextTokenData
+from gosgd.trainers.data.text.text_dataset import TextConfig, text
+from gosgd.trainers.data.text.token_sequences import NextTokenData
 from gosgd.trainers.models.gpt import GptConfig, gpt
 from gosgd.trainers.optim import learning_rate_schedule, optimizers
 from gosgd.trainers.optim.learning_rate_schedule import CosineConfig, LearningRate

@@ -48,7 +48,7 @@ def run(given: Namespace) -> int:
     from gosgd.gossip.device_assignment import own_device
     from gosgd.trainers.completed_run import load_completed_run, load_config
     from gosgd.trainers.data.batch import targets_of
-    from gosgd.trainers.data.conversations import ConversationData
+    from gosgd.trainers.data.text.conversations import ConversationData
     from gosgd.trainers.precision import Precision
     from gosgd.trainers.run_directory import RunDirectory
     from gosgd.trainers.text_generation import generate

@@ -6,7 +6,8 @@ import torch
 from pydantic import TypeAdapter
 from support.batches import take, whole
 
-from gosgd.trainers.data import DATA, build, token_sequences
+from gosgd.trainers.data import DATA, build
+from gosgd.trainers.data.text import token_sequences
 
 CONFIG = TypeAdapter(DATA.field())
 

@@ -11,7 +11,7 @@ from support.batches import same, take
 from test_data_build import built
 
 from gosgd.configs.errors import UserError
-from gosgd.trainers.data import token_files
+from gosgd.trainers.data.text import token_files
 
 IDS = np.random.RandomState(0).randint(0, 50257, 4000)
 

@@ -12,7 +12,7 @@ from gosgd.configs import load
 from gosgd.gossip.sharded_replicas import Shard
 from gosgd.trainers import data
 from gosgd.trainers.config import Run
-from gosgd.trainers.data.text import TextConfig
+from gosgd.trainers.data.text.text_dataset import TextConfig
 from gosgd.trainers.tasks import Classification, LanguageModel
 from gosgd.trainers.tasks.base import IGNORED
 from gosgd.trainers.tasks.classification import ClassificationConfig

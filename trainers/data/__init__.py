@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import torch
 
-from gosgd.trainers.data import text, tokens
 from gosgd.trainers.data.base import DATA, CustomData, Data, DataConfig
 from gosgd.trainers.data.custom.custom_dataset import build_custom
 from gosgd.trainers.data.images import cifar, digits, image_folder, mnist, mnist_m, svhn
 from gosgd.trainers.data.map_style_dataset import MapStyleData
 from gosgd.trainers.data.tables import table_dataset
+from gosgd.trainers.data.text import text_dataset, token_dataset
 
 __all__ = ["DATA", "Data", "build"]
 

@@ -23,8 +23,8 @@ from tqdm import tqdm
 
 from gosgd.configs.atomic_files import private_folder, write_atomically
 from gosgd.configs.errors import UserError
-from gosgd.trainers.data.corpus.reading import Account
-from gosgd.trainers.data.token_sequences import map_file
+from gosgd.trainers.data.text.corpus.document_types import Account
+from gosgd.trainers.data.text.token_sequences import map_file
 
 FOLDER_VARIABLE = "GOSGD_CACHE_DIR"
 CACHE_TAG = "CACHEDIR.TAG"

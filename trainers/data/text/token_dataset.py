@@ -13,8 +13,8 @@ from gosgd.trainers.data.base import DATA
 from gosgd.trainers.data.files import split_names
 from gosgd.trainers.data.files.folder_listing import list_folder, matches, skipped_files
 from gosgd.trainers.data.summary_line import counted, listed, summary_line
-from gosgd.trainers.data.token_files import JoinedTokens, inspect_file
-from gosgd.trainers.data.token_sequences import MOST_BYTES_CHECKED, NextTokenConfig, NextTokenData
+from gosgd.trainers.data.text.token_files import JoinedTokens, inspect_file
+from gosgd.trainers.data.text.token_sequences import MOST_BYTES_CHECKED, NextTokenConfig, NextTokenData
 
 _SUFFIXES = (".bin", ".npy")
 

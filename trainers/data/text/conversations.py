@@ -12,9 +12,9 @@ import torch
 from gosgd.configs.errors import UserError
 from gosgd.trainers.data.base import Batches, Data, LocatedBatch
 from gosgd.trainers.data.batch import IGNORED, Batch, pinned_for, to_device
-from gosgd.trainers.data.corpus.cache import Arrays
 from gosgd.trainers.data.sampling.sample_order import Order, Reader
-from gosgd.trainers.data.token_sequences import Tokens
+from gosgd.trainers.data.text.corpus.cache import Arrays
+from gosgd.trainers.data.text.token_sequences import Tokens
 
 _LENGTH_STEP = 8
 """Batches are padded to a multiple of this length, which matrix products on GPUs prefer."""

@@ -10,9 +10,9 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from gosgd.configs.errors import UserError
-from gosgd.trainers.data.corpus.cache import Arrays
-from gosgd.trainers.data.corpus.chat_tokens import conversation_arrays
-from gosgd.trainers.data.corpus.reading import Account, Conversation, Document, Text
+from gosgd.trainers.data.text.corpus.cache import Arrays
+from gosgd.trainers.data.text.corpus.chat_tokens import conversation_arrays
+from gosgd.trainers.data.text.corpus.document_types import Account, Conversation, Document, Text
 from gosgd.trainers.tokenizer import Tokenizer, plain_backend, start_ids, token_dtype
 
 _PIECE = 1 << 14

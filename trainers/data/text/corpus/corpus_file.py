@@ -8,10 +8,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from gosgd.configs.errors import UserError
-from gosgd.trainers.data.corpus.reading import Account, ReadOptions
 from gosgd.trainers.data.files.data_file import DataFile
 from gosgd.trainers.data.files.formats import Format, format_of
 from gosgd.trainers.data.files.text_file import TextFile, wide_encoding
+from gosgd.trainers.data.text.corpus.document_types import Account, ReadOptions
 
 _BINARY_WITHIN = 8000
 """Like git, we take a file for binary if it has a zero byte among so many first bytes."""

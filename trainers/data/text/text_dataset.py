@@ -15,18 +15,18 @@ from gosgd.configs.schema_base import Field
 from gosgd.trainers import hub
 from gosgd.trainers import tokenizer as tokenizers
 from gosgd.trainers.data.base import DATA, Data
-from gosgd.trainers.data.conversations import ConversationData, Conversations
-from gosgd.trainers.data.corpus import cache, local_files
-from gosgd.trainers.data.corpus.corpus_file import CorpusFile
-from gosgd.trainers.data.corpus.hub_dataset import HubSplit
-from gosgd.trainers.data.corpus.local_files import HELD_OUT_SPLITS, LocalFiles
-from gosgd.trainers.data.corpus.reading import Account, ReadOptions
-from gosgd.trainers.data.corpus.tokenizing import arrays_of
 from gosgd.trainers.data.files.formats import Format, format_by_name, suffix_of
 from gosgd.trainers.data.files.text_file import Encoding
 from gosgd.trainers.data.summary_line import counted
-from gosgd.trainers.data.text_sequences import TextData
-from gosgd.trainers.data.token_sequences import NextTokenConfig, map_file
+from gosgd.trainers.data.text.conversations import ConversationData, Conversations
+from gosgd.trainers.data.text.corpus import cache, local_files
+from gosgd.trainers.data.text.corpus.corpus_file import CorpusFile
+from gosgd.trainers.data.text.corpus.document_types import Account, ReadOptions
+from gosgd.trainers.data.text.corpus.hub_dataset import HubSplit
+from gosgd.trainers.data.text.corpus.local_files import HELD_OUT_SPLITS, LocalFiles
+from gosgd.trainers.data.text.corpus.tokenizing import arrays_of
+from gosgd.trainers.data.text.text_sequences import TextData
+from gosgd.trainers.data.text.token_sequences import NextTokenConfig, map_file
 from gosgd.trainers.tokenizer import BYTES, Tokenizer
 
 _TEXT_CONTEXT = 512

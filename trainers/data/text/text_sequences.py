@@ -8,7 +8,7 @@ import numpy as np
 import torch
 
 from gosgd.trainers.data.batch import Batch, to_device
-from gosgd.trainers.data.token_sequences import NextTokenData, TokenArray
+from gosgd.trainers.data.text.token_sequences import NextTokenData, TokenArray
 
 
 class TextData(NextTokenData):

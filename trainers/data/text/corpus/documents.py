@@ -8,8 +8,8 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from gosgd.configs.errors import UserError, describe
-from gosgd.trainers.data.corpus.reading import Account, Conversation, Document, Text
-from gosgd.trainers.data.corpus.records import DEFAULT_COLUMNS, TOOLS, MissingColumnError, Row, matching_columns
+from gosgd.trainers.data.text.corpus.document_types import Account, Conversation, Document, Text
+from gosgd.trainers.data.text.corpus.records import DEFAULT_COLUMNS, TOOLS, MissingColumnError, Row, matching_columns
 
 _MOST_ROWS_BEFORE_COLUMN = 100
 _ROLES = {"human": "user", "gpt": "assistant"}

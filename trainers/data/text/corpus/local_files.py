@@ -12,15 +12,15 @@ from typing import Any, Literal
 from tqdm import tqdm
 
 from gosgd.configs.errors import UserError
-from gosgd.trainers.data.corpus.cache import CACHE_TAG, progress_bar
-from gosgd.trainers.data.corpus.corpus_file import CorpusFile
-from gosgd.trainers.data.corpus.documents import documents_in
-from gosgd.trainers.data.corpus.reading import Account, Document, ReadOptions, Text
-from gosgd.trainers.data.corpus.records import MissingColumnError, rows
 from gosgd.trainers.data.files.data_file import ArchiveError
 from gosgd.trainers.data.files.folder_listing import is_hidden, matches, walk
 from gosgd.trainers.data.files.formats import format_by_name, suffix_of
 from gosgd.trainers.data.files.split_names import TEST, TRAINING, VALIDATION, words
+from gosgd.trainers.data.text.corpus.cache import CACHE_TAG, progress_bar
+from gosgd.trainers.data.text.corpus.corpus_file import CorpusFile
+from gosgd.trainers.data.text.corpus.document_types import Account, Document, ReadOptions, Text
+from gosgd.trainers.data.text.corpus.documents import documents_in
+from gosgd.trainers.data.text.corpus.records import MissingColumnError, rows
 
 HELD_OUT_SPLITS = (*VALIDATION, *TEST)
 """Names of held-out data. Of several, the first is used."""

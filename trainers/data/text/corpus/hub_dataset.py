@@ -8,10 +8,10 @@ from typing import Any
 
 from gosgd.configs.errors import UserError
 from gosgd.trainers import hub
-from gosgd.trainers.data.corpus.cache import progress_bar
-from gosgd.trainers.data.corpus.documents import documents_in
-from gosgd.trainers.data.corpus.reading import Account, Document, ReadOptions
-from gosgd.trainers.data.corpus.records import needed_columns
+from gosgd.trainers.data.text.corpus.cache import progress_bar
+from gosgd.trainers.data.text.corpus.document_types import Account, Document, ReadOptions
+from gosgd.trainers.data.text.corpus.documents import documents_in
+from gosgd.trainers.data.text.corpus.records import needed_columns
 
 
 @dataclass(frozen=True)

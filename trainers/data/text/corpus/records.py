@@ -9,10 +9,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 from gosgd.configs.errors import UserError, clip, suggestion
-from gosgd.trainers.data.corpus.corpus_file import CorpusFile
 from gosgd.trainers.data.files.csv_rows import csv_rows, wrong_width
 from gosgd.trainers.data.files.errors import require_pyarrow
 from gosgd.trainers.data.files.formats import LFS_POINTER, describe_format
+from gosgd.trainers.data.text.corpus.corpus_file import CorpusFile
 
 Row = tuple[str, dict[str, Any]]
 """The place of a row, such as `a.jsonl, line 3`, and its values by column."""

@@ -10,8 +10,8 @@ import jinja2
 import numpy as np
 
 from gosgd.configs.errors import UserError
-from gosgd.trainers.data.corpus.cache import Arrays
-from gosgd.trainers.data.corpus.reading import Account, Conversation
+from gosgd.trainers.data.text.corpus.cache import Arrays
+from gosgd.trainers.data.text.corpus.document_types import Account, Conversation
 from gosgd.trainers.tokenizer import Tokenizer, plain_backend, token_dtype
 
 _CONVERSATIONS_AT_ONCE = 64

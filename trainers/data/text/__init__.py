@@ -1,0 +1,1 @@
+"""Data sets for language models: corpora, conversations and token files."""
