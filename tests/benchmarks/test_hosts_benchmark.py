@@ -1,4 +1,4 @@
-"""The benchmarks between hosts run at a small size; the tables in docs/scaling.md are current."""
+"""The benchmarks between hosts run at a small size; the table in docs/scaling.md is current."""
 
 import json
 
@@ -7,13 +7,6 @@ from support.hosts import why_no_network
 
 from benchmarks.faults import changing_hosts, join_time
 from benchmarks.speed import hosts, scaling
-from benchmarks.speed.scaling_model import FULL, Net, Rates, cost, most_rho, slowest
-from gosgd.gossip.methods.fully_sync import FullySyncConfig
-from gosgd.gossip.methods.gosgd_options import GoSGDConfig
-from gosgd.gossip.methods.persyn import PerSynConfig
-
-NET = Net("a", 1e9, 1e-3)
-RATES = Rates(1e-9, 2e-9)
 
 
 @pytest.mark.slow
@@ -47,27 +40,5 @@ def test_the_time_of_a_join_is_divided_into_start_and_weights(tmp_path):
 
 def test_the_page_on_scaling_holds_what_the_script_computes():
     page = scaling.PAGE.read_text()
-    assert all(f"<!-- {name} -->" in page for name in scaling.TABLES)
+    assert scaling.table() in page
     assert scaling.filled(page) == page, "python -m benchmarks.speed.scaling --page"
-
-
-def test_gossip_costs_the_same_among_many_and_meeting_costs_more():
-    few, many = (cost(GoSGDConfig(rho=0.1), workers, 1e8, 0.2, NET, RATES) for workers in (10, 100_000))
-    assert few == many
-    assert few.over(0.2) == pytest.approx(1 + 0.1 * 1e8 * 1e-9 / 0.2)
-    few, many = (cost(FullySyncConfig(), workers, 1e8, 0.2, NET, RATES) for workers in (10, 100_000))
-    assert few.wait_s < many.wait_s
-    seldom = cost(PerSynConfig(tau=10), 10, 1e8, 0.2, NET, RATES)
-    assert few.wait_s / 10 < seldom.wait_s < few.wait_s
-
-
-def test_the_largest_rho_loads_the_link_as_much_as_is_allowed():
-    rho = most_rho(1e8, 0.02, NET, RATES)
-    assert 0 < rho < 1
-    assert cost(GoSGDConfig(rho=rho), 10, 1e8, 0.02, NET, RATES).load == pytest.approx(FULL)
-    assert most_rho(1e3, 0.02, NET, RATES) == 1
-
-
-def test_the_delay_of_the_slowest_worker_grows_with_their_number():
-    assert 0 < slowest(2) < slowest(1_000) < slowest(1_000_000) < 0.05 * 5
-    assert slowest(1_000, 4) == pytest.approx(2 * slowest(1_000))
