@@ -1,7 +1,7 @@
 """Cost of an exchange between hosts: gossip over NIXL compared with no exchange and DDP over gloo.
 
 Two processes in separate network namespaces train at the same time; UCX and gloo use TCP. The baseline is a copy, a
-socket transfer and a lerp. Afterwards the link is slowed down, and gossip, PerSyn and DDP train digits to a given loss.
+socket transfer and a lerp.
 """
 
 from __future__ import annotations
@@ -18,7 +18,6 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed import PrefixStore, TCPStore  # type: ignore[attr-defined, unused-ignore]
-from torch.nn import functional
 from torch.nn.parallel import DistributedDataParallel
 
 import gosgd
@@ -28,7 +27,6 @@ from benchmarks.common.shared_memory import SharedCounters, job_directories
 from benchmarks.common.training_loops import BATCH_SIZE, NETWORKS, Loop, timed
 from benchmarks.speed.exchange import Round, flattened, ratios
 from benchmarks.speed.socket_baseline import SocketExchange, connect
-from benchmarks.speed.time_to_loss import classifier, digits, show_race
 from gosgd.gossip.flat_parameters import FlatParameters
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_directory import JobDirectory
@@ -41,18 +39,6 @@ RATES = {"0.1": 0.1, "0.4": 0.4, "1": 1.0}
 WIRES = ["float32", "bfloat16"]
 FLOORS = {f"socket {wire}": getattr(torch, wire) for wire in WIRES}
 VARIANTS = ["none", "ddp", *FLOORS, *(f"{wire} {rate}" for wire in WIRES for rate in RATES)]
-DELAY_MS = 20.0
-MBITS_PER_S = 1000.0
-METHODS: dict[str, dict[str, Any]] = {
-    "gossip": {"rho": 0.1},
-    "gossip, bfloat16": {"rho": 0.1, "wire_dtype": "bfloat16"},
-    "persyn": {"tau": 10},
-    "ddp": {},
-}
-TARGET = 0.1
-HIDDEN = {"7m": [2600, 2600], "200k": [400, 400]}
-_RATE = 0.05
-_LOOK_EVERY = 5
 _KEY = b"of this benchmark"
 _WARM_UP = 10
 HEADER = ["variant", "step ms", "over none", "baseline at rho", "exchange, us per step", "merged per step"]
@@ -66,7 +52,6 @@ class Worker:
         namespaces: network namespaces of the hosts.
         address: address of the first host.
         network: name of the model.
-        batch: batch size.
         directories: job directories, [exchange][host].
     """
 
@@ -84,7 +69,6 @@ class Worker:
         self._store = TCPStore(address, PORT, WORKERS, rank == 0, timedelta(seconds=60))
         dist.init_process_group("gloo", store=PrefixStore("group", self._store), rank=rank, world_size=WORKERS)
         self._rank = rank
-        self._name = network
         self._batch = batch
         self._counters = SharedCounters(directories[0][0].path / "counters", WORKERS)
         self._directories = [places[rank] for places in directories]
@@ -143,64 +127,6 @@ class Worker:
         merged = self._gossip.queue.counters.received - before
         return Round(timing, merged / max(1, self._gossip.steps - began))
 
-    def train(self, method: str, seed: int, target: float, longest_s: float) -> dict[str, Any]:
-        """Train digits until the losses of both workers are below `target`.
-
-        Returns:
-            Training time without evaluations and steps until this worker reached the loss, and the curve.
-        """
-        torch.manual_seed(seed)
-        x, y = digits()
-        model = classifier(HIDDEN[self._name])
-        module: nn.Module = model
-        exchange: gosgd.Exchange | None = None
-        if method == "ddp":
-            module = DistributedDataParallel(model, gradient_as_bucket_view=True)
-        elif method == "persyn":
-            exchange = gosgd.PerSyn(model, job=self._job(), seed=seed, **METHODS[method])
-        else:
-            exchange = gosgd.GoSGD(model, job=self._job(), seed=seed, **METHODS[method])
-        if exchange is not None:
-            exchange.start()
-        optimizer = torch.optim.SGD(model.parameters(), lr=_RATE, momentum=0.9, fused=True)
-        chance = torch.Generator().manual_seed(1000 * seed + self._rank)
-        curve: list[tuple[float, int, float]] = []
-        spent, step, reached = 0.0, 0, None
-        turn = self._counters.increment(self._rank) + 1
-        while True:
-            began = time.perf_counter()
-            for _ in range(_LOOK_EVERY):
-                batch = torch.randint(len(x), (BATCH_SIZE,), generator=chance)
-                optimizer.zero_grad(set_to_none=True)
-                loss = functional.cross_entropy(module(x[batch]), y[batch])
-                torch.autograd.backward(loss)
-                optimizer.step()
-                if exchange is not None:
-                    exchange.step()
-                step += 1
-            spent += time.perf_counter() - began
-            with torch.no_grad():
-                curve.append((spent, step, float(functional.cross_entropy(model(x[::4]), y[::4]))))
-            if reached is None and curve[-1][2] < target:
-                reached = spent, step
-                self._counters.increment(self._rank)
-            if self._stop(method, turn, spent > longest_s):
-                break
-        if exchange is not None:
-            exchange.close(20.0)
-        seconds, steps = reached or (None, step)
-        while self._counters[self._rank] < turn:
-            self._counters.increment(self._rank)
-        return {"seconds": seconds, "steps": steps, "curve": curve}
-
-    def _stop(self, method: str, turn: int, late: bool) -> bool:
-        """Whether both have reached the loss or time is up; collective methods decide this together."""
-        if method not in ("ddp", "persyn"):
-            return late or self._counters.reached(turn)
-        word = torch.tensor([self._counters[self._rank] >= turn, late]).float()
-        dist.all_reduce(word)
-        return bool(word[0] == WORKERS or word[1])
-
 
 @contextlib.contextmanager
 def hosts(network: str, exchanges: int, batch: int = BATCH_SIZE) -> Any:
@@ -209,14 +135,14 @@ def hosts(network: str, exchanges: int, batch: int = BATCH_SIZE) -> Any:
         net = stack.enter_context(network_namespaces.network(WORKERS))
         pairs = [stack.enter_context(job_directories(WORKERS, WORKERS)) for _ in range(exchanges + 1)]
         pool = WorkerPool(WORKERS, Worker, net.names, net.addresses[0], network, batch, pairs)
-        yield net, stack.enter_context(pool)
+        yield stack.enter_context(pool)
 
 
 def measure(network: str, rounds: int, steps: int, batch: int) -> dict[str, Any]:
     """Measure all variants in turns; lists are [rounds][workers]."""
     found: dict[str, Any] = {"model": network, "workers": WORKERS, "steps": steps, "batch": batch}
     found["variants"] = {variant: {"step_s": [], "exchange_s": [], "merged": []} for variant in VARIANTS}
-    with hosts(network, rounds * len(WIRES), batch) as (_, pool):
+    with hosts(network, rounds * len(WIRES), batch) as pool:
         found["parameters"] = pool.call("parameters")[0]
 
         def run(variant: str) -> None:
@@ -265,42 +191,20 @@ def show(found: dict[str, Any]) -> None:
     print(report.table(HEADER, rows))
 
 
-def race(network: str, seeds: int, target: float, longest_s: float) -> dict[str, Any]:
-    """Train with every method to the given loss over a slow link."""
-    found: dict[str, Any] = {"model": network, "delay_ms": DELAY_MS, "mbits_per_s": MBITS_PER_S, "target": target}
-    found["methods"] = {method: [] for method in METHODS}
-    with hosts(network, seeds * len(METHODS)) as (net, pool):
-        net.shape(0, delay_ms=DELAY_MS, mbits_per_s=MBITS_PER_S)
-        for seed in range(seeds):
-            for method in METHODS:
-                made = pool.call("train", method, seed, target, longest_s)
-                found["methods"][method].append(made)
-                report.progress(f"{method}, seed {seed}: {[(one['seconds'], one['steps']) for one in made]}")
-    return found
-
-
 def main(arguments: list[str] | None = None) -> None:
     """Run the benchmark and report its results."""
     parser = command_line.parser("speed.hosts", __doc__)
-    parser.add_argument("--model", default="7m", choices=list(HIDDEN))
+    parser.add_argument("--model", default="7m", choices=["7m", "200k"])
     parser.add_argument("--batch", type=command_line.COUNT, default=BATCH_SIZE, help="batch size")
     parser.add_argument("--rounds", type=command_line.COUNT, default=8)
     parser.add_argument("--steps", type=command_line.COUNT, default=100, help="timed steps per round")
-    parser.add_argument(
-        "--seeds", type=command_line.whole(0), default=3, help="seeds of the training to a given loss; 0 omits it"
-    )
-    parser.add_argument("--target", type=command_line.above_zero, default=TARGET, help="loss to reach")
-    parser.add_argument(
-        "--longest", type=command_line.above_zero, default=60.0, metavar="S", help="time limit in seconds"
-    )
-    given, found = command_line.begin(parser, arguments, model="200k", rounds=1, steps=10, seeds=1, longest=3.0)
+    reason = "benchmarks.time_to_loss measures the time to a loss over a slow link"
+    command_line.ignore_options(parser, "--seeds", "--target", "--longest", reason=reason)
+    given, found = command_line.begin(parser, arguments, model="200k", rounds=1, steps=10)
     if why := network_namespaces.why_none():
         parser.error(why)
     results: dict[str, Any] = {"cost": measure(given.model, given.rounds, given.steps, given.batch)}
     show(results["cost"])
-    if given.seeds:
-        results["race"] = race(given.model, given.seeds, given.target, given.longest)
-        show_race(results["race"])
     print()
     report.finish(given, found, results)
 

@@ -1,26 +1,20 @@
-"""Unequal workers with gossip and with fully synchronous training: throughput, and time and accuracy of complete jobs.
+"""Throughput of a worker beside one that is five times slower, with gossip and with fully synchronous training.
 
-Throughput: one worker per core. After each step the slow worker sleeps four times as long as the step took. Since a
-sleeping worker leaves resources to the other one, a loop without exchange is slowed in the same way as a baseline.
-
-Jobs: `gosgd train digits` with steps whose duration is mostly a sleep, and with default settings otherwise. In one job
-the slow worker is killed after a third of the steps, and rejoins.
+Each worker has a core. After each step the slow worker sleeps four times as long as the step took. Since a sleeping
+worker leaves resources to the other one, a loop without exchange is slowed in the same way as a baseline.
 """
 
 from __future__ import annotations
 
 import copy
 import os
-import signal
-import tempfile
 import time
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
 
 import gosgd
-from benchmarks.common import command_line, report, train_command
+from benchmarks.common import command_line, report
 from benchmarks.common.report import Spread, spread
 from benchmarks.common.shared_memory import SharedCounters, job_directories
 from benchmarks.common.training_loops import BATCH_SIZE, NETWORKS, Loop
@@ -32,9 +26,6 @@ METHODS = ["none", "gossip", "fully_sync"]
 RHO = 0.1
 SLEEP = 4.0  # times the step: five times slower
 _WARM_UP = 5
-STEP_S = 0.02
-JOBS = [([1, 5], False), ([1, 1, 2, 5], False), ([1, 5], True)]
-"""Relative step times of the workers, and whether the last one is killed."""
 
 
 class Pace(NamedTuple):
@@ -150,70 +141,6 @@ def _samples(paces: list[list[float]], rank: int) -> str:
     return spread(pace[rank] for pace in paces).text(0, BATCH_SIZE)
 
 
-def measure_jobs(seeds: int, steps: int) -> list[dict[str, Any]]:
-    """Time and accuracy of every job, and the last line of metrics of each worker."""
-    found: list[dict[str, Any]] = []
-    recipe = train_command.recipe("digits")
-    with tempfile.TemporaryDirectory() as folder:
-        for seed in range(seeds):
-            for paces, killed in JOBS:
-                optimizer = {
-                    "name": "benchmarks.common.sleeping_optimizer:SleepingSGD",
-                    "lr": recipe["optimizer"]["lr"],
-                }
-                optimizer["schedule"] = recipe["optimizer"]["schedule"]
-                optimizer["sleep_s"] = [STEP_S * pace for pace in paces]
-                job = recipe | {"optimizer": optimizer, "train": {"steps": steps}, "seed": seed}
-                job["run"] = recipe.get("run", {}) | {"log_every": 5}
-                for exchange in [recipe["exchange"]] if killed else [recipe["exchange"], {"method": "fully_sync"}]:
-                    where = Path(folder) / str(len(found))
-                    training = train_command.Training(job | {"exchange": exchange}, len(paces), where)
-                    try:
-                        if killed:
-                            _kill(training, str(len(paces) - 1), steps // 3)
-                        summary = training.summary()
-                    finally:
-                        training.stop()
-                    last = [train_command.lines(path)[-1] for path in sorted(where.glob("workers/*/metrics.jsonl"))]
-                    found.append({"paces": paces, "killed": killed, "seed": seed, **summary, "last": last})
-                    report.progress(f"{paces}, {summary['method']}, seed {seed}: {summary['seconds']:.1f} s")
-    return found
-
-
-def _kill(training: train_command.Training, worker: str, job_step: int) -> None:
-    """Kill a worker after a step of the job, unless the job has failed."""
-    folder = training.folder / "workers" / worker
-    metrics = folder / "metrics.jsonl"
-    while not (metrics.exists() and any(line["job_step"] >= job_step for line in train_command.lines(metrics))):
-        if training.ended():
-            return
-        time.sleep(0.05)
-    os.kill(int((folder / "pid").read_text()), signal.SIGKILL)
-
-
-def show_jobs(jobs: list[dict[str, Any]]) -> None:
-    """Print the table of the jobs."""
-    rows = []
-    for paces, killed in JOBS:
-        gossip, waiting = (
-            [job for job in jobs if (job["paces"], job["killed"], job["method"]) == (paces, killed, method)]
-            for killed, method in ((killed, "gosgd"), (False, "fully_sync"))
-        )
-        pairs = [*zip(gossip, waiting, strict=True)]
-        seconds = spread(one["seconds"] / other["seconds"] for one, other in pairs)
-        points = spread(100 * (one["accuracy"] - other["accuracy"]) for one, other in pairs)
-        ends = [[line["job_step"] for line in job["last"]] for job in gossip]
-        name = ", ".join(map(str, paces))
-        if killed:
-            name += ", the last one is killed once"
-        own_steps = ", ".join(str(line["step"]) for line in gossip[0]["last"])
-        apart = max(max(steps) - min(steps) for steps in ends)
-        rows.append([name, seconds.text(2), points.text(2), own_steps, str(apart)])
-    header = ["step times", "time over fully_sync", "accuracy, points", "steps of the workers", "apart at the end"]
-    print(report.table(header, rows))
-    print()
-
-
 def main(arguments: list[str] | None = None) -> None:
     """Run the benchmark and report its results."""
     parser = command_line.parser("speed.slow_worker", __doc__)
@@ -221,14 +148,11 @@ def main(arguments: list[str] | None = None) -> None:
     parser.add_argument(
         "--steps", type=command_line.COUNT, default=200, help="steps of worker 0 a round, a fifth for fully_sync"
     )
-    parser.add_argument("--jobs", type=command_line.whole(0), default=0, help="seeds of complete jobs")
-    parser.add_argument("--job-steps", type=command_line.COUNT, default=400, help="steps of a complete job")
+    reason = "benchmarks.time_to_loss measures complete jobs with unequal workers"
+    command_line.ignore_options(parser, "--jobs", "--job-steps", reason=reason)
     given, found = command_line.begin(parser, arguments, rounds=2, steps=20)
     results = measure(given.rounds, given.steps)
     show(results)
-    if given.jobs:
-        results["jobs"] = measure_jobs(given.jobs, given.job_steps)
-        show_jobs(results["jobs"])
     report.finish(given, found, results)
 
 

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.common import sleeping_optimizer
+from benchmarks.speed import slow_worker
 
 ROOT = Path(__file__).parents[2]
 
@@ -70,6 +71,12 @@ def test_a_removed_command_says_so_in_one_line(name):
     assert done.returncode == 2
     (line,) = done.stderr.splitlines()
     assert line.startswith(f"benchmarks.{name} was removed: ")
+
+
+def test_an_option_of_a_replaced_measurement_names_the_replacement(capsys):
+    with pytest.raises(SystemExit):
+        slow_worker.main(["--jobs", "3", "--help"])
+    assert "--jobs, --job-steps: ignored, because benchmarks.time_to_loss measures" in capsys.readouterr().err
 
 
 def test_the_optimizer_that_job_files_name_is_the_present_one():

@@ -11,14 +11,13 @@ from benchmarks.speed import hosts, scaling
 
 @pytest.mark.slow
 @pytest.mark.skipif(bool(why_no_network()), reason=why_no_network())
-def test_hosts_times_every_variant_and_every_method_gets_there_over_a_slow_link(tmp_path, capsys):
-    hosts.main(["--quick", "--longest", "1", "--json", str(tmp_path / "out.json")])
+def test_hosts_times_every_variant(tmp_path, capsys):
+    hosts.main(["--quick", "--json", str(tmp_path / "out.json")])
     found = json.loads((tmp_path / "out.json").read_text())["results"]
     assert list(found["cost"]["variants"]) == hosts.VARIANTS
     assert all(one > 0 for lists in found["cost"]["variants"].values() for row in lists["step_s"] for one in row)
-    assert list(found["race"]["methods"]) == list(hosts.METHODS)
     said = capsys.readouterr().out
-    assert "DDP over gloo" in said and "gossip bfloat16, rho=0.4" in said and "round trips of 20 ms" in said
+    assert "DDP over gloo" in said and "gossip bfloat16, rho=0.4" in said
 
 
 @pytest.mark.slow
