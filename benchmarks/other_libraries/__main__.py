@@ -18,7 +18,6 @@ import argparse
 import json
 import time
 from contextlib import ExitStack
-from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -123,12 +122,11 @@ def show(found: dict[str, Any]) -> None:
 def _kept(path: Path) -> dict[str, Any]:
     try:
         document = json.loads(path.read_text())
-        for scenario, model in product(result_tables.SCENARIOS, LEARNING_RATE):
-            document["results"]["runs"][scenario][model]["gosgd"]
+        document["results"]["runs"][KILLED]["200k"]["gosgd"]
     except OSError as error:
         raise UserError(f"--page: got {path}, which cannot be read: {error.strerror}") from None
     except (ValueError, LookupError, TypeError):
-        raise UserError(f"--page: got {path}, expected a JSON of this benchmark with every table of the page") from None
+        raise UserError(f"--page: got {path}, expected a JSON of this benchmark with the table of the page") from None
     return dict(document)
 
 

@@ -82,12 +82,10 @@ def test_a_job_that_ended_before_the_kill_does_not_count():
     assert list(result_tables.ratios_to_the_best(result_tables.KILLED, found).values()) == [0.05, 0.1]
 
 
-def test_the_page_holds_the_tables_of_the_kept_figures():
+def test_the_page_holds_the_table_of_the_kept_figures():
     page, kept = peers.PAGE.read_text(), Path(peers.__file__).parents[1] / "results" / "other_libraries.json"
     document = json.loads(kept.read_text())
-    assert all(
-        f"<!-- {scenario} {model} -->" in page for scenario in result_tables.SCENARIOS for model in peers.LEARNING_RATE
-    )
+    assert "<!-- killed 200k -->" in page
     assert result_tables.filled(page, document) == page, (
         "python -m benchmarks.other_libraries --page benchmarks/results/other_libraries.json"
     )
