@@ -11,7 +11,6 @@ from collections.abc import Callable
 
 from torch import Tensor
 
-from gosgd.configs.errors import UserError
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_view import JobView
 from gosgd.gossip.membership.member import State
@@ -45,8 +44,7 @@ class PublicationSchedule:
     request of a worker, unless the weights are small or a launcher runs the job.
 
     Args:
-        job: of this worker.
-        vector: its weights [D].
+        vector: the weights of this worker [D].
         needed: whether the consensus of this method is computed from published weights.
     """
 
@@ -89,11 +87,7 @@ class PublicationSchedule:
             # To read the step of the job takes a while, and it rarely advances 8 times as fast as this worker.
             self._steps_to_skip = (self._due_step - step) // 8
             return
-        try:
-            publish()
-        except (UserError, OSError) as error:  # the script may never ask for the consensus
-            _log.warning("worker %d: no longer publishes its weights for the consensus: %s", self._job.rank, error)
-            self.choose(False)
+        publish()
         self._due_at = began + _PAUSE * (time.monotonic() - began)
         self._due_step = step + (step - oldest_usable(step)) // 2
 
@@ -106,13 +100,7 @@ class PublicationSchedule:
 
 
 class RecentConsensus:
-    """Averages the weights that workers have published recently, and warns about the workers that it leaves out.
-
-    Args:
-        job: of this worker.
-        view: of the job.
-        publishing: of this worker.
-    """
+    """Averages the weights that workers have published recently, and warns about the workers that it leaves out."""
 
     def __init__(self, job: Job, view: JobView, publishing: Publishing) -> None:
         self._job = job

@@ -6,14 +6,12 @@ launchers is in supervision.py.
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, Protocol, TypeVar
 
 from torch import Tensor
 
-from gosgd.configs.errors import UserError
 from gosgd.gossip.flat_parameters import FlatParameters
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_view import JobView
@@ -24,7 +22,6 @@ from gosgd.gossip.sharded_replicas import Shard
 from gosgd.gossip.stop_barrier import StopBarrier
 from gosgd.gossip.stopping import Stopping, StoppingTogether
 
-_log = logging.getLogger("gosgd")
 _PAUSE = 10
 """Time between two answers to messages during an evaluation, as a multiple of the duration of an answer."""
 
@@ -224,20 +221,14 @@ class GossipCoordination(RejoiningCoordination):
     def started(self, resumed: bool) -> None:
         """Publish the weights of a resumed worker, or reserve the memory for later publications."""
         if resumed:
-            self._publish_for_restart()
+            self._exchange.publish()
         elif self._exchange.me.generation == 0:
             self._exchange.allocate_publication()  # before further message slots can take its shared memory
 
     def checkpoint_is_due(self, job_step: int) -> None:
         """Publish the weights with which the job continues if all its workers die at once."""
         if not self._exchange.status.has_published(job_step):  # an evaluation may have been due at the same step
-            self._publish_for_restart()
-
-    def _publish_for_restart(self) -> None:
-        try:
             self._exchange.publish()
-        except (UserError, OSError) as error:  # a precaution must not end the training
-            _log.warning("the weights for a restart of all workers were not published: %s", error)
 
     def final_model_failed(self) -> None:
         """End the job. Otherwise a restarted worker would replace the final model by weights of its own."""

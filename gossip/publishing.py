@@ -10,7 +10,13 @@ from torch import Tensor
 from gosgd.gossip.consensus import Consensus, consensus_error
 from gosgd.gossip.flat_parameters import FlatParameters
 from gosgd.gossip.membership.job_view import JobView
-from gosgd.gossip.membership.published_weights import Published, Publisher, consensus_of
+from gosgd.gossip.membership.published_weights import (
+    PublicationReader,
+    Published,
+    Publisher,
+    consensus_of,
+    publisher_if_room,
+)
 from gosgd.gossip.transports.base import Transport
 
 _ATTEMPTS = 3
@@ -18,19 +24,15 @@ _ATTEMPTS = 3
 
 
 class Publishing:
-    """Publishes the weights of one worker, and reads those of all. No call waits for another worker.
-
-    Args:
-        transport: of this worker.
-        view: of the job.
-        flat: the weights of this worker.
-    """
+    """Publishes the weights of one worker, and reads those of all. No call waits for another worker."""
 
     def __init__(self, transport: Transport, view: JobView, flat: FlatParameters) -> None:
         self._transport = transport
         self._view = view
         self._flat = flat
         self._publisher: Publisher | None = None
+        self._reader = PublicationReader(transport)
+        self._has_no_room = False
 
     @property
     def allocated(self) -> bool:
@@ -45,30 +47,33 @@ class Publishing:
         return self._publisher
 
     def publish(self, step: int, job_step: int, masses: Sequence[int]) -> None:
-        """Publish a copy of the weights.
+        """Publish a copy of the weights, or warn once if there is no memory for it.
 
         Args:
             step: local steps that the weights contain.
             job_step: step of the job.
             masses: mass of every block; empty for methods without mass.
         """
-        self.allocate().publish(self._flat.vector, step, masses)
-        self._transport.status.set_published_at(job_step)
+        if self._publisher is None and not self._has_no_room:
+            self._publisher = publisher_if_room(self._transport)
+            self._has_no_room = self._publisher is None
+        if self._publisher is not None:
+            self._publisher.publish(self._flat.vector, step, masses)
+        self._transport.status.set_published_at(job_step)  # also without weights, so that no worker waits for them
 
     def published(self, block: int) -> list[Published]:
         """Return the newest version of a block from every worker that contributes to the consensus."""
-        found = [self.allocate().newest(member, block) for member in self._view.contributors()]
+        found = [self._reader.newest(member, block) for member in self._view.contributors()]
         return [one for one in found if one is not None]
 
     def newest_weights(self) -> Published | None:
         """Return a copy of the newest weights that any member has published, including dead members."""
-        publisher = self.allocate()
-        found = [publisher.newest(member) for member in self._view.all_members()]
+        found = [self._reader.newest(member) for member in self._view.all_members()]
         candidates = [one for one in found if one is not None]
         # The step of the job comes first, because a fast worker has made more steps of its own.
         candidates.sort(key=lambda one: (self._view.status(one.member).published_at, one.step), reverse=True)
         for candidate in candidates:
-            weights = publisher.read(candidate.member)
+            weights = self._reader.read(candidate.member)
             if weights is not None:
                 return weights
         return None

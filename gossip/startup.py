@@ -36,7 +36,7 @@ def agree_on_weights(
         UserError: another worker runs another model.
     """
     spec = transport.spec
-    initial = transport.directory.path / "initial"
+    initial = transport.directory.tensors / "initial"
     draft = transport.directory.file(transport.me, "initial")
     copy = transport.directory.file(transport.me, "fetched")
 
@@ -96,7 +96,7 @@ def wait_for_founders(
             starting = [rank for rank in range(transport.directory.founders) if _is_starting(view, rank)]
             late = sorted({*late, *starting})
         if ready and not late:
-            (transport.directory.path / "initial").unlink(missing_ok=True)
+            (transport.directory.tensors / "initial").unlink(missing_ok=True)
         if not late or view.has_begun():
             return
         if time.monotonic() > deadline:

@@ -13,14 +13,6 @@ from gosgd.configs.errors import UserError
 from gosgd.configs.installed_packages import install_command
 
 
-def size(count: float) -> str:
-    """Bytes, with three digits and a decimal unit: `1.17 MB`."""
-    for unit, scale in (("TB", 1e12), ("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
-        if count >= 0.9995 * scale:  # 999.5 kB would be printed as 1000 kB
-            return f"{count / scale:.3g} {unit}"
-    return f"{count:.0f} B"
-
-
 def figure_format(name: str) -> str:
     """Format of a figure of a task; accuracies are in percent."""
     return ".2%" if name.endswith("accuracy") else ".4f"

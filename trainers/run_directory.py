@@ -39,6 +39,7 @@ import torch
 
 from gosgd.configs import format_versions
 from gosgd.configs.atomic_files import private_folder, write_atomically
+from gosgd.configs.byte_sizes import size
 from gosgd.configs.errors import UserError
 from gosgd.configs.format_versions import RUN_DIRECTORY, SUMMARY
 from gosgd.configs.installed_packages import installed_version
@@ -118,7 +119,7 @@ class RunDirectory:
             UserError: the directory is not empty and `resume` is false, or it cannot be created or written to.
             NewerFormatError: a later release wrote the directory, its summary, a snapshot or a trace.
         """
-        nearest = next(path for path in [self.path, *self.path.absolute().parents] if os.access(path, os.F_OK))
+        nearest = self._nearest_existing()
         if not nearest.is_dir():
             raise UserError(f"run.dir: got {nearest}, which is a file; expected a directory")
         if not os.access(nearest, os.W_OK | os.X_OK):
@@ -139,6 +140,22 @@ class RunDirectory:
             snapshots.check_versions(self.snapshots)
             trace.check_versions(self.traces)
         self._expected_new = not resume
+
+    def _nearest_existing(self) -> Path:
+        return next(path for path in [self.path, *self.path.absolute().parents] if os.access(path, os.F_OK))
+
+    def check_room(self, model_bytes: int, setting: str) -> None:
+        """Check that the disk has room for the trained model. `setting` is the key or option that names the directory.
+
+        Raises:
+            UserError: it has not.
+        """
+        usage = shutil.disk_usage(self._nearest_existing())
+        if usage.total and usage.free < model_bytes:  # a file system without a limit, such as ramfs, reports no size
+            raise UserError(
+                f"{setting}: got {self.path} with {size(usage.free)} free, expected {size(model_bytes)} for the model,"
+                " and more for checkpoints; delete files there, or choose another disk"
+            )
 
     def check_version(self) -> int:
         """Return the format version of the directory.

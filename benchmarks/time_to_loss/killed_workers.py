@@ -27,6 +27,7 @@ class _TrialJob:
     supervision = GoSGD.supervision("gosgd", GoSGD.Options())
     limits = Limits(max_workers=WORKERS, restarts=KILLS, grace_s=1.0, threads=1)
     workers = WORKERS
+    shared_memory = 0
     accelerators = False
 
     def __init__(self, trial: Trial, folder: Path) -> None:

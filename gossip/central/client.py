@@ -195,7 +195,7 @@ class CentralClient:
         self._request = transport.me.generation << _PROCESS
         self._others = (0, 0, 0)
         self.before = (0, 0, 0)
-        path = transport.directory.path / protocol.buffer(self._rank)
+        path = transport.directory.tensors / protocol.buffer(self._rank)
         self.buffer = map_vector(path, transport.spec.dimension, transport.spec.dtype)
         self.version = 0
         self.requests = 0
@@ -242,7 +242,7 @@ class CentralClient:
         An interrupted worker reads the file that a server of this host has left; None if there is no such file.
         """
         if self._ask("peek") is None:
-            path = self._transport.directory.path / protocol.VARIABLE
+            path = self._transport.directory.tensors / protocol.VARIABLE
             if (left := CentralVariable.open(path, self._transport.capacity)) is None:
                 return None
             # Not into the shared buffer: the server may still carry out the request that this worker has given up.

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import cached_property
 
 from torch import Tensor
 
 from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.membership.published_weights import Publisher
+from gosgd.gossip.membership.published_weights import Publisher, publisher_if_room
 from gosgd.gossip.transports.shared_memory import SharedMemory
 from gosgd.gossip.transports.vector_layout import VectorSpec, default_blocks
 
@@ -33,7 +34,6 @@ class RemoteWorker:
         spec = VectorSpec(len(vector), vector.dtype, fingerprint=fingerprint, blocks=blocks)
         self._member = SharedMemory(directory, rank, spec)
         self._member.appear()
-        self._publisher: Publisher | None = None
         self.me = self._member.me
 
     def update(self, steps: Sequence[int], finished: int) -> None:
@@ -51,10 +51,14 @@ class RemoteWorker:
         status.set_steps(step, made - sum(one.steps_made for one in before))
         status.set_earlier_steps(earlier - sum(one.earlier_steps for one in before))
 
+    @cached_property
+    def _publisher(self) -> Publisher | None:
+        return publisher_if_room(self._member)
+
     def publish(self, vector: Tensor, step: int, job_step: int) -> None:
         """Publish the worker's weights [D] for evaluation."""
-        self._publisher = self._publisher or Publisher(self._member)
-        self._publisher.publish(vector, step)
+        if self._publisher is not None:
+            self._publisher.publish(vector, step)
         self._member.status.set_published_at(job_step)
 
     def leave(self, finished: bool) -> None:

@@ -102,7 +102,7 @@ class Server:
         self._job_step = 0  # of the snapshot that w~ started with
         self._snapshot_s, self._saved_at, self._saved = 0.0, time.monotonic(), -1
         self._saving: threading.Thread | None = None
-        self._variable = CentralVariable.open(directory.path / protocol.VARIABLE, directory.capacity)
+        self._variable = CentralVariable.open(directory.tensors / protocol.VARIABLE, directory.capacity)
         if self._variable is not None:
             _log.warning(
                 "central variable: the server was restarted and continues after %d moves", self._variable.moves
@@ -273,7 +273,7 @@ class Server:
                 self._remove(client)
                 client = None
             if client is None:
-                path, dtype = self._directory.path / protocol.buffer(rank), getattr(torch, hello["dtype"])
+                path, dtype = self._directory.tensors / protocol.buffer(rank), getattr(torch, hello["dtype"])
                 client = _Client(me, model, map_vector(path, model[0], dtype), channel)
                 if channel.remote:
                     client.remote = RemoteWorker(self._directory, rank, client.buffer, model[1])
@@ -381,7 +381,7 @@ class Server:
             kept = None if self._folder is None else snapshots.newest(self._folder, *client.model)
             if kept is not None and kept.version > start.version:
                 start, whose, self._job_step = kept, "the newest snapshot", kept.job_step
-            path = self._directory.path / protocol.VARIABLE
+            path = self._directory.tensors / protocol.VARIABLE
             self._variable = CentralVariable.create(path, start, self._directory.capacity)
             _log.info("central variable: starts with %s, version %d", whose, start.version)
             self._lock.notify_all()

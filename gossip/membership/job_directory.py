@@ -2,6 +2,8 @@
 
 A job is a directory with an unguessable name that only its user can enter. Files are mapped by path rather than through
 `multiprocessing.shared_memory`, whose tracker unlinks segments when any process of the job exits.
+
+If the tensors of a job do not fit beside its other files, they lie in a second private directory, on a disk.
 """
 
 from __future__ import annotations
@@ -9,22 +11,25 @@ from __future__ import annotations
 import contextlib
 import errno
 import json
+import math
 import mmap
 import os
 import secrets
 import shutil
 import stat
+import tempfile
 import time
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from gosgd.configs.atomic_files import write_atomically
+from gosgd.configs.atomic_files import publish_once, write_atomically
 from gosgd.configs.errors import UserError
 from gosgd.gossip.membership import open_file_limit
 from gosgd.gossip.membership.liveness_locks import is_held, keep, lock, renamed, try_lock, unlock, unlock_all
 from gosgd.gossip.membership.member import Member
 
 PREFIX = "gosgd-"
+SECOND_PREFIX = f"{PREFIX}tensors-"
 SHM_DIR = "GOSGD_SHM_DIR"
 """Environment variable with the folder for job directories, if that is not /dev/shm."""
 
@@ -33,12 +38,27 @@ _BEGAN = "began"
 _KEPT = "kept-"
 _WITHOUT = "without-"
 _SHARD = "shard-"
+_TENSORS = "tensors"
+"""File that names the second directory. It is empty if the tensors are in the job directory."""
+_KINDS_WITH_TENSORS = ("slot-", "published", "initial", "fetched")
 _BUILDING_S = 60  # a directory that another process is creating is not removed within this time
 
 
 def root() -> Path:
     """Folder of the job directories: $GOSGD_SHM_DIR, or /dev/shm."""
     return Path(os.environ.get(SHM_DIR, "/dev/shm"))
+
+
+def existing_root() -> Path:
+    """Return `root`.
+
+    Raises:
+        UserError: it does not exist.
+    """
+    where = root()
+    if not where.is_dir():
+        raise UserError(f"got shared-memory directory {where}, which does not exist; set GOSGD_SHM_DIR")
+    return where
 
 
 def map_file(path: Path, size: int, create: bool = False, load: bool = True) -> mmap.mmap:
@@ -69,16 +89,22 @@ def map_file(path: Path, size: int, create: bool = False, load: bool = True) -> 
 
 
 def no_room(where: Path, needed: int) -> str:
-    """Error message for a shared-memory file system that is too small."""
+    """Error message for a shared-memory file system in which `needed` bytes do not fit."""
     try:
-        state = os.statvfs(where)
-        free = f"{state.f_bavail * state.f_frsize:,} bytes free"
+        usage = shutil.disk_usage(where)
+        free, used = f"{usage.free:,} bytes free", usage.used
     except OSError:
-        free = "no such directory"
+        free, used = "no such directory", 0
+    enough = enough_for(used + needed)
     return (
-        f"shared memory: got {free} in {where}, expected {needed:,} bytes; enlarge it (docker run --shm-size,"
-        " mount -o remount,size=...), use fewer workers, or set GOSGD_SHM_DIR to a larger memory-backed directory"
+        f"shared memory: got {free} in {where}, expected {needed:,} bytes; enlarge it (docker run --shm-size={enough},"
+        f" mount -o remount,size={enough}), use fewer workers, or set GOSGD_SHM_DIR to a larger memory-backed directory"
     )
+
+
+def enough_for(needed: int) -> str:
+    """Return a size for `--shm-size`, with a margin for the message slots that workers add when peers stop."""
+    return f"{math.ceil(1.5 * needed / 2**30)}g"
 
 
 @dataclass(frozen=True)
@@ -132,7 +158,41 @@ class JobDirectory:
 
     def file(self, member: Member, kind: str) -> Path:
         """Return the path of one of a member's files."""
-        return self.path / f"{member.rank}-{member.generation}.{kind}"
+        folder = self.tensors if kind.startswith(_KINDS_WITH_TENSORS) else self.path
+        return folder / f"{member.rank}-{member.generation}.{kind}"
+
+    def glob(self, pattern: str) -> list[Path]:
+        """Return the files of the job that match a pattern, including those with tensors."""
+        return [path for folder in {self.path, self.tensors} for path in folder.glob(pattern)]
+
+    @property
+    def tensors(self) -> Path:
+        """The folder for messages, published weights and other tensors; see `place_tensors`."""
+        whole = self.of_all_shards().path
+        second = _second_directory(whole)
+        if second is None:
+            return self.path
+        folder = second / self.path.relative_to(whole)
+        if folder != second:
+            with contextlib.suppress(FileNotFoundError):  # the job has ended
+                folder.mkdir(mode=0o700, exist_ok=True)
+        return folder
+
+    def has_place_for_tensors(self) -> bool:
+        """Return whether a process has called `place_tensors`."""
+        return (self.of_all_shards().path / _TENSORS).exists()
+
+    def place_tensors(self, where: Path) -> bool:
+        """Keep the tensors of the job under `where`, unless a process has chosen before. Return whether none has.
+
+        Every process calls this before it maps a tensor. Its lock keeps `remove_stale` away from a second directory.
+        """
+        whole = self.of_all_shards().path
+        is_first = not self.has_place_for_tensors() and _propose_place(whole, where)
+        if (second := _second_directory(whole)) is not None:
+            lock(second / f"opened-{secrets.token_hex(8)}.lock")
+            keep(second)
+        return is_first
 
     def replace_file(self, name: str, text: str, writer: Member) -> None:
         """Write a file, so that readers see its old or its new text. Nothing is written after the end of the job."""
@@ -149,9 +209,7 @@ class JobDirectory:
     @classmethod
     def create(cls, capacity: int, founders: int, token: str = "") -> JobDirectory:
         """Create a private directory with an unguessable name; directories of ended jobs are removed first."""
-        where = root()
-        if not where.is_dir():
-            raise UserError(f"got shared-memory directory {where}, which does not exist; set GOSGD_SHM_DIR")
+        where = existing_root()
         remove_stale()
         token = token or secrets.token_hex(12)
         building = where / f".{PREFIX}{secrets.token_hex(12)}"
@@ -247,6 +305,7 @@ class JobDirectory:
 
     def release(self) -> None:
         """Release this process's locks in the directory, and remove the directory if no other process has one."""
+        _unlock_second_directory(self.path)
         unlock_all(self.path)
         unlock(self.path)
         if self.path.is_dir() and not in_use(self.path):
@@ -259,9 +318,45 @@ class JobDirectory:
             self.path.rename(hidden)  # first, so that no process can add further files
         except OSError:
             hidden = self.path
-        shutil.rmtree(hidden, ignore_errors=True)
+        _unlock_second_directory(hidden)
+        _remove(hidden)
         unlock(self.path / _OWNER)
         unlock(self.path)
+
+
+def _propose_place(path: Path, where: Path) -> bool:
+    """Record where the tensors of a job directory lie, and return whether this proposal has been the first."""
+    second = ""
+    if where != path.parent:
+        second = tempfile.mkdtemp(prefix=f".{SECOND_PREFIX}", dir=where)  # the dot protects it until it has a lock
+    draft = path / f".{secrets.token_hex(8)}"
+    draft.touch(mode=0o600)
+    draft.write_text(second)
+    publish_once(draft, path / _TENSORS)
+    is_first = (path / _TENSORS).read_text() == second
+    if second and not is_first:
+        Path(second).rmdir()
+    return is_first
+
+
+def _second_directory(path: Path) -> Path | None:
+    try:
+        second = Path((path / _TENSORS).read_text())
+    except FileNotFoundError:
+        return None
+    return second if second.name.startswith(f".{SECOND_PREFIX}") else None
+
+
+def _unlock_second_directory(path: Path) -> None:
+    if (second := _second_directory(path)) is not None:
+        unlock_all(second)
+        unlock(second)
+
+
+def _remove(path: Path) -> None:
+    if (second := _second_directory(path)) is not None:
+        shutil.rmtree(second, ignore_errors=True)
+    shutil.rmtree(path, ignore_errors=True)
 
 
 def _fill(path: Path, capacity: int, founders: int) -> None:
@@ -283,10 +378,11 @@ def _check_private(path: Path) -> None:
         )
 
 
-def remove_stale() -> list[Path]:
-    """Remove this user's job directories without a living process; returns the removed ones."""
+def remove_stale(where: Path | None = None, prefix: str = PREFIX) -> list[Path]:
+    """Remove this user's job directories without a living process from a folder, by default `root`; return them."""
+    where = where or root()
     removed = []
-    for path in [*root().glob(f"{PREFIX}*"), *root().glob(f".{PREFIX}*")]:
+    for path in [*where.glob(f"{prefix}*"), *where.glob(f".{prefix}*")]:
         try:
             state = path.lstat()
             being_made = path.name.startswith(".") and time.time() - state.st_mtime < _BUILDING_S
@@ -294,7 +390,7 @@ def remove_stale() -> list[Path]:
                 continue
         except OSError:
             continue
-        shutil.rmtree(path, ignore_errors=True)
+        _remove(path)
         removed.append(path)
     return removed
 

@@ -111,7 +111,7 @@ class JobMembers(MemberTable):
 
     def members_with_file(self, rank: int, kind: str) -> list[Member]:
         """Return the members of a rank that have a file of this kind on this host, oldest first."""
-        numbers = [path.stem.partition("-")[2] for path in self.directory.path.glob(f"{rank}-*.{kind}")]
+        numbers = [path.stem.partition("-")[2] for path in self.directory.glob(f"{rank}-*.{kind}")]
         return sorted(Member(rank, int(number)) for number in numbers if number.isdecimal())
 
     def members_of(self, rank: int, count: int) -> list[Member]:

@@ -6,16 +6,20 @@ version of every block exists at any time. A reader checks afterwards that the w
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Sequence
 from typing import NamedTuple, Protocol
 
 import torch
 from torch import Tensor
 
+from gosgd.configs.errors import UserError
 from gosgd.gossip.membership import control_words
 from gosgd.gossip.membership.control_words import Words
 from gosgd.gossip.membership.member import Member
 from gosgd.gossip.membership.memory_fence import load as load_fence
+
+_log = logging.getLogger("gosgd")
 
 
 class Published(NamedTuple):
@@ -52,16 +56,59 @@ def newest(published: int, block: int, blocks: int) -> int:
     return published - (published - 1 - block) % blocks
 
 
-class Publisher:
-    """Publishes this member's weights and reads those of all members.
-
-    Args:
-        transport: of this member; allocates shared memory for the weights and one block.
-    """
+class PublicationReader:
+    """Reads the published weights of all members. It needs no shared memory of its own."""
 
     def __init__(self, transport: SnapshotStorage) -> None:
         self._transport = transport
         self._fence = load_fence()
+
+    def newest(self, member: Member, block: int = 0) -> Published | None:
+        """Return the newest version of a block of a member's weights without copying it, or None without one."""
+        words = self._transport.open(member)
+        try:
+            ring = self._transport.publication(member)  # of a member on another host: requests it
+        except (FileNotFoundError, ValueError):  # nothing published, or weights of another size
+            return None
+        number = newest(words[control_words.PUBLISHED], block, len(ring) - 1)
+        if number <= 0:
+            return None
+        self._fence()
+        place = number % len(ring)
+        about = control_words.PUBLICATION + 2 * place
+
+        def intact() -> bool:
+            self._fence()
+            return words[control_words.PUBLISHING] < number + len(ring)
+
+        length = max(0, self._transport.words[control_words.DIMENSION] - block * ring.shape[1])
+        return Published(member, ring[place, :length], words[about], words[about + 1], intact)
+
+    def read(self, member: Member, attempts: int = 3) -> Published | None:
+        """Return a copy of a member's weights, or None if it has none or publishes faster than they are copied."""
+        found = self.newest(member)
+        if found is None:
+            return None
+        weights = torch.empty(self._transport.words[control_words.DIMENSION], dtype=found.vector.dtype)
+        for block, part in enumerate(torch.split(weights, len(found.vector))):
+            for _ in range(attempts):
+                found = self.newest(member, block)
+                if found is None:
+                    return None
+                part.copy_(found.vector)
+                if found.intact():
+                    break
+            else:
+                return None
+        assert found is not None
+        return found._replace(vector=weights, intact=lambda: True)
+
+
+class Publisher(PublicationReader):
+    """Also publishes this member's weights, for which it allocates shared memory: the weights and one block."""
+
+    def __init__(self, transport: SnapshotStorage) -> None:
+        super().__init__(transport)
         self._ring = transport.publication(transport.me, create=True)
         self.blocks = len(self._ring) - 1
         self._size = self._ring.shape[1]
@@ -83,44 +130,19 @@ class Publisher:
             self._fence()
             words[control_words.PUBLISHED] = number
 
-    def newest(self, member: Member, block: int = 0) -> Published | None:
-        """Return the newest version of a block of a member's weights without copying it, or None without one."""
-        words = self._transport.open(member)
-        try:
-            ring = self._transport.publication(member)  # of a member on another host: requests it
-        except (FileNotFoundError, ValueError):  # nothing published, or weights of another size
-            return None
-        number = newest(words[control_words.PUBLISHED], block, self.blocks)
-        if number <= 0:
-            return None
-        self._fence()
-        place = number % len(ring)
-        about = control_words.PUBLICATION + 2 * place
 
-        def intact() -> bool:
-            self._fence()
-            return words[control_words.PUBLISHING] < number + len(ring)
+def publisher_if_room(transport: SnapshotStorage) -> Publisher | None:
+    """Return a publisher, or warn and return None without memory for it: the training and its model matter more.
 
-        length = max(0, self._transport.words[control_words.DIMENSION] - block * self._size)
-        return Published(member, ring[place, :length], words[about], words[about + 1], intact)
-
-    def read(self, member: Member, attempts: int = 3) -> Published | None:
-        """Return a copy of a member's weights, or None if it has none or publishes faster than they are copied."""
-        found = None
-        weights = torch.empty(self._transport.words[control_words.DIMENSION], dtype=self._ring.dtype)
-        for block, part in enumerate(torch.split(weights, self._size)):
-            for _ in range(attempts):
-                found = self.newest(member, block)
-                if found is None:
-                    return None
-                part.copy_(found.vector)
-                if found.intact():
-                    break
-            else:
-                return None
-        if found is None:
-            return None
-        return found._replace(vector=weights, intact=lambda: True)
+    Call this once, because each attempt fills the file system for a moment.
+    """
+    try:
+        with torch.inference_mode(False):  # later publications write to this memory outside of an evaluation
+            return Publisher(transport)
+    except (UserError, OSError) as error:
+        rank = transport.me.rank
+        _log.warning("worker %d: cannot publish its weights, so evaluations leave them out: %s", rank, error)
+        return None
 
 
 def consensus_of(published: Sequence[Published]) -> Tensor:

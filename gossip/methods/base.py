@@ -38,6 +38,7 @@ from gosgd.gossip.publishing import Publishing
 from gosgd.gossip.queue.mass import share_out
 from gosgd.gossip.recovery import DivergedError, Recovery, Replacement
 from gosgd.gossip.sharded_replicas import Shard, find_shard
+from gosgd.gossip.shared_memory_space import make_room, shared_memory
 from gosgd.gossip.startup import check_models
 from gosgd.gossip.supervision import (
     CollectiveSupervision,
@@ -134,6 +135,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         try:
             self.options.check(self.job.workers)
             self.flat = FlatParameters(model)
+            self._make_room()
         except ValueError:
             self.job.abort()
             raise
@@ -212,6 +214,20 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
                 "got job= with a model that fully_shard distributes, expected none: its ranks form one worker"
             )
         return job
+
+    def _make_room(self) -> None:
+        """Find shared memory for the workers of this host. Without a launcher they may never publish their weights."""
+        if self.collective:
+            return
+        job, dimension = self.job, self.flat.dimension
+        in_gpu_memory = self.options.message_memory() == "device" and self.flat.vector.device.type != "cpu"
+        slots = 0 if in_gpu_memory else self.options.message_slots(dimension)
+        processes = len(job.local_ranks) * (job.shard or Shard()).count
+        blocks = self.options.blocks_of(dimension)
+        nbytes = self.flat.vector.nbytes
+        needed = shared_memory(processes, job.directory.capacity, nbytes, slots, self.has_server, blocks)
+        if warning := make_room(needed, job.directory, required=job.supervised):
+            log.warning("%s", warning.replace("\n", "; "))
 
     def _open_transport(self) -> Transport:
         """Open this worker's shared memory and thereby occupy its rank."""

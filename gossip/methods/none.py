@@ -36,6 +36,10 @@ class NoExchange(Exchange):
             )
         return super()._open_transport()
 
+    def _weights_ready(self) -> None:
+        super()._weights_ready()
+        self.publishing.allocate()  # the final model is the mean of published weights
+
     def step(self) -> None:
         self.count_step()
 

@@ -69,7 +69,7 @@ class SlotStorage(ABC):
 
     def discard(self, member: Member) -> None:
         """Remove the slots of a worker that has ended; a second call changes nothing."""
-        for path in self._members.directory.path.glob(f"{member.rank}-{member.generation}.{self.suffix}-*"):
+        for path in self._members.directory.glob(f"{member.rank}-{member.generation}.{self.suffix}-*"):
             path.unlink(missing_ok=True)
         for key in [key for key in [*self._slots] if key[0] == member]:  # another thread may be adding a slot
             self._unmap(self._slots.pop(key))

@@ -12,10 +12,10 @@ import math
 from argparse import ArgumentParser, Namespace
 from typing import TYPE_CHECKING, Any
 
+from gosgd.configs.byte_sizes import size as format_size
 from gosgd.configs.errors import UserError
 from gosgd.launch.argument_parser import add_config
 from gosgd.launch.errors import DONE
-from gosgd.launch.output import size as format_size
 
 if TYPE_CHECKING:
     from gosgd.gossip.flat_parameters import FlatParameters

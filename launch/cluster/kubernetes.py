@@ -12,12 +12,12 @@ import yaml
 
 from gosgd.configs.atomic_files import write_atomically
 from gosgd.configs.errors import UserError
+from gosgd.gossip.shared_memory_space import shared_memory
 from gosgd.launch.cluster.elastic import ElasticCommands, explain_length
 from gosgd.launch.cluster.job_of_command import job_of_command
 from gosgd.launch.cluster.node_job import NodeJob
 from gosgd.launch.cluster.torchrun import PORT, ClusterJob
 from gosgd.launch.errors import DONE
-from gosgd.launch.job.memory_check import shared_memory
 from gosgd.launch.load_config import exchanged_weights, locate_errors
 from gosgd.launch.output import fill_template
 from gosgd.trainers import data as datasets

@@ -8,6 +8,7 @@ import os
 import sys
 from pathlib import Path
 
+from gosgd.configs.byte_sizes import size
 from gosgd.configs.errors import UserError
 from gosgd.configs.usable_memory import available_memory
 from gosgd.gossip.analysis import expected_error
@@ -15,7 +16,7 @@ from gosgd.gossip.analysis.simulator import Settings, compare
 from gosgd.launch.consensus.cases import Case, cases
 from gosgd.launch.consensus.results import Curve, document, report, since
 from gosgd.launch.errors import DONE
-from gosgd.launch.output import complete_or_removed, load_pyplot, size
+from gosgd.launch.output import complete_or_removed, load_pyplot
 from gosgd.launch.process_setup import add_working_directory_to_path
 
 _POINTS = 2000

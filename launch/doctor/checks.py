@@ -19,6 +19,7 @@ import torch.distributed as dist
 from packaging.requirements import Requirement
 
 from gosgd import __version__
+from gosgd.configs.byte_sizes import size
 from gosgd.configs.installed_packages import installed_version
 from gosgd.configs.usable_memory import available_memory
 from gosgd.configs.usable_processors import usable_processors
@@ -26,7 +27,6 @@ from gosgd.gossip.membership.job_directory import PREFIX, in_use, root
 from gosgd.gossip.membership.memory_fence import load as load_fence
 from gosgd.gossip.transports.remote.nixl import rdma
 from gosgd.launch.doctor import exchange_test
-from gosgd.launch.output import size
 
 _EXTRAS = ("scikit-learn", "matplotlib", "pillow", "scipy", "nixl")
 _SMALL = 64 * 2**20
@@ -184,7 +184,7 @@ def shared_memory() -> Iterator[Finding]:
     yield Finding("where", f"{where} ({kind})")
     usage = shutil.disk_usage(where)
     few = usage.total <= _SMALL
-    advice = "docker run --shm-size=8g, or see docs/clusters.md for Kubernetes" if few else ""
+    advice = "docker run --shm-size=SIZE; a job that needs more tells its SIZE" if few else ""
     yield Finding("size", f"{size(usage.free)} of {size(usage.total)} free", False, advice)
     if kind not in ("tmpfs", "ramfs", "hugetlbfs", "unknown"):
         advice = "set GOSGD_SHM_DIR to a directory in memory (tmpfs): messages are written to a disk"

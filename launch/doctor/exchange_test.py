@@ -13,6 +13,7 @@ import torch
 from torch import nn
 
 from gosgd import gossip
+from gosgd.configs.byte_sizes import size
 from gosgd.configs.errors import UserError
 from gosgd.configs.installed_packages import install_command
 from gosgd.gossip.job import Job
@@ -21,7 +22,6 @@ from gosgd.gossip.queue.mass import TOTAL
 from gosgd.gossip.queue.mass_audit import audit
 from gosgd.gossip.transports.remote.nixl import Agent, check_installed
 from gosgd.launch.errors import RunFailedError
-from gosgd.launch.output import size
 from gosgd.launch.worker_pool import WorkerPool
 
 ADVICE = {

@@ -97,6 +97,10 @@ class JobSpec(Protocol):
         """The number of weights in the final model."""
 
     @property
+    def shared_memory(self) -> int:
+        """The bytes of shared memory that the job needs on this host, or 0 if only its workers know them."""
+
+    @property
     def accelerators(self) -> bool:
         """Whether the workers may use accelerators. Their drivers do not work in a forked process."""
 

@@ -1,31 +1,22 @@
-"""Memory and shared memory of a job, estimated before it starts; jobs that do not fit are refused."""
+"""Memory of a job on its host and its GPUs, estimated before it starts; jobs that do not fit are refused."""
 
 from __future__ import annotations
 
-import math
-import os
 import subprocess
-import tempfile
 from collections.abc import Iterable
-from pathlib import Path
 
 import torch
 from torch import Tensor, nn
 
+from gosgd.configs.byte_sizes import size
 from gosgd.configs.errors import UserError
 from gosgd.configs.patches import patch
 from gosgd.configs.usable_memory import available_memory
-from gosgd.gossip.central import central_variable
 from gosgd.gossip.flat_parameters import FlatParameters
-from gosgd.gossip.membership.job_directory import SHM_DIR, JobDirectory, no_room, remove_stale, root
-from gosgd.gossip.membership.members import words_bytes
 from gosgd.gossip.methods.method_config import MethodConfig
-from gosgd.launch.errors import say
-from gosgd.launch.output import size
 from gosgd.trainers.config import Run
 from gosgd.trainers.optim import optimizers
 
-_PAGE = 4096
 _DRIVER_S = 10.0
 _ON_GPU = ("weights", "frozen weights", "gradients", "optimizer")
 _ON_HOST = ("evaluation", "checkpoint", "messages of other hosts")
@@ -158,60 +149,3 @@ def check_gpu_memory(components: dict[str, int], workers: int, shard: int, count
         f"got {workers} workers that need {size(needed)} of GPU memory each, without activations, on {count} GPUs with"
         f" {size(largest)}, expected {advice}"
     )
-
-
-def shared_memory(workers: int, capacity: int, vector: int, slots: int, has_server: int = 0, blocks: int = 1) -> int:
-    """Bytes of shared memory: control words, message slots, published weights and the initial weights of gossip.
-
-    Args:
-        workers: number of workers on this host.
-        capacity: maximum number of simultaneous workers.
-        vector: bytes of a weight vector.
-        slots: message slots per worker.
-        has_server: 1 if a server keeps a central variable, with one buffer per worker.
-        blocks: number of blocks that the weights are exchanged in.
-    """
-    block = -(-vector // blocks)
-    words = _pages(words_bytes(capacity, blocks))
-    published = _pages((blocks + 1) * block)
-    per_worker = words + slots * _pages(block) + published
-    initial = _pages(vector) if slots else 0
-    per_server = _pages(central_variable.size(vector, capacity)) + workers * _pages(vector)
-    return workers * per_worker + initial + has_server * per_server + 2 * _PAGE
-
-
-def _pages(size: int) -> int:
-    return -(-size // _PAGE) * _PAGE
-
-
-def check_shared_memory(needed: int, job: JobDirectory | None) -> None:
-    """Check the free shared memory. A new job uses the temporary directory if /dev/shm is too small.
-
-    Raises:
-        UserError: neither is large enough.
-    """
-    where = root() if job is None else job.path.parent
-    if not where.is_dir():
-        raise UserError(f"got shared-memory directory {where}, which does not exist; set GOSGD_SHM_DIR")
-    if needed > _free(where):
-        remove_stale()
-    if needed <= (free := _free(where)):
-        return
-    try:
-        elsewhere = Path(tempfile.gettempdir())
-    except FileNotFoundError:  # no writable folder, as in a read-only container
-        raise UserError(no_room(where, needed)) from None
-    if job is not None or SHM_DIR in os.environ or needed > _free(elsewhere):
-        raise UserError(no_room(where, needed))
-    os.environ[SHM_DIR] = str(elsewhere)
-    enough = f"{math.ceil(1.5 * needed / 2**30)}g"  # as in a pod: workers add message slots when peers stop
-    say(
-        f"{where} has {size(free)} free and the job needs up to {size(needed)}: messages are stored in {elsewhere},"
-        f" which is slower\nto enlarge {where}: docker run --shm-size={enough}, or mount -o remount,size={enough}"
-        f" {where}"
-    )
-
-
-def _free(where: Path) -> int:
-    state = os.statvfs(where)
-    return int(state.f_bavail * state.f_frsize)

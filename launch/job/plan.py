@@ -21,6 +21,7 @@ from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.membership.memory_fence import load as load_fence
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.methods.method_config import MethodConfig
+from gosgd.gossip.shared_memory_space import check_room, shared_memory
 from gosgd.gossip.supervision import Supervision
 from gosgd.launch.argument_parser import NOT_RESUMED
 from gosgd.launch.errors import say
@@ -28,9 +29,7 @@ from gosgd.launch.job.job_spec import Command, Fallback, Limits, limits_of
 from gosgd.launch.job.memory_check import (
     check_gpu_memory,
     check_memory,
-    check_shared_memory,
     memory_per_worker,
-    shared_memory,
 )
 from gosgd.launch.load_config import (
     custom_components,
@@ -46,7 +45,8 @@ from gosgd.trainers import data as datasets
 from gosgd.trainers import loggers, regularizer_setup, tasks
 from gosgd.trainers.checkpoints.selection import check_size, find_common_step
 from gosgd.trainers.config import Run
-from gosgd.trainers.model_folder import tokenizer_warning
+from gosgd.trainers.model_folder import has_adapter, tokenizer_warning
+from gosgd.trainers.models.pretrained import PretrainedConfig
 from gosgd.trainers.optim.learning_rate_schedule import check_warmup
 from gosgd.trainers.precision import Precision
 from gosgd.trainers.run_directory import RunDirectory
@@ -221,7 +221,8 @@ def make_plan(
     workers_here = here or run.run.workers
     started = workers or supervision.members_on_first_host(workers_here, run.run.workers)
     needed = _shared_memory_of(run, exchange, flat, supervision.servers, started, workers_here, accelerators, job)
-    check_shared_memory(needed, job)
+    if warning := check_room(needed, job):
+        say(warning)
     _check_memory_of(run, exchange, flat, model, workers_here, gpus)
     open_file_limit.check(workers_here, exchange.message_slots(flat.dimension))
     load_fence()  # refuses processors for which a library is missing
@@ -238,6 +239,8 @@ def make_plan(
         shared_memory=needed,
         accelerators=accelerators,
     )
+    if not plan.is_finished():
+        directory.check_room(_bytes_of_final_model(run, model, flat), "run.dir")
     if going_on and not plan.is_finished() and (stored := stored_config(directory)):
         for change in changed_settings(stored, run):
             print(f"{directory.path}: {change}", file=sys.stderr)
@@ -245,6 +248,12 @@ def make_plan(
     if warning := tokenizer_warning(model, data):
         say(f"warning: {one_line(warning)}")
     return plan
+
+
+def _bytes_of_final_model(run: Run, model: nn.Module, flat: FlatParameters) -> int:
+    """Return the size of the weights in final/. An adapter is saved without its pretrained base."""
+    only_adapter = isinstance(run.model, PretrainedConfig) and has_adapter(model)
+    return sum(weight.nbytes for weight in model.parameters() if weight in flat or not only_adapter)
 
 
 def _report_reading(data: datasets.Data) -> None:
@@ -267,7 +276,7 @@ def _shared_memory_of(
 ) -> int:
     """Return the bytes of shared memory that `started` workers need, on a host that has `here` workers in all."""
     memory = exchange.message_memory()
-    # Jobs of torchrun have no other place for messages. If GPU memory turns out to be unusable, the workers refuse it.
+    # Pods have no spare shared memory. If GPU memory turns out to be unusable, the workers refuse the job.
     tries_gpu_only = memory == "auto" and job is not None and here == run.run.workers
     on_gpu = accelerators and (memory == "device" or tries_gpu_only)
     slots = 0 if on_gpu else exchange.message_slots(flat.dimension)

@@ -22,6 +22,7 @@ from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.membership.job_view import JobView
 from gosgd.gossip.membership.member import Member
 from gosgd.gossip.recovery import reported_divergence
+from gosgd.gossip.shared_memory_space import make_room
 from gosgd.gossip.supervision import Failure, JobCannotContinueError, Reaction
 from gosgd.launch.errors import DONE, INVALID_INPUT, UNSAVED, RunFailedError, last_message
 from gosgd.launch.job.exit_message import describe_exit, report_end, report_interrupted_start
@@ -139,6 +140,8 @@ class Supervisor:
 
     def _enter_job(self) -> None:
         self._job = self._membership.enter()
+        if self.plan.shared_memory:  # the check of the job has warned if this is the temporary directory
+            make_room(self.plan.shared_memory, self._job)
         self._view = JobView.open(self._job)
 
     def _run_processes(self) -> int:

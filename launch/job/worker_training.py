@@ -26,6 +26,7 @@ from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_view import JobView
 from gosgd.gossip.queue.joining_and_leaving import JobOverError
 from gosgd.gossip.recovery import DivergedError
+from gosgd.gossip.shared_memory_space import make_room
 from gosgd.launch.argument_parser import NOT_RESUMED
 from gosgd.launch.errors import DONE, FAILED, INVALID_INPUT, UNSAVED, convert_path_errors, report, say
 from gosgd.launch.job.config_agreement import check_proposal, propose_plan
@@ -128,6 +129,7 @@ def _train_as_rank_0(
             if restarted and resume == NOT_RESUMED and (first := run_folder(loaded, resume) / RESOLVED).exists():
                 resume = str(first.parent)  # torchrun restarts all workers together: they continue this job
             plan = make_plan(loaded, resume, here=len(job.local_ranks), job=job.directory)
+            make_room(plan.shared_memory, job.directory)
             if rejoins:
                 plan.directory.lock_for_this_job()
             else:

@@ -76,6 +76,11 @@ class ScriptPlan:
         return 0
 
     @property
+    def shared_memory(self) -> int:
+        """Always 0, because only the workers know the model."""
+        return 0
+
+    @property
     def accelerators(self) -> bool:
         """Whether the host has accelerators."""
         return torch.accelerator.device_count() > 0

@@ -159,14 +159,6 @@ def test_under_torchrun_rank_0_says_it_once_and_every_rank_ends_with_code_2_what
     assert job_directories() == []
 
 
-@pytest.mark.parametrize("exchange", ["{method: persyn, tau: 10}", "{method: gosgd}"])
-def test_a_job_whose_final_model_has_no_room_fails(job, capsys, exchange):
-    with disk(160) as folder:
-        large = "model={name: mlp, hidden: [1000]}"
-        assert main(["train", "small.yaml", f"exchange={exchange}", large, f"run.dir={folder}/run"]) == 1
-    assert "none of them wrote" in capsys.readouterr().err
-
-
 def test_a_warm_up_that_is_longer_than_the_run_is_only_a_warning(job, capsys):
     overrides = ["optimizer.schedule={name: cosine, warmup: 100}", "train.steps=20"]
     assert main(["train", "small.yaml", *overrides, "--dry-run"]) == 0

@@ -56,8 +56,6 @@ class ScriptWorker(Listener):
     """Follows the exchange of a script that `gosgd run` has started.
 
     Args:
-        run: configuration.
-        directory: run directory.
         job: directory of the job on this host.
 
     Attributes:
@@ -119,6 +117,8 @@ class ScriptWorker(Listener):
         assert exchange is not None
         if self._started_at is not None:
             return max(steps, exchange.steps)
+        if exchange.me.generation == 0 and not exchange.view.has_begun():
+            self._directory.check_room(exchange.flat.vector.nbytes, "--run-dir")
         if self._checkpoint.path.exists():
             saved = self._checkpoint.read(exchange)
             saved_steps = saved.job_step * saved.workers // exchange.job.workers

@@ -407,7 +407,7 @@ class MultiHost(SharedMemory):
         self._update_history()
         here = self.members_with_file(member.rank, "lock")
         for old in here:
-            if old >= member or any(self.directory.path.glob(f"{old.rank}-{old.generation}.*-*")):
+            if old >= member or self.directory.glob(f"{old.rank}-{old.generation}.*-*"):
                 continue  # slots remain while a worker has not read the message in one of them
             if self.words[control_words.PUBLISHED] >= self.blocks:  # a restart needs the weights of one member
                 self.file(old, "published").unlink(missing_ok=True)
