@@ -8,6 +8,7 @@ import errno
 import ipaddress
 import socket
 import threading
+import time
 from collections.abc import Callable, Iterator
 from concurrent import futures
 from datetime import timedelta
@@ -23,6 +24,9 @@ from gosgd.launch.job.hosts.address import Address
 CONNECT_S = 2.0
 """Time in which the host of the store must accept a connection."""
 _ANSWER_S = 10.0
+_LOOKUPS = 4
+"""Lookups of a name that an answer may wait for. torch makes one at each end of every connection, for its log, and
+has no option against it. The server answers nobody meanwhile, so those for another new client count too."""
 _ONLY_FATAL_ERRORS = 3
 
 Result = TypeVar("Result")
@@ -77,6 +81,7 @@ class StoreClient:
         _silence_c10d()
         self.address = address
         self._store: Store | None = None
+        self._lookups_s: float | None = None
 
     def use(self, operations: Callable[[Store], Result]) -> Result:
         """Call a function with the store, and return its result.
@@ -88,31 +93,50 @@ class StoreClient:
             StoreLostError: there is no connection, or no answer in time.
         """
         connection, self._store = self._store, None
+        host = self._probe() if connection is None else self.address.host
+        lookups_s = self._lookups_s or 0.0
         outcome: futures.Future[tuple[Store, Result]] = futures.Future()
 
         def run() -> None:
             try:
-                store = self._connect() if connection is None else connection
+                store = connection
+                if store is None:
+                    store = TCPStore(host, self.address.port, timeout=timedelta(seconds=CONNECT_S + lookups_s))
                 outcome.set_result((store, operations(store)))
             except Exception as error:
                 outcome.set_exception(error)
 
         threading.Thread(target=run, name="gosgd-store", daemon=True).start()
         try:
-            self._store, result = outcome.result(_ANSWER_S)
+            self._store, result = outcome.result(_ANSWER_S + lookups_s)
         except futures.TimeoutError:
-            raise StoreLostError(f"no answer within {_ANSWER_S:.0f} s") from None
+            raise StoreLostError(f"no answer within {_ANSWER_S + lookups_s:.0f} s") from None
         except RuntimeError as error:  # torch's errors of the network and of the store
             raise StoreLostError("the connection has failed") from error
         return result
 
-    def _connect(self) -> Store:
-        try:  # torch would try again and again, and not tell the reason
+    def _probe(self) -> str:
+        """Return the numeric address of the store. torch would try to connect again and again, and not tell the reason.
+
+        Raises:
+            StoreLostError: it accepts no connection.
+        """
+        try:
             with socket.create_connection(self.address, CONNECT_S) as probe:
-                host = probe.getpeername()[0]
+                there, here = probe.getpeername(), probe.getsockname()
         except (OSError, UnicodeError) as error:
             raise StoreLostError(_reason(error)) from None
-        return TCPStore(host, self.address.port, timeout=timedelta(seconds=CONNECT_S))
+        if self._lookups_s is None:
+            self._lookups_s = _LOOKUPS * max(_time_lookup(there), _time_lookup(here))
+        return str(there[0])
+
+
+def _time_lookup(place: tuple[str, int]) -> float:
+    """Return the seconds that the resolver needs for the name of a numeric address."""
+    began = time.monotonic()
+    with contextlib.suppress(OSError):
+        socket.getnameinfo(place, socket.NI_NUMERICSERV)
+    return time.monotonic() - began
 
 
 def _reason(error: Exception) -> str:
