@@ -53,6 +53,12 @@ def is_child_of_torchrun() -> bool:
     return "TORCHELASTIC_RUN_ID" in os.environ and "LOCAL_WORLD_SIZE" in os.environ and SUPERVISOR not in os.environ
 
 
+def may_have_own_gpu() -> bool:
+    """Whether this process looks like a child of `torchrun --virtual-local-rank`, each of which sees another GPU."""
+    devices = os.environ.get("CUDA_VISIBLE_DEVICES", "")
+    return is_child_of_torchrun() and os.environ["LOCAL_RANK"] == "0" and devices != "" and "," not in devices
+
+
 def ensure_utf8_mode() -> None:
     """Restart Python in UTF-8 mode if the locale has another encoding, so that all files are UTF-8."""
     encoding = locale.getpreferredencoding(False).lower().replace("-", "")

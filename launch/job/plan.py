@@ -40,6 +40,7 @@ from gosgd.launch.load_config import (
     run_folder,
     stored_config,
 )
+from gosgd.launch.process_setup import may_have_own_gpu
 from gosgd.launch.stored_settings import changed_settings
 from gosgd.trainers import data as datasets
 from gosgd.trainers import loggers, regularizer_setup, tasks
@@ -295,7 +296,8 @@ def _check_memory_of(
         memory["messages of other hosts"] = received * flat.vector.nbytes // exchange.blocks_of(flat.dimension)
     if gpus:
         on_gpu = 0 if has_slots else memory["exchange"]  # slots may be in the memory of the host
-        check_gpu_memory(memory | {"weights": memory["weights"] + on_gpu}, here, run.train.shard, gpus)
+        sharing = 1 if may_have_own_gpu() else here
+        check_gpu_memory(memory | {"weights": memory["weights"] + on_gpu}, sharing, run.train.shard, gpus)
     # After a join, more workers are here than the job began with.
     elsewhere = max(0, run.run.workers - here) if has_slots and run.run.eval_every else 0
     check_memory(memory, here, gpus > 0, elsewhere)

@@ -124,3 +124,15 @@ def test_a_script_resumes_on_a_host_that_has_left_the_job(host, address):
     output, step = torch.load(b.folder / "first.pt")
     assert output == pytest.approx(3, abs=0.1)
     assert step > 30
+
+
+@pytest.mark.parametrize("logs", [[], ["--log-dir=/dev/null"]], ids=["with logs", "without"])
+def test_one_child_supervises_although_torchrun_gives_all_the_local_rank_0(job, logs):
+    (job / "train.py").write_text(SCRIPT + "Path(f'device-{exchange.me.rank}').write_text(os.environ[sys.argv[2]])")
+    devices = "CUDA_VISIBLE_DEVICES"
+    arguments = ["--standalone", "--nproc-per-node=2", "--virtual-local-rank", *logs]
+    arguments += ["-m", "gosgd", "run", "train.py", "end", devices]
+    with Command(job, arguments, environment() | {devices: "6,7"}, torchrun) as process:
+        assert process.wait() == 0, process.output(1)
+    assert events(job / "runs/train") == [("failure", 1), ("restart", 1)]
+    assert [(job / f"device-{rank}").read_text() for rank in (0, 1)] == ["6", "7"]

@@ -28,7 +28,7 @@ from gosgd.launch.job.hosts.sealed_records import SealedRecords, Signature
 from gosgd.launch.job.hosts.tcp_store import StoreClient, StoreLostError
 from gosgd.launch.job.job_membership import JobMembership, Placement
 from gosgd.launch.job.job_spec import JobSpec
-from gosgd.launch.process_setup import SIGNALS
+from gosgd.launch.process_setup import SIGNALS, may_have_own_gpu
 
 _OWN_VARIABLES = ("LOCAL_RANK", "CUDA_VISIBLE_DEVICES")
 """Variables of the environment that torchrun may set differently for the children of one node."""
@@ -38,8 +38,18 @@ _CHILDREN_S = 300.0
 
 def node_ranks() -> range:
     """Return the ranks of the children of this torchrun."""
-    first = int(os.environ["RANK"]) - int(os.environ["LOCAL_RANK"])
+    first = int(os.environ["RANK"]) - _index_on_node()
     return range(first, first + int(os.environ["LOCAL_WORLD_SIZE"]))
+
+
+def _index_on_node() -> int:
+    """Return the true local rank. With torchrun's `--virtual-local-rank`, LOCAL_RANK is 0 in every child."""
+    if not may_have_own_gpu():
+        return int(os.environ["LOCAL_RANK"])
+    log_folder = Path(os.environ.get("TORCHELASTIC_ERROR_FILE", "")).parent.name
+    if log_folder.isdecimal():
+        return int(log_folder)
+    return int(os.environ["RANK"]) % int(os.environ["LOCAL_WORLD_SIZE"])  # without logs; right for equal nodes
 
 
 def is_first_of_node() -> bool:
