@@ -118,40 +118,49 @@ def place(tmp_path_factory):
 
 
 @pytest.fixture
-def here(place, monkeypatch):
-    monkeypatch.chdir(place)
+def here(place, tmp_path, monkeypatch):
+    """A copy of `place` as the working directory, so that no page depends on the commands of another."""
+    shutil.copytree(place, tmp_path, dirs_exist_ok=True)
+    monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", [*sys.path])
     for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "GOSGD_JOB"):
         monkeypatch.delenv(name, raising=False)
-    return place
+    return tmp_path
 
 
 def fitting(table, line):
     return next((table[pattern] for pattern in table if re.match(pattern, line)), None)
 
 
-def test_commands_run(here, capsys, monkeypatch):
+def runnable(page):
+    return [line for line in dict.fromkeys(commands(page)) if not fitting(NOT_HERE, line)]
+
+
+@pytest.mark.parametrize("page", list(filter(runnable, PAGES)), ids=lambda page: str(page.relative_to(ROOT)))
+def test_the_commands_of_a_page_run(page, here, subtests, monkeypatch):
+    """They run in their order, because one may use the files of another; a failure does not end the test."""
     monkeypatch.setattr(plots, "HERE", here / "plots")
     monkeypatch.setattr(plots, "REPEATS", 2)  # of simulations whose figures nobody reads here
     monkeypatch.setattr(expected_error, "_SIMULATED_REPEATS", 2)
-    ran = trained = 0
-    for line, page in EVERY.items():
-        if fitting(NOT_HERE, line):
-            continue
+    for number, line in enumerate(runnable(page)):
         words = shlex.split(line, comments=True)
-        trains = words[:2] == ["gosgd", "train"]
-        really = trains and page in REALLY_RUN
+        really = words[:2] == ["gosgd", "train"] and page in REALLY_RUN
         words += FEW_STEPS if really else fitting(SCALED, line) or []
         if really or "--dry-run" in words:
-            words.append(f"run.dir=runs/new-{ran}")
-        code = run(words)
-        assert code == 0, f"{page.name}: {line}\n{capsys.readouterr().err}"
-        if really:
-            assert json.loads(Path(f"runs/new-{ran}/final/summary.json").read_text())["workers"] == 2, line
-            trained += 1
-        ran += 1
-    assert ran > 35
-    assert trained > 10
+            words.append(f"run.dir=runs/new-{number}")
+        with subtests.test(line):
+            try:
+                code = run(words)
+            except SystemExit as end:  # argparse
+                code = end.code
+            assert code == 0
+            if really:
+                assert json.loads(Path(f"runs/new-{number}/final/summary.json").read_text())["workers"] == 2
+
+
+def test_the_commands_of_the_manual_are_found():
+    assert sum(len(runnable(page)) for page in PAGES) > 35
+    assert sum(line.startswith("gosgd train") for page in REALLY_RUN for line in runnable(page)) > 10
 
 
 def run(words):
