@@ -5,9 +5,11 @@ from __future__ import annotations
 import contextlib
 import math
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
-from accelerate.data_loader import DataLoaderAdapter
+from accelerate.data_loader import DataLoaderAdapter, DataLoaderDispatcher
+from accelerate.utils import send_to_device
 from torch import Tensor
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 from torch.utils.data import IterableDataset
@@ -42,6 +44,12 @@ class _WithoutStep:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._scheduler, name)
+
+
+def _placement(prepared: Any) -> Callable[[Any], Any] | None:
+    """Return the function with which a loader of Accelerate moves batches. The Trainer itself moves only tensors."""
+    device = prepared.state.device if isinstance(prepared, DataLoaderDispatcher) else prepared.device
+    return None if device is None else partial(send_to_device, device=device, non_blocking=prepared._non_blocking)
 
 
 class JobCallback(TrainerCallback):
@@ -105,13 +113,14 @@ class JobCallback(TrainerCallback):
         args = self._trainer.args
         loader = self._build_loader()
         is_prepared = isinstance(loader, DataLoaderAdapter)
+        move = _placement(loader) if is_prepared else None
         if is_prepared:
             loader = loader.base_dataloader
         # As with DDP, a stream in a loader of the user's own has to divide itself.
         divides = is_prepared or not isinstance(getattr(loader, "dataset", None), IterableDataset)
         repeats = getattr(args, "num_iterations", 1) * args.steps_per_generation if completions_at_once(args) else 1
         seed = args.seed if args.data_seed is None else args.data_seed
-        self._loader = JobLoader(loader, job_size(), args.gradient_accumulation_steps, seed, divides, repeats)
+        self._loader = JobLoader(loader, job_size(), args.gradient_accumulation_steps, seed, divides, repeats, move)
         self._changes.callback(self._loader.close)
         if args.max_steps <= 0:
             if self._loader.epoch_steps is None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import itertools
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from typing import Any
 
 import torch
@@ -27,6 +27,7 @@ class JobLoader:
         seed: of the order of the samples, the same on all workers.
         divides: whether to divide the batches among the workers. Otherwise the loader yields those of this worker.
         together: number of consecutive batches that the same worker must get.
+        move: puts a batch on the device, if the trainer leaves this to its loader.
 
     Attributes:
         dataset: that of the loader, or None.
@@ -35,13 +36,21 @@ class JobLoader:
     """
 
     def __init__(
-        self, loader: Iterable[Any], workers: int, accumulation: int, seed: int, divides: bool, together: int = 1
+        self,
+        loader: Iterable[Any],
+        workers: int,
+        accumulation: int,
+        seed: int,
+        divides: bool,
+        together: int = 1,
+        move: Callable[[Any], Any] | None = None,
     ) -> None:
         self.dataset = getattr(loader, "dataset", None)
         self.ends_pass = False
         self._workers = workers
         self._seed = seed
         self._together = together
+        self._move = move
         self._is_indexed = isinstance(loader, DataLoader) and not isinstance(self.dataset, IterableDataset)
         self._divides = divides
         self._loader: Any = loader
@@ -84,7 +93,9 @@ class JobLoader:
 
     def __iter__(self) -> Iterator[Any]:
         """Continue with the next batch. There is none before `begin` and after `close`."""
-        return iter(()) if self._batches is None else self._batches
+        if self._batches is None:
+            return iter(())
+        return self._batches if self._move is None else map(self._move, self._batches)
 
     def close(self) -> None:
         """End the stream and its loader processes."""

@@ -1,0 +1,63 @@
+"""With the callback, batches of transformers' Trainer reach the device as they do with Accelerate's loader."""
+
+import pytest
+import torch
+from support.line_model import Line
+from torch.utils.data import IterableDataset
+
+SAMPLES = [{"x": torch.ones(4), "labels": 0}] * 8
+
+
+class Graphs:
+    """A batch object with its own `to`, as in PyTorch Geometric. The Trainer itself moves only tensors."""
+
+    def __init__(self, features, moves=()):
+        self.features = features
+        self.moves = moves
+
+    def to(self, device, non_blocking=False):
+        return Graphs(self.features.to(device), (*self.moves, (device, non_blocking)))
+
+
+class GraphModel(Line):
+    def __init__(self):
+        super().__init__()
+        self.moves = []
+
+    def forward(self, x, labels):
+        self.moves.append(x.moves)
+        return super().forward(x.features, labels)
+
+
+class Stream(IterableDataset):
+    def __iter__(self):
+        return iter(SAMPLES)
+
+
+def collate(samples):
+    features = torch.stack([sample["x"] for sample in samples])
+    return {"x": Graphs(features), "labels": torch.tensor([sample["labels"] for sample in samples])}
+
+
+@pytest.mark.parametrize(
+    ("stop", "dataset", "accelerator"),
+    [
+        ("each", SAMPLES, {"non_blocking": True}),
+        ("total", SAMPLES, {"non_blocking": False}),
+        ("total", SAMPLES, {"non_blocking": True}),
+        ("total", Stream(), {"non_blocking": False, "dispatch_batches": False}),
+        ("total", Stream(), {"non_blocking": True, "dispatch_batches": True}),
+    ],
+    ids=["each", "total", "non-blocking", "stream", "dispatched-stream"],
+)
+def test_a_batch_with_its_own_to_is_moved_once_as_by_accelerate(tmp_path, stop, dataset, accelerator):
+    from transformers import Trainer, TrainingArguments  # seconds, which only one process of the tests should spend
+
+    from gosgd.trainers.integrations.transformers import GossipCallback
+
+    quiet = {"report_to": [], "disable_tqdm": True, "dataloader_pin_memory": False, "save_strategy": "no"}
+    arguments = TrainingArguments(str(tmp_path), max_steps=3, use_cpu=True, accelerator_config=accelerator, **quiet)
+    model = GraphModel()
+    callbacks = [GossipCallback(rho=0.5, stop=stop)]
+    Trainer(model, arguments, data_collator=collate, train_dataset=dataset, callbacks=callbacks).train()
+    assert model.moves == [((arguments.device, accelerator["non_blocking"]),)] * 3
