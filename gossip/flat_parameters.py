@@ -23,10 +23,10 @@ from torch.utils.dlpack import from_dlpack, to_dlpack  # type: ignore[attr-defin
 from gosgd.configs.errors import UserError
 from gosgd.gossip import sharded_replicas
 from gosgd.gossip.sharded_replicas import Part, Scattered
+from gosgd.gossip.tensor_pieces import all_finite, checksum, largest_magnitude, pieces
 
 _log = logging.getLogger("gosgd")
 _ALIGNMENT = 64  # bytes; every view begins at a cache line, so that vectorised kernels read aligned data
-_BLOCK = 1 << 20  # elements that are swapped at a time
 
 _Store = dict[str, Tensor | None]
 
@@ -105,7 +105,7 @@ class FlatParameters:
 
     Raises:
         UserError: the model is wrapped for data parallelism, has no floating-point parameters, mixes devices, is
-            sharded and mixes dtypes, or has complex or lazy parameters.
+            sharded and mixes dtypes, or trains complex, 8-bit or lazy parameters.
     """
 
     def __init__(self, model: nn.Module | Sequence[nn.Module]) -> None:
@@ -165,8 +165,8 @@ class FlatParameters:
         self._version = self.vector._version
         self._places = [(view.store, view.key) for view in self._views]
         self._pointers = [view.part.data_ptr() for view in self._views]
-        self._buffers = self.vector[self.parameter_size :]
-        self._finite_buffers = self._buffers.clone()
+        buffer_values = self.vector[self.parameter_size :]
+        self._buffers_and_last_finite = [(piece, piece.clone()) for piece in pieces(buffer_values) if piece.numel()]
         constants = [(*_description(one), _content(one)) for one in frozen]
         self._frozen = [(one.whole, about[-1]) for one, about in zip(frozen, constants, strict=True)]
         # Quantized to integers, as by bitsandbytes; the fingerprint recognizes such a model by its other weights.
@@ -194,7 +194,13 @@ class FlatParameters:
 
     def part(self, whole: Tensor) -> Tensor:
         """The part [D] of a vector of the whole model that belongs to this rank; inverse of `whole`."""
-        vector = torch.zeros_like(self.vector)
+        return self._copy_part(whole, torch.zeros_like(self.vector))
+
+    def load_part(self, whole: Tensor) -> None:
+        """Copy this rank's part of a vector of the whole model into `vector`."""
+        self._copy_part(whole, self.vector)
+
+    def _copy_part(self, whole: Tensor, vector: Tensor) -> Tensor:
         for start, place in self._parts:
             vector[place].copy_(whole[start : start + place.stop - place.start])
         return vector
@@ -203,6 +209,8 @@ class FlatParameters:
         """Whether a tensor lies in the vector."""
         tensor = sharded_replicas.local_part(tensor)
         if hasattr(tensor, "__tensor_flatten__"):  # quantized: made of several tensors, without memory of its own
+            return False
+        if tensor.layout != torch.strided:
             return False
         return 0 <= tensor.untyped_storage().data_ptr() - self.vector.data_ptr() < self.vector.nbytes
 
@@ -249,9 +257,9 @@ class FlatParameters:
             UserError: `.to()` or `load_state_dict(assign=True)` has replaced a tensor by an incompatible one.
         """
         self._restore_views()
-        if self.dimension > self.parameter_size:  # cheaper than `len` of a tensor, a Python function
-            torch.where(self._buffers.isfinite(), self._buffers, self._finite_buffers, out=self._finite_buffers)
-            self._buffers.copy_(self._finite_buffers)
+        for values, last_finite in self._buffers_and_last_finite:
+            torch.where(values.isfinite(), values, last_finite, out=last_finite)
+            values.copy_(last_finite)
             self._version = self.vector._version
 
     def _restore_views(self) -> None:
@@ -287,14 +295,14 @@ class FlatParameters:
 
     def nonfinite(self) -> str | None:
         """Name of the first parameter with a value that is not finite; reads all weights and waits for the device."""
-        wide = torch.promote_types(self.vector.dtype, torch.float32)
-        if self.vector[: self.parameter_size].sum(dtype=wide).isfinite():
+        if all_finite(self.vector[: self.parameter_size]):
             return None
-        return next((view.name for view in self._views + self._mirrors if not view.part.isfinite().all()), None)
+        return next((view.name for view in self._views + self._mirrors if not all_finite(view.part)), None)
 
     def largest(self) -> tuple[str, float]:
         """Return the name of the tensor with the largest absolute value, and that value. This waits for the device."""
-        sizes = {view.name: float(view.part.abs().max()) for view in self._views + self._mirrors if view.part.numel()}
+        views = self._views + self._mirrors
+        sizes = {view.name: float(largest_magnitude(view.part)) for view in views if view.part.numel()}
         return max(sizes.items(), key=lambda item: item[1])
 
     @contextlib.contextmanager
@@ -319,7 +327,7 @@ class FlatParameters:
 
     def _swap(self, other: Tensor) -> None:
         self._prepare_change()
-        for mine, theirs in zip(torch.split(self.vector, _BLOCK), torch.split(other, _BLOCK), strict=True):
+        for mine, theirs in zip(pieces(self.vector), pieces(other), strict=True):
             kept = mine.clone()
             mine.copy_(theirs)
             theirs.copy_(kept)
@@ -365,6 +373,11 @@ def _check_alike(trained: Sequence[_Found]) -> None:
                 f"got complex parameter {one.name!r}, which would be trained and never exchanged, expected a real"
                 " one; keep it as torch.view_as_real gives it"
             )
+        if one.tensor.element_size() == 1:
+            raise UserError(
+                f"got trained parameter {one.name!r} of {one.tensor.dtype}, expected 16 bits or more, which can be"
+                " averaged; freeze it with requires_grad_(False), or convert it"
+            )
     for what in ("dtype", "device") if any(one.sharded for one in trained) else ("device",):
         kinds = {str(getattr(one.tensor, what)): one.name for one in trained}
         if len(kinds) > 1:
@@ -394,7 +407,7 @@ def _continuous(tensor: Tensor) -> bool:
 
 
 def _finite(tensor: Tensor) -> bool:
-    return tensor.is_meta or bool(tensor.isfinite().all())
+    return tensor.is_meta or all_finite(tensor)
 
 
 def _restore_view(view: _View) -> None:
@@ -423,7 +436,7 @@ def _description(found: _Found) -> tuple[object, ...]:
     """Properties that must be equal on two workers, so that their tensors can be averaged by element."""
     tensor = found.tensor
     plain = (found.name, tuple(found.whole.shape), str(tensor.dtype))
-    return plain if tensor.is_contiguous() else (*plain, "channels_last")
+    return plain if tensor.layout != torch.strided or tensor.is_contiguous() else (*plain, "channels_last")
 
 
 def _content(frozen: _Found) -> int:
@@ -438,8 +451,9 @@ def _checksum(tensor: Tensor) -> Tensor:
     if hasattr(tensor, "__tensor_flatten__"):  # quantized: made of several tensors
         names, _ = tensor.__tensor_flatten__()
         return torch.stack([_checksum(getattr(tensor, name)) for name in names]).sum()
-    unit = {8: torch.int64, 4: torch.int32, 2: torch.int16}.get(tensor.element_size(), torch.uint8)
-    return tensor.reshape(-1).view(unit).sum(dtype=torch.int64)  # exact in any order, also on a GPU
+    if tensor.layout != torch.strided:
+        return checksum(tensor._values() if tensor.is_sparse else tensor.values())
+    return checksum(tensor)
 
 
 def _dense_strides(tensor: Tensor) -> tuple[int, ...]:

@@ -183,7 +183,7 @@ class FurtherGroups(Generic[E]):
         layout = []
         for further in missing:
             tensor = further.find()
-            if tensor is not None and self.open_group is not None and tensor.device == self._device:
+            if tensor is not None and self.open_group is not None and self._can_average(tensor):
                 layout.append((further.name, list(tensor.shape), str(tensor.dtype).removeprefix("torch.")))
             else:
                 self._warn(further)
@@ -192,6 +192,9 @@ class FurtherGroups(Generic[E]):
             draft.write_text(json.dumps({"announcer": self._me, "layout": layout}))
             publish_once(draft, self._announcement())
         return bool(layout)
+
+    def _can_average(self, tensor: Tensor) -> bool:
+        return tensor.device == self._device and tensor.element_size() > 1
 
     def _join(self, open_group: OpenGroup[E], present: dict[str, Further]) -> None:
         announcement = json.loads(self._announcement().read_text())
@@ -209,7 +212,8 @@ class FurtherGroups(Generic[E]):
             self._reported.add(further.reason)
             _log.warning(
                 "worker %d: %r %s. It is not exchanged, so each worker keeps its own; such tensors are exchanged only"
-                " by the method gosgd on one host, on the device of the weights, without sharding and without a trace",
+                " by the method gosgd on one host, on the device of the weights, with 16 bits or more, without sharding"
+                " and without a trace",
                 self._me.rank,
                 further.name,
                 further.reason,

@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from gosgd.gossip.flat_parameters import FlatParameters
+from gosgd.gossip.tensor_pieces import as_integers, pieces
 
 UNFROZEN = "was frozen or did not exist at the start"
 CHANGED = "is frozen, but the script changes it"
@@ -86,7 +87,7 @@ class FurtherTensors:
             return UNFROZEN
         if compare_values and name not in self._changed:
             # The version counter would miss changes through `.data`, which moving averages often use.
-            values = parameter.detach().flatten()[:: max(1, parameter.numel() // _SAMPLE)].nan_to_num()
+            values = _sample(parameter)
             if not torch.equal(self._first_values.setdefault(name, values), values):
                 self._changed.add(name)
         return CHANGED if name in self._changed else ""
@@ -108,6 +109,12 @@ class FurtherTensors:
                         yield Further(f"{key} of {names[id(tensor)]} in optimizer {index}", find, KEPT)
 
 
+def _sample(parameter: Tensor) -> Tensor:
+    """Return the bits of evenly spaced elements. `flatten` would copy a tensor that is not contiguous."""
+    size = parameter.numel()
+    return as_integers(parameter).take(torch.arange(0, size, max(1, size // _SAMPLE), device=parameter.device))
+
+
 def _same(tensor: Tensor) -> Tensor:
     return tensor
 
@@ -118,10 +125,10 @@ def _state_of(optimizer: Optimizer, parameter: Tensor, key: str) -> Tensor | Non
 
 
 def _is_plain(tensor: object) -> bool:
-    """Return whether this is a dense floating-point tensor with elements, and neither sharded nor quantized."""
+    """Return whether this is a dense floating-point tensor with values, and neither sharded nor quantized."""
     if not isinstance(tensor, Tensor) or type(tensor) not in (Tensor, nn.Parameter):
         return False
-    return tensor.is_floating_point() and tensor.layout == torch.strided and tensor.numel() > 0
+    return tensor.is_floating_point() and tensor.layout == torch.strided and tensor.numel() > 0 and not tensor.is_meta
 
 
 @torch.no_grad()
@@ -132,6 +139,8 @@ def _resembles_weights(states: dict[Tensor, dict[str, Tensor]], key: str) -> boo
     for parameter, state in states.items():
         value = state.get(key)
         if value is not None and _is_plain(value) and value.shape == parameter.shape and parameter.dim() > 0:
-            distance += float(torch.dist(value.to(parameter.device).float(), parameter.float())) ** 2
-            norm += float(torch.linalg.vector_norm(parameter.float())) ** 2
+            for kept, weights in zip(pieces(value), pieces(parameter), strict=True):
+                wide = weights.float()
+                distance += float(torch.dist(kept.to(wide), wide)) ** 2
+                norm += float(torch.linalg.vector_norm(wide)) ** 2
     return distance < _NEAR**2 * norm

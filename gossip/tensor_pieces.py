@@ -1,0 +1,52 @@
+"""Operations on large tensors that need only a few megabytes of temporary memory.
+
+Many operations of torch allocate a multiple of their input: `sum(dtype=)` converts all of it first, `isfinite` and
+`abs` have results of its size, and `reshape` copies a tensor that is not contiguous. They are applied to pieces here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import torch
+from torch import Tensor
+
+_PIECE = 1 << 20
+_INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+
+
+def pieces(tensor: Tensor) -> Iterator[Tensor]:
+    """Yield views of at most 2^20 elements that cover a tensor in C order. They depend only on its shape."""
+    if tensor.numel() <= _PIECE:
+        yield tensor
+    elif rows := _PIECE // tensor.shape[1:].numel():
+        yield from (tensor[start : start + rows] for start in range(0, len(tensor), rows))
+    else:
+        for row in range(len(tensor)):
+            yield from pieces(tensor[row])
+
+
+def as_integers(tensor: Tensor) -> Tensor:
+    """Return the bits of a tensor as integers, for which torch has all operations; for float8 it has few.
+
+    The result is a view, unless the tensor is lazily conjugated or negated, or is complex128 and not contiguous.
+    """
+    tensor = tensor.detach().resolve_conj().resolve_neg()
+    if tensor.element_size() in _INTEGERS:
+        return tensor.view(_INTEGERS[tensor.element_size()])
+    return tensor.contiguous().view(-1).view(torch.uint8)
+
+
+def checksum(tensor: Tensor) -> Tensor:
+    """Return the sum of `as_integers`, which is exact in any order. Fingerprints in checkpoints depend on its value."""
+    return torch.stack([as_integers(piece).sum(dtype=torch.int64) for piece in pieces(tensor)]).sum()
+
+
+def largest_magnitude(tensor: Tensor) -> Tensor:
+    """Return the largest absolute value of a real tensor that is not empty; NaN if an element is NaN."""
+    return torch.stack([bound for piece in pieces(tensor) for bound in torch.aminmax(piece)]).abs().max()
+
+
+def all_finite(tensor: Tensor) -> bool:
+    """Return whether all elements of a real tensor are finite. This waits for the device once."""
+    return not tensor.numel() or bool(largest_magnitude(tensor).isfinite())
