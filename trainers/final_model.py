@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 from safetensors import SafetensorError
 from safetensors.torch import load_file
@@ -36,8 +37,17 @@ def save_model(model: nn.Module, folder: Path, writers: Writers | None = None, w
     tensors, others = split_state(model)
     TensorFile(tensors, {"format": "pt"}, writers).write(folder / TENSORS)
     if others and (writers is None or writers.shard.index == 0):
-        packed = pack(others)
-        write_atomically(folder / OTHERS, lambda path: path.write_bytes(packed))
+        write_atomically(folder / OTHERS, lambda path: _write_others(others, path))
+
+
+def _write_others(others: dict[str, Any], path: Path) -> None:
+    with path.open("wb") as file:
+        try:
+            pack(others, file)
+        except RuntimeError as error:
+            if isinstance(error.__context__, OSError):  # torch.save reports a full disk when it closes the archive
+                raise error.__context__ from None
+            raise
 
 
 def weights_file(folder: Path) -> Path:
@@ -58,7 +68,10 @@ def load_model(model: nn.Module, folder: Path) -> None:
         if path.name == ADAPTER and has_adapter(model):
             load_adapter(model, load_file(path))
             return
-        state = load_file(path) | (unpack(others.read_bytes(), model) if others.is_file() else {})
+        state = load_file(path)
+        if others.is_file():
+            with others.open("rb") as file:
+                state |= unpack(file, model)
         model.load_state_dict(state)
     except (SafetensorError, OSError, RuntimeError) as error:
         reason = " ".join(str(error).split())[:300]

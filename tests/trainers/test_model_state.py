@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 import torch
 from safetensors.torch import load_file
+from support.small_disk import disk
 from support.train_workers import train
 from torch import nn
 
@@ -132,3 +133,10 @@ def test_extra_state_that_cannot_be_pickled_costs_nothing_else(tmp_path, caplog)
     save_model(model, tmp_path)
     assert set(load_file(tmp_path / "model.safetensors")) == {"weight", "bias"}
     assert "state that torch.save cannot write is not saved (_extra_state)" in caplog.text
+
+
+def test_a_full_disk_is_an_os_error_also_while_extra_state_is_written():
+    with disk(64) as folder:
+        with pytest.raises(OSError, match="No space left"):
+            save_model(Stateful({"large": torch.ones(100_000)}), folder)
+        assert [path.name for path in folder.iterdir()] == ["model.safetensors"]

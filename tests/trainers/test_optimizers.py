@@ -329,6 +329,18 @@ def test_a_state_of_other_groups_is_not_restored():
     assert not optimizers[1].state
 
 
+@pytest.mark.parametrize("device", ["cpu", "meta"])
+def test_a_restored_state_is_on_the_device_and_shares_no_memory_with_the_saved_one(device):
+    """The saved state consists of views of a checkpoint, which another host may remove."""
+    model = network()
+    optimizers = [torch.optim.Adam(one.parameters()) for one in (model, network().to(device))]
+    trained(model, optimizers[0])
+    assert restore(optimizers[1], optimizers[0].state_dict(), *map(options_of, optimizers))
+    for saved, restored in zip(*(optimizer.state.values() for optimizer in optimizers), strict=True):
+        assert (restored["exp_avg"].device.type, restored["step"].device.type) == (device, "cpu")
+        assert all(restored[name].data_ptr() != saved[name].data_ptr() for name in saved)
+
+
 @pytest.fixture
 def uninitialized_memory_is_nan():
     """In its deterministic mode torch fills the result of `empty_like` with NaN."""

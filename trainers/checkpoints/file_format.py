@@ -87,9 +87,11 @@ def peek(path: Path) -> About:
 def read(path: Path, shard: Shard | None = None) -> tuple[About, dict[str, Any]]:
     """Verify the checksum of a checkpoint and return its description and state, with tensors on the CPU.
 
+    The tensors are views of the file, so that they can be copied straight to their place. Copy those that you keep: a
+    view stays valid only while no other host removes the file.
+
     Args:
-        shard: of this process. The first process of a worker verifies the checksum. Tensors are views of the file if
-            there are several, because each needs only a part.
+        shard: of this process. The first process of a worker verifies the checksum.
 
     Raises:
         UserError: the file is damaged or not a checkpoint.
@@ -103,9 +105,7 @@ def read(path: Path, shard: Shard | None = None) -> tuple[About, dict[str, Any]]
         tensors = {}
         with safe_open(path, "pt") as file:
             for name in file.offset_keys():  # in the order of the file, which has no gaps between them
-                tensor = file.get_tensor(name)
-                # A view stays valid only while no other host removes the file.
-                tensors[name] = tensor.clone() if shard.count == 1 else tensor
+                tensors[name] = file.get_tensor(name)
                 if shard.index == 0:
                     digest.update(tensors[name].reshape(-1).view(torch.uint8).numpy().data)
         if shard.index == 0 and digest.hexdigest().encode() != header[8:][DIGITS]:

@@ -10,13 +10,14 @@ import io
 import logging
 import pickle
 import re
+import tempfile
 from pydoc import locate
-from typing import Any
+from typing import IO, Any
 
 import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.serialization import get_unsafe_globals_in_checkpoint, safe_globals
+from torch.serialization import get_unsafe_globals_in_checkpoint, safe_globals, skip_data
 
 from gosgd.configs.errors import UserError
 from gosgd.gossip.flat_parameters import FlatParameters
@@ -28,18 +29,20 @@ _log = logging.getLogger("gosgd")
 
 def local_state(model: nn.Module, flat: FlatParameters) -> dict[str, Any]:
     """State of a model besides the exchanged vector and constant weights: counters, masks, extra state."""
-    tensors, others = split_state(model)
+    tensors, others = split_state(model, any_dtype=True)
     constants = flat.constants()
     known = {name for name, one in model.named_parameters(remove_duplicate=False) if id(one) in constants}
     tensors = {name: tensor for name, tensor in tensors.items() if name not in known and tensor not in flat}
     others = {name: value for name, value in others.items() if name not in known}
-    return {"tensors": tensors, "others": torch.frombuffer(bytearray(pack(others)), dtype=torch.uint8)}
+    packed = io.BytesIO()
+    pack(others, packed)
+    return {"tensors": tensors, "others": torch.frombuffer(packed.getbuffer(), dtype=torch.uint8)}
 
 
 def load_local_state(model: nn.Module, state: dict[str, Any]) -> None:
     """Restore the result of `local_state`; entries that the model lacks or has in another shape are skipped."""
     try:
-        others = unpack(state["others"].numpy().tobytes(), model)
+        others = unpack(io.BytesIO(state["others"].numpy().tobytes()), model)
     except UserError as error:
         _log.warning("the extra state of the checkpoint is not restored: %s", error)
         others = {}
@@ -51,36 +54,39 @@ def load_local_state(model: nn.Module, state: dict[str, Any]) -> None:
         _log.warning("the checkpoint belongs to a model with other buffers: %s", error)
 
 
-def split_state(model: nn.Module) -> tuple[dict[str, Tensor], dict[str, Any]]:
-    """State of a model: the tensors that safetensors can store, and everything else."""
+def split_state(model: nn.Module, any_dtype: bool = False) -> tuple[dict[str, Tensor], dict[str, Any]]:
+    """State of a model: the tensors that safetensors can store, and everything else.
+
+    Args:
+        any_dtype: whether the first part includes dtypes such as float8, which a checkpoint stores as bytes.
+    """
     tensors: dict[str, Tensor] = {}
     others: dict[str, Any] = {}
     for name, value in model.state_dict().items():
-        plain = isinstance(value, Tensor) and value.layout == torch.strided and value.dtype in DTYPE_CODES
+        plain = isinstance(value, Tensor) and value.layout == torch.strided and not value.is_quantized
+        plain = plain and (any_dtype or value.dtype in DTYPE_CODES)
         plain = plain and not hasattr(local_part(value), "__tensor_flatten__")  # quantized, made of several tensors
         (tensors if plain else others)[name] = value
     return tensors, others
 
 
-def pack(others: dict[str, Any]) -> bytes:
-    file = io.BytesIO()
+def pack(others: dict[str, Any], file: IO[bytes]) -> None:
+    """Write values to an empty file. If one cannot be pickled, none is written, with a warning."""
     try:
         torch.save(others, file)
     except (pickle.PicklingError, AttributeError, TypeError) as error:
         _log.warning("state that torch.save cannot write is not saved (%s): %s", ", ".join(others), error)
-        return pack({})
-    return file.getvalue()
+        file.seek(0)
+        file.truncate()
+        torch.save({}, file)
 
 
-def unpack(packed: bytes, model: nn.Module) -> dict[str, Any]:
+def unpack(packed: IO[bytes], model: nn.Module) -> dict[str, Any]:
     """Inverse of `pack`, limited to plain values, tensors, arrays, and the types in the model's own extra state."""
-    known = get_unsafe_globals_in_checkpoint(io.BytesIO(pack(split_state(model)[1])))
-    allowed: list[Any] = [locate(name) for name in known] + [
-        kind for kind in vars(np.dtypes).values() if isinstance(kind, type)
-    ]
+    allowed = [*_types_in_state(model), *(kind for kind in vars(np.dtypes).values() if isinstance(kind, type))]
     try:
         with safe_globals(allowed):
-            others: dict[str, Any] = torch.load(io.BytesIO(packed), map_location="cpu", weights_only=True)
+            others: dict[str, Any] = torch.load(packed, map_location="cpu", weights_only=True)
     except pickle.UnpicklingError as error:
         why = re.search(r"Error: (.{,200})", str(error), re.DOTALL)
         raise UserError(
@@ -88,3 +94,12 @@ def unpack(packed: bytes, model: nn.Module) -> dict[str, Any]:
             " expected plain values, arrays and tensors from get_extra_state()"
         ) from error
     return others
+
+
+def _types_in_state(model: nn.Module) -> list[Any]:
+    """Return the classes and functions that `torch.load` needs for the model's own state, beyond those it trusts."""
+    with tempfile.TemporaryFile() as file:
+        with skip_data():  # a quantized base leaves holes in the file
+            pack(split_state(model)[1], file)
+        file.seek(0)
+        return [locate(name) for name in get_unsafe_globals_in_checkpoint(file)]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import logging
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
@@ -138,16 +139,18 @@ class WorkerCheckpoints:
         about, state = checkpoint
         exchange = self._exchange
         local = self._local
-        exchange.flat.vector.copy_(exchange.flat.part(state["vector"]))
+        exchange.flat.load_part(state["vector"])
+        # The tensors are views of the file. The state of the optimizer, which is large, is copied to its devices later.
+        kept = {name: part if name == "optimizer" else copy.deepcopy(part) for name, part in state["local"].items()}
         if not exchange.coordination.takes_state_of(about.worker):
-            local.batches.load_state_dict(state["local"]["batches"])  # additional workers begin where the others are
+            local.batches.load_state_dict(kept["batches"])  # additional workers begin where the others are
             return
         if "model" in state:
             load_local_state(local.bare, state["model"])
         else:  # an older file
-            local.bare.load_state_dict(state["local"]["counters"], strict=False)
+            local.bare.load_state_dict(kept["counters"], strict=False)
         own = about.worker == exchange.me.rank
-        local.load_state_dict(state["local"], optimizer=about.optimizer == self._optimizer, own=own)
+        local.load_state_dict(kept, optimizer=about.optimizer == self._optimizer, own=own)
         if self.has_same_method(checkpoint):
             exchange.load_state_dict(self._map_vectors(exchange.flat.part, state["exchange"], about.dimension))
 

@@ -20,6 +20,7 @@ from torch._C._distributed_c10d import Store
 from gosgd.configs.atomic_files import write_atomically
 from gosgd.configs.errors import UserError
 from gosgd.gossip.sharded_replicas import Scattered, Shard, is_sharded, scattered
+from gosgd.gossip.tensor_pieces import as_integers, pieces
 
 START = b'{"__metadata__":{"sha256":"'
 DIGITS = slice(len(START), len(START) + 64)
@@ -174,7 +175,9 @@ class TensorFile:
 
     def _write_parts(self, descriptor: int, start: int) -> None:
         for position, part in self._parts:
-            _write_at(descriptor, start + position, _bytes(part))
+            for piece in pieces(part):
+                _write_at(descriptor, start + position, _bytes(piece))
+                position += piece.nbytes
 
 
 def _describe(error: BaseException) -> str:
@@ -189,5 +192,5 @@ def _write_at(descriptor: int, position: int, content: memoryview) -> None:
 
 def _bytes(tensor: Tensor) -> memoryview:
     """Bytes of a tensor in C order; copied only if it is on another device or not contiguous."""
-    contiguous = tensor.detach().resolve_conj().resolve_neg().cpu().contiguous()
+    contiguous = as_integers(tensor).cpu().contiguous()
     return contiguous.reshape(-1).view(torch.uint8).numpy().data

@@ -6,6 +6,7 @@ decay.
 
 from __future__ import annotations
 
+import copy
 import inspect
 from collections.abc import Callable, Iterable
 from typing import Any, Literal
@@ -248,16 +249,17 @@ def _groups_of(state: dict[str, Any]) -> list[Any]:
     return [(group["params"], group.get("selected")) for group in state.get("param_groups", [])]
 
 
-def _shard_state(optimizer: Optimizer, saved: dict[str, Any]) -> dict[str, Any]:
-    """Distribute the state of sharded parameters like them."""
+def _copy_state(optimizer: Optimizer, saved: dict[str, Any]) -> dict[str, Any]:
+    """Return a copy of a saved state, in which tensors of a parameter's shape are placed and sharded like it."""
     parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
-    if not any(map(is_sharded, parameters)):
-        return saved
-    state = {
-        number: {name: like(parameters[number], value) for name, value in entries.items()}
-        for number, entries in saved["state"].items()
-    }
-    return {**saved, "state": state}
+    placed = {}
+    for number, parameter in enumerate(parameters):
+        if not is_sharded(parameter) and (parameter.is_cpu or not parameter.dim()):  # step counts have no dimensions
+            continue
+        for value in saved.get("state", {}).get(number, {}).values():
+            if isinstance(value, torch.Tensor) and value.shape == parameter.shape:
+                placed[id(value)] = like(parameter, value) if is_sharded(parameter) else value.to(parameter.device)
+    return copy.deepcopy(saved, placed)
 
 
 def restore(optimizer: Optimizer, saved: dict[str, Any], then: list[dict[str, Any]], now: list[dict[str, Any]]) -> bool:
@@ -275,7 +277,7 @@ def restore(optimizer: Optimizer, saved: dict[str, Any], then: list[dict[str, An
     """
     if _groups_of(saved) != _groups_of(optimizer.state_dict()):
         return False
-    optimizer.load_state_dict(_shard_state(optimizer, saved))
+    optimizer.load_state_dict(_copy_state(optimizer, saved))
     for group, old, new in zip(optimizer.param_groups, then, now, strict=True):
         changed = {name: value for name, value in new.items() if name not in old or old[name] != value}
         group.update(changed)

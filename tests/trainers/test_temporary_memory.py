@@ -1,0 +1,174 @@
+"""Start, checks and checkpoints need no temporary memory of the size of a tensor."""
+
+import math
+from functools import partial
+
+import pytest
+import torch
+from support.peak_memory import peak_rise
+from support.remote_objects import in_new_process, reaped
+from torch import nn
+
+from gosgd.configs import load
+from gosgd.gossip.flat_parameters import FlatParameters
+from gosgd.gossip.further_tensors import FurtherTensors
+from gosgd.gossip.job import Job
+from gosgd.trainers.checkpoints.model_state import load_local_state, local_state
+from gosgd.trainers.config import Run
+from gosgd.trainers.final_model import save_model
+from gosgd.trainers.run_directory import RunDirectory
+from gosgd.trainers.trainer import Worker
+
+LARGE = 48 << 20
+"""Bytes of the large tensor."""
+ALLOWED = LARGE // 3
+"""Room for a few pieces."""
+SMALL = 1 << 16
+
+
+def large(size, dtype=torch.float32, channels_last=False):
+    tensor = torch.ones(size // dtype.itemsize // 256, 16, 4, 4, dtype=dtype)
+    return tensor.contiguous(memory_format=torch.channels_last) if channels_last else tensor
+
+
+def model_with(role, tensor):
+    model = nn.Linear(2, 2, dtype=tensor.dtype if role == "trained" else None)
+    if role == "buffer":
+        model.register_buffer("large", tensor)
+    else:
+        model.large = nn.Parameter(tensor, requires_grad=role == "trained")
+    return model
+
+
+class Measurement:
+    def temporary(self, case, folder, *arguments):
+        """`case` returns an action, and the bytes that this may keep or map. A small run loads the code first."""
+        for size in (SMALL, LARGE):
+            place = folder / str(size)
+            place.mkdir()
+            action, kept = case(size, place, *arguments)
+            rise = peak_rise(action)
+        return rise - kept
+
+
+@pytest.fixture
+def check(tmp_path):
+    def measure(case, *arguments):
+        with reaped([in_new_process(Measurement, GOSGD_SHM_DIR=str(tmp_path))]) as (process,):
+            process.answer()
+            temporary = process.ask("temporary", case, tmp_path, *arguments)
+        for file in tmp_path.rglob("*"):
+            if file.is_file():
+                file.unlink()
+        assert temporary < ALLOWED, f"{temporary >> 20} MiB for a tensor of {LARGE >> 20} MiB"
+
+    return measure
+
+
+def start(size, folder, role, dtype, channels_last):
+    model = model_with(role, large(size, dtype, channels_last))
+
+    def action():
+        flat = FlatParameters(model)
+        flat.check()
+        FurtherTensors(flat, [model]).search(compare_values=True)
+
+    return action, 0 if role == "frozen" else size  # the vector
+
+
+@pytest.mark.parametrize(
+    ("role", "dtype", "channels_last"),
+    [
+        ("frozen", torch.bfloat16, False),
+        ("frozen", torch.int8, False),
+        ("frozen", torch.float32, True),
+        ("trained", torch.float32, True),
+        ("buffer", torch.float32, False),
+    ],
+    ids=str,
+)
+def test_the_start_needs_no_copy_of_a_tensor(check, role, dtype, channels_last):
+    check(start, role, dtype, channels_last)
+
+
+def examination(size, folder, dtype):
+    model = model_with("trained", large(size, dtype))
+    flat = FlatParameters(model)
+
+    def action():
+        assert flat.nonfinite() is None
+        model.large.data[-1, -1] = -7
+        assert flat.largest() == ("large", 7)
+        model.large.data[-1, -1] = math.nan
+        assert flat.nonfinite() == "large"
+
+    return action, 0
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
+def test_the_search_for_diverged_weights_needs_no_copy_of_a_tensor(check, dtype):
+    check(examination, dtype)
+
+
+def comparison(size, folder):
+    model = model_with("trained", large(size, torch.bfloat16))
+    tensors = FurtherTensors(FlatParameters(model), [model])
+    optimizer = torch.optim.SGD(model.parameters())
+    optimizer.state[model.large]["slow"] = model.large.detach().clone()
+    tensors.optimizers.append(optimizer)
+
+    def action():
+        assert [further.name for further in tensors.search(compare_values=False)] == ["slow of large in optimizer 0"]
+
+    return action, 0
+
+
+def test_the_comparison_of_optimizer_state_with_the_weights_needs_no_copy_of_a_tensor(check):
+    check(comparison)
+
+
+def saving(size, folder, role, dtype, channels_last):
+    model = model_with(role, large(size, dtype, channels_last))
+    flat = FlatParameters(model)
+
+    def action():
+        load_local_state(model, local_state(model, flat))
+        save_model(model, folder)
+
+    return action, 0
+
+
+@pytest.mark.parametrize(
+    ("role", "dtype", "channels_last"),
+    [
+        ("frozen", torch.bfloat16, False),
+        ("frozen", torch.float8_e4m3fn, False),
+        ("buffer", torch.float8_e4m3fn, False),
+        ("trained", torch.float32, True),
+    ],
+    ids=str,
+)
+def test_the_state_of_a_model_is_saved_and_restored_without_a_copy_of_a_tensor(check, role, dtype, channels_last):
+    check(saving, role, dtype, channels_last)
+
+
+def new_worker(size, folder):
+    overrides = [f"model={{name: mlp, hidden: [{size // 4 // 75}]}}", "optimizer={name: sgd, momentum: 0.9}"]
+    run = load("digits", [*overrides, "data.batch_size=1", "run.tensorboard=false"], Run).config
+    return Worker(run, RunDirectory(folder), Job.from_environment(), False)
+
+
+def checkpoint(size, folder, restores):
+    worker = new_worker(size, folder)
+    worker.local.step(0)
+    if not restores:
+        return partial(worker._checkpoints.save, wait=True), 0
+    worker._checkpoints.save(wait=True)
+    worker.local.optimizer.state.clear()
+    # The pages of the file count as resident while it is mapped; it has the weights and the momentum.
+    return partial(worker._checkpoints.restore, resume=True), 2 * size + size
+
+
+@pytest.mark.parametrize("restores", [False, True], ids=["written", "read"])
+def test_a_checkpoint_of_a_worker_needs_no_copy_of_the_weights(check, restores):
+    check(checkpoint, restores)
