@@ -21,25 +21,40 @@ GROWTH = 1000.0
 _FAST_ON_CPU = (torch.float32, torch.float64)
 
 
+def event_recorder(vector: Tensor) -> Callable[[], Event] | None:
+    """Return a function for the event after the work that the device of a vector has been given. A CPU has none."""
+    if vector.is_cpu:
+        return None
+
+    def record() -> Event:
+        event = Event(vector.device)
+        event.record(torch.accelerator.current_stream(vector.device))
+        return event
+
+    return record
+
+
 class Magnitude:
     """Root mean square of a vector, which is NaN or infinite if an element is. A GPU computes it later, in its order.
 
     Args:
         vector: [n].
+        record: the `event_recorder` of its device.
     """
 
-    def __init__(self, vector: Tensor) -> None:
+    def __init__(self, vector: Tensor, record: Callable[[], Event] | None) -> None:
         self._length = max(1, vector.numel())
-        self._event: Event | None = None
         self._squared = vector.is_cpu and vector.dtype in _FAST_ON_CPU
         if self._squared:
             self._result = torch.dot(vector, vector)  # several times as fast as the norm
-            return
-        wide = torch.float32 if vector.dtype == torch.float16 else None  # the norm may exceed the range of float16
-        self._result = torch.linalg.vector_norm(vector, dtype=wide).to("cpu", non_blocking=True)
-        if not vector.is_cpu:
-            self._event = Event(vector.device)
-            self._event.record(torch.accelerator.current_stream(vector.device))
+        else:
+            wide = torch.float32 if vector.dtype == torch.float16 else None  # the norm may exceed the range of float16
+            self._result = torch.linalg.vector_norm(vector, dtype=wide).to("cpu", non_blocking=True)
+        self._event = None if record is None else record()
+
+    def ready(self) -> bool:
+        """Return whether the device has computed the value."""
+        return self._event is None or self._event.query()
 
     def read(self) -> float:
         """Return the value. This waits if the device has not computed it yet."""
@@ -64,7 +79,7 @@ class Finding(NamedTuple):
 class DivergenceWatch:
     """Watches the parameters of one worker, without making a GPU wait.
 
-    All parameters are measured every few steps. On a GPU the result is read at the next measurement, when it is long
+    All parameters are measured every few steps. On a GPU the result is read after the first step at which it is
     complete. On a CPU one element of each tensor is read after every step, too, which finds a NaN gradient at once.
 
     Args:
@@ -80,6 +95,7 @@ class DivergenceWatch:
         self._shard = shard
         self._parameters = flat.vector[: flat.parameter_size]
         self._limit = math.inf  # the first step may move the weights by any distance
+        self._record = event_recorder(flat.vector)
         self._pending: Magnitude | None = None
         self._sample = self._sampler() if shard.count == 1 else None
         self._root_of_size = math.sqrt(flat.parameter_size)
@@ -87,7 +103,7 @@ class DivergenceWatch:
 
     def _sampler(self) -> Callable[[], float] | None:
         """Return a function for the norm of the first elements of all parameters, which needs no call of torch."""
-        if not (self._parameters.is_cpu and self._parameters.dtype in _FAST_ON_CPU):
+        if self._record is not None or self._parameters.dtype not in _FAST_ON_CPU:
             return None
         values = self._parameters.numpy().data
         first_elements = itemgetter(0, *self._flat.parameter_starts)
@@ -96,16 +112,23 @@ class DivergenceWatch:
     def after_step(self, steps_made: int) -> bool:
         """Look at the weights after a local step, and return whether `examine` has to be called."""
         if steps_made == 1 or steps_made % MEASURED_EVERY == 0:
-            self._measure()
+            self._read_pending()
+            self._pending = self.measure(self._parameters)
+            if self._pending.ready():
+                self._read_pending()
             return self._shard.any(self.suspects)
+        if self._pending is not None and self._pending.ready():
+            self._read_pending()
         if self._sample is not None and not self._sample() < self._limit * self._root_of_size:
             self.suspects = True
         return self.suspects and self._shard.count == 1
 
-    def _measure(self) -> None:
-        magnitude: Magnitude | None = Magnitude(self._parameters)
-        if not self._parameters.is_cpu:
-            magnitude, self._pending = self._pending, magnitude
+    def measure(self, weights: Tensor) -> Magnitude:
+        """Request the magnitude of the parameters, or of a part of them."""
+        return Magnitude(weights, self._record)
+
+    def _read_pending(self) -> None:
+        magnitude, self._pending = self._pending, None
         if magnitude is not None and self.approves(magnitude):
             self._set_limit(magnitude.read())
 
@@ -122,7 +145,7 @@ class DivergenceWatch:
         """Return what is wrong with the present parameters, if anything. This waits for the device."""
         self.suspects = False
         self._pending = None
-        size = Magnitude(self._parameters).read()
+        size = self.measure(self._parameters).read()
         if size < self._limit:
             return None
         name = self._flat.nonfinite()
@@ -133,4 +156,4 @@ class DivergenceWatch:
 
     def accept(self) -> None:
         """Regard the present size of the parameters, which are finite, as normal."""
-        self._set_limit(Magnitude(self._parameters).read())
+        self._set_limit(self.measure(self._parameters).read())

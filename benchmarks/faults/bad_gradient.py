@@ -20,7 +20,7 @@ from benchmarks.common import command_line, report
 from benchmarks.common.shared_memory import job_directories
 from benchmarks.common.training_loops import NETWORKS, Loop
 from gosgd.configs import load
-from gosgd.gossip.divergence import MEASURED_EVERY, DivergenceWatch, Magnitude
+from gosgd.gossip.divergence import MEASURED_EVERY, DivergenceWatch
 from gosgd.gossip.flat_parameters import FlatParameters
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_directory import JobDirectory
@@ -99,7 +99,7 @@ def cost(name: str, batch: int, steps: int) -> dict[str, Any]:
         stepped = time.perf_counter()
         watch.after_step(step)
         watched = time.perf_counter()
-        watch.approves(Magnitude(flat.vector))
+        watch.approves(watch.measure(flat.vector))
         message_s += time.perf_counter() - watched
         watch_s += watched - stepped
         step_s += stepped - began

@@ -344,7 +344,7 @@ class GoSGD(Exchange):
         event = None
         if slot is not None:
             # The measurement comes first, so that a GPU has completed it when it has completed the copy.
-            self._newest_magnitudes[block] = Magnitude(self._parameter_blocks[block])
+            self._newest_magnitudes[block] = self._watch.measure(self._parameter_blocks[block])
             event = self._copier.write(slot, block)
         self._magnitudes[message_id] = self._newest_magnitudes[block]
         self._record_message("push", message_id)
