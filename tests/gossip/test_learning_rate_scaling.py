@@ -1,0 +1,95 @@
+"""The factor on the learning rate changes the update of an optimizer, and nothing else."""
+
+import copy
+
+import pytest
+import torch
+
+import gosgd
+from gosgd.gossip.learning_rate_scaling import LearningRateScaling
+
+OPTIMIZERS = {
+    "sgd": lambda model, lr: torch.optim.SGD(model.parameters(), lr, momentum=0.9, weight_decay=0.1),
+    "adamw": lambda model, lr: torch.optim.AdamW(model.parameters(), lr),
+    "fused adamw with a tensor": lambda model, lr: torch.optim.AdamW(model.parameters(), torch.tensor(lr), fused=True),
+    "muon": lambda model, lr: gosgd.MuonAdamW(model, lr=lr),
+}
+
+
+def scaled(optimizer, factor=2.0):
+    scaling = LearningRateScaling(lambda: factor)
+    scaling.attach(optimizer)
+    return scaling
+
+
+def one_weight(optimizer_class=torch.optim.SGD):
+    weight = torch.nn.Parameter(torch.zeros(()))
+    weight.grad = torch.tensor(-1.0)
+    return weight, optimizer_class([weight], lr=1.0)
+
+
+@pytest.mark.parametrize("name", OPTIMIZERS)
+def test_the_updates_are_those_of_the_higher_learning_rate(name):
+    model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Linear(4, 1))
+    reference = copy.deepcopy(model)
+    optimizer = OPTIMIZERS[name](model, 0.125)
+    scaled(optimizer)
+    for module, its_optimizer in ((model, optimizer), (reference, OPTIMIZERS[name](reference, 0.25))):
+        for _ in range(3):
+            its_optimizer.zero_grad()
+            module(torch.ones(4)).square().sum().backward()
+            its_optimizer.step()
+    torch.testing.assert_close(model.state_dict(), reference.state_dict(), rtol=0, atol=0)
+    assert all(group["lr"] == 0.125 for group in optimizer.param_groups)
+
+
+@pytest.mark.parametrize("keyword", [False, True])
+def test_a_closure_reads_and_sets_the_learning_rate_of_the_script(keyword):
+    weight, optimizer = one_weight()
+    scaled(optimizer)
+
+    def closure():
+        optimizer.param_groups[0]["lr"] += 2
+        return 7.0
+
+    assert (optimizer.step(closure=closure) if keyword else optimizer.step(closure)) == 7.0
+    assert (weight.item(), optimizer.param_groups[0]["lr"]) == (6.0, 3.0)
+
+
+def test_a_subclass_that_calls_its_base_is_scaled_once():
+    class Subclass(torch.optim.SGD):
+        def step(self, closure=None):
+            return super().step(closure)
+
+    one_weight()  # torch adds the hooks to the step of a class when it makes the first instance
+    weight, optimizer = one_weight(Subclass)
+    scaled(optimizer)
+    optimizer.step()
+    assert (weight.item(), optimizer.param_groups[0]["lr"]) == (2.0, 1.0)
+
+
+def test_an_optimizer_that_decays_its_own_learning_rate_keeps_doing_so():
+    class Decaying(torch.optim.Optimizer):
+        def __init__(self, parameters, lr):
+            super().__init__(parameters, {"lr": lr})
+
+        def step(self):
+            self.param_groups[0]["lr"] *= 0.5
+
+    _, optimizer = one_weight(Decaying)
+    scaled(optimizer)
+    optimizer.step()
+    assert optimizer.param_groups[0]["lr"] == 0.5
+
+
+def test_the_factor_does_not_stay_after_a_step_that_failed():
+    weight, optimizer = one_weight()
+    scaling = scaled(optimizer)
+    failing = optimizer.register_step_pre_hook(lambda *_: 1 / 0)
+    for _ in range(2):
+        with pytest.raises(ZeroDivisionError):
+            optimizer.step()
+    failing.remove()
+    scaling.close()
+    optimizer.step()
+    assert weight.item() == 1.0
