@@ -19,13 +19,16 @@ from torch.optim import Optimizer
 from gosgd.configs.errors import UserError
 from gosgd.gossip.divergence import Magnitude
 from gosgd.gossip.job import Job
+from gosgd.gossip.learning_rate_scaling import LearningRateScaling, closure_in
 from gosgd.gossip.membership.member import Finish, JobPhase, Member, State
 from gosgd.gossip.methods.base import METHODS, Exchange, log
 from gosgd.gossip.methods.gosgd_options import WIRES, GoSGDConfig
 from gosgd.gossip.queue import joining_and_leaving, weight_request
 from gosgd.gossip.queue.automatic_rate import AUTO, AutomaticRate
+from gosgd.gossip.queue.compensation import Compensation
+from gosgd.gossip.queue.copy_backends import TRANSIT_STEPS
 from gosgd.gossip.queue.copying import WeightCopier
-from gosgd.gossip.queue.cost_meter import time_a_message
+from gosgd.gossip.queue.device_timer import DeviceTimer
 from gosgd.gossip.queue.link_pacer import LinkPacer
 from gosgd.gossip.queue.mass import TOTAL
 from gosgd.gossip.queue.message import Copies, MessageId
@@ -76,7 +79,10 @@ class GoSGD(Exchange):
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
-        slot_limit = self.transport.spec.slots if self.options.saves_memory(self.flat.dimension) else 0
+        spec = self.transport.spec
+        parts = [spec.part(block) for block in range(spec.blocks)]
+        self._copier = WeightCopier(self.flat, self.seed, parts=parts, worker=self.me)
+        slot_limit = spec.slots if self.options.saves_memory(self.flat.dimension) else 0
         self.queue = MessageQueue(
             self.transport,
             self.initial,
@@ -84,12 +90,10 @@ class GoSGD(Exchange):
             self._merge,
             self.options.patience,
             slot_limit=slot_limit,
+            transit_steps=TRANSIT_STEPS if self._copier.backend.asynchronous else 0,
             approve=self._approve,
         )
         self._masses = self.queue.masses
-        spec = self.transport.spec
-        parts = [spec.part(block) for block in range(spec.blocks)]
-        self._copier = WeightCopier(self.flat, self.seed, parts=parts, worker=self.me)
         self._generator = random.Random(repr((self.seed, *self.me)))
         self._bytes = spec.message_bytes()
         self._optimizers = self._recovery.optimizers
@@ -144,11 +148,15 @@ class GoSGD(Exchange):
         """Let the push policy follow the option `rho`."""
         if self.options.rho != AUTO:
             self._automatic = None
+            self._copier.timer = None
             self._pushes.rho = self.options.first_rho
             self._pushes.pace_with(None)
         elif self._automatic is None:
             pacer = LinkPacer(self.queue, self._bytes, (self.job.shard or Shard()).count, self._generator)
-            self._automatic = AutomaticRate(self.queue, pacer, self.options.highest_rate(self.transport.capacity))
+            if self._copier.backend.asynchronous:
+                self._copier.timer = DeviceTimer(self._copier.backend, self.transport.blocks)
+            highest = self.options.highest_rate(self.transport.capacity)
+            self._automatic = AutomaticRate(self.queue, pacer, highest, self._copier.timer)
             self._pushes.rho = self._automatic.rho
             self._pushes.pace_with(pacer)
 
@@ -180,8 +188,6 @@ class GoSGD(Exchange):
             if not self.transport.slots():  # all first workers decide together whether slots are in GPU memory
                 wait_for_founders(self.transport, deadline, interrupted, ready=False)
         self.transport.reserve()
-        if self._automatic is not None and self.flat.vector.device.type != "cpu" and not self.status.started:
-            self._automatic.meter.least_message_s = time_a_message(self.transport, self._copier)
         self._weights_ready()
         if founder:
             self.status.become_active()
@@ -261,13 +267,15 @@ class GoSGD(Exchange):
             self._hooks.append(self._copier.overlap(optimizer))  # first: merges wait for the copies
             self._hooks.append(optimizer.register_step_pre_hook(self._merge_before_update))
 
-    def _merge_before_update(self, *_: Any) -> None:
+    def _merge_before_update(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         self._check_own_weights("a step")
         # The step of one of several optimizers may lie between a forward and a backward pass through others' weights.
         # A replay computes gradients at the weights after the recorded merges.
         alone = len(self._optimizers) == 1 and not self.tracer.on
         if alone and self.status.state == State.ACTIVE:
             self.flat.check()
+            if closure_in(args, kwargs) is None:  # otherwise the GPU has no further work yet
+                self._copier.backend.wait_for_last_step()
             began = time.perf_counter()
             self._pushes.merge_before_update()
             if self._automatic is not None:
@@ -278,11 +286,12 @@ class GoSGD(Exchange):
         self.count_step()
         if self._recovery.pending:
             return
-        self._copier.limit_lead()
+        self._copier.backend.wait_for_last_step()
         began = time.perf_counter()
         self._pushes.push_next(self.steps)
         self._pushes.after_step(self.steps)
         joining_and_leaving.maintain(self.queue, self.steps)
+        self._copier.backend.end_step()
         if self._automatic is not None:
             self._adapt_rate(self._automatic, began)
 

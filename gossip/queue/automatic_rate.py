@@ -11,12 +11,14 @@ and c, and each computes rho from the values of all. No worker waits for this.
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Sequence
 from enum import Enum
 from statistics import fmean, harmonic_mean
 from typing import NamedTuple
 
 from gosgd.gossip.queue.cost_meter import CostMeter
+from gosgd.gossip.queue.device_timer import DeviceTimer
 from gosgd.gossip.queue.link_pacer import LinkPacer
 from gosgd.gossip.queue.protocol import MessageQueue
 
@@ -26,7 +28,10 @@ FIRST_RHO = 1.0
 _EXTRA_STEPS = 0.1
 """k. Small language models give 0.04 with four workers and 0.14 with eight. The minimum is flat: with a k that is four
 times too large or too small, a job takes a few percent longer."""
+_REMEMBERED_WINDOWS = 5
 _WINDOWS_TO_SETTLE = 2
+_WINDOWS_TO_SETTLE_ON_DEVICE = 2 + _REMEMBERED_WINDOWS
+"""In its first steps the host waits for its GPU to time the messages, so that they are not delayed as usual."""
 _WINDOWS_FOR_THE_LINK = 25
 """Windows after which the rate counts as settled although no message has arrived from the other hosts."""
 
@@ -36,6 +41,7 @@ class Limit(Enum):
 
     PEERS = "the number of peers"
     COST = "the cost of a message"
+    DEVICE = "the delay of a message between GPUs"
     LINK = "the link between the hosts"
 
 
@@ -69,6 +75,12 @@ class Rate(NamedTuple):
         return f"rho auto: {rate}, limited by {self.limit.value}; {times}"
 
 
+class _Counts(NamedTuple):
+    steps: int
+    sent: int
+    skipped: int
+
+
 def _duration(seconds: float) -> str:
     return f"{seconds:.1f} s" if seconds >= 1 else f"{1e3 * seconds:.3g} ms"
 
@@ -86,9 +98,9 @@ class AutomaticRate:
     """Chooses rho for one worker, again and again during the training.
 
     Args:
-        queue: of this worker.
         pacer: spaces this worker's messages to other hosts.
         highest: the highest rate that the choice of peers allows.
+        device: the times of the worker's GPU, if it has one.
 
     Attributes:
         meter: measures this worker's steps and messages.
@@ -96,11 +108,15 @@ class AutomaticRate:
         rate: what the worker expects to send in effect, and why. It is None before the first measurement.
     """
 
-    def __init__(self, queue: MessageQueue, pacer: LinkPacer, highest: float) -> None:
+    def __init__(
+        self, queue: MessageQueue, pacer: LinkPacer, highest: float, device: DeviceTimer | None = None
+    ) -> None:
         self._queue = queue
-        self.meter = CostMeter()
+        self.meter = CostMeter(device)
         self.pacer = pacer
         self._highest = highest
+        self._on_device = device is not None
+        self._counts = deque([self._count()], maxlen=_REMEMBERED_WINDOWS + 1)
         self._windows = 0
         self.rho = min(FIRST_RHO, highest)
         self.rate: Rate | None = None
@@ -108,7 +124,8 @@ class AutomaticRate:
     @property
     def settled(self) -> bool:
         """Whether the rate rests on enough measurements to be shown to the user."""
-        if self.rate is None or self._windows < _WINDOWS_TO_SETTLE:
+        needed = _WINDOWS_TO_SETTLE_ON_DEVICE if self._on_device else _WINDOWS_TO_SETTLE
+        if self.rate is None or self._windows < needed:
             return False
         link_unknown = self.rate.between_hosts is not None and self.rate.transfer_s is None
         return not link_unknown or self._windows >= _WINDOWS_FOR_THE_LINK
@@ -119,10 +136,20 @@ class AutomaticRate:
         if not self.meter.end_step(now, counters.sent + counters.received):
             return False
         self._windows += 1
+        self._counts.append(self._count())
         self._queue.status.set_costs(self.meter.step_s, self.meter.message_s)
         self.pacer.update()
         self._choose()
         return True
+
+    def _count(self) -> _Counts:
+        counters = self._queue.counters
+        return _Counts(self._queue.status.steps_made, counters.sent, counters.skipped_unread + counters.skipped_no_slot)
+
+    def _possible_on_device(self) -> float:
+        """Return the recent rate if a GPU has skipped many pushes because earlier ones were still on their way."""
+        steps, sent, skipped = (new - old for new, old in zip(self._counts[-1], self._counts[0], strict=True))
+        return sent / steps if self._on_device and 0 < sent < 2 * skipped else math.inf
 
     def _choose(self) -> None:
         peers = self._queue.reachable()
@@ -137,6 +164,10 @@ class AutomaticRate:
 
         step_s = harmonic_mean(step_times)
         rho = min(self.rho, len(peers))
+        possible = self._possible_on_device()
+        if possible < rho:
+            rho = possible
+            limit = Limit.DEVICE
         between_hosts = None
         remote = [peer for peer in peers if self.pacer.is_remote(peer)]
         if remote:

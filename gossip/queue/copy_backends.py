@@ -11,7 +11,6 @@ import contextlib
 import logging
 import threading
 import weakref
-from collections import deque
 from collections.abc import Callable
 from typing import Any
 
@@ -21,8 +20,9 @@ from torch import Event, Tensor
 from gosgd.gossip.transports.cuda_driver import Driver, DriverError
 
 _log = logging.getLogger("gosgd")
-_LEAD = 2
-"""Steps that the host may be ahead of a GPU."""
+TRANSIT_STEPS = 3
+"""Steps from a push between GPUs until the sender knows of the merge: one each for the copy, the receiver's next
+update, and the merge."""
 _SNAPSHOTS, _MESSAGES = 1, 2
 """Numbers of the streams for snapshots of the weights, and for messages from host memory."""
 _CPU_PIECE = 1 << 16
@@ -38,6 +38,9 @@ def piece_size(vector: Tensor) -> int:
 
 class CopyBackend:
     """Copies weights on their device. This one is for the CPU: every copy is complete when the call returns."""
+
+    asynchronous = False
+    """Whether the device executes a request later, while the host goes on."""
 
     def snapshot(self, slot: Tensor, vector: Tensor, parameters: int) -> Event | None:
         """Copy weights into a slot of the same length, as they are after all work requested before.
@@ -75,8 +78,11 @@ class CopyBackend:
     def protect_snapshot(self) -> None:
         """Let all later work wait until the snapshot is complete; called before the weights change."""
 
-    def limit_lead(self) -> None:
-        """Wait until the device has made all but the last steps; called after every step."""
+    def end_step(self) -> None:
+        """Mark the end of a step, after its update and its messages."""
+
+    def wait_for_last_step(self) -> None:
+        """Wait until the device has reached the last `end_step`. Call it when the next step has been requested."""
 
 
 class PageLocks:
@@ -174,13 +180,15 @@ class GpuBackend(CopyBackend):
         streams: of the GPU.
     """
 
+    asynchronous = True
+
     def __init__(self, streams: Streams) -> None:
         self._streams = streams
         self._copying: Event | None = None
         self._outgoing: Tensor | None = None
         self._incoming: Tensor | None = None
         self._merged: Event | None = None
-        self._steps: deque[Event] = deque()
+        self._last_step: list[Event] = []
 
     def snapshot(self, slot: Tensor, vector: Tensor, parameters: int) -> Event | None:
         """Copy the weights on their stream, and before it what the forward pass changes on the one that computes."""
@@ -232,15 +240,18 @@ class GpuBackend(CopyBackend):
             self._streams.wait(self._copying)
             self._copying = None
 
-    def limit_lead(self) -> None:
-        """Wait for the GPU, which always keeps work for two steps.
+    def end_step(self) -> None:
+        """Remember the events after the computations and the snapshots of this step."""
+        self._last_step = [self._streams.record(), self._streams.record(aside=_SNAPSHOTS)]
+
+    def wait_for_last_step(self) -> None:
+        """Wait for the GPU, which keeps the work of one step.
 
         Otherwise the host would request up to a thousand kernels in advance, and a message would be complete only
         behind them, first here and then at its receiver.
         """
-        self._steps.append(self._streams.record())
-        if len(self._steps) > _LEAD:
-            self._steps.popleft().synchronize()
+        while self._last_step:
+            self._last_step.pop().synchronize()
 
 
 def backend_for(vector: Tensor) -> CopyBackend:

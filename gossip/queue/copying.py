@@ -13,6 +13,7 @@ from torch.utils.hooks import RemovableHandle
 from gosgd.gossip.consensus import OnlineEstimate
 from gosgd.gossip.flat_parameters import FlatParameters
 from gosgd.gossip.queue.copy_backends import CopyBackend, backend_for, piece_size
+from gosgd.gossip.queue.device_timer import DeviceTimer, Operation
 from gosgd.gossip.queue.int8_rounding import Int8Rounding
 from gosgd.gossip.transports.int8_format import Int8Layout
 
@@ -30,6 +31,9 @@ class WeightCopier:
         backend: of the device of the weights; found automatically by default.
         parts: the elements of every block of the weights; one block by default.
         worker: identifies this worker, so that its rounding is independent of that of the others.
+
+    Attributes:
+        timer: measures writes and merges, if it is set.
     """
 
     def __init__(
@@ -42,7 +46,8 @@ class WeightCopier:
     ) -> None:
         self._blocks = [flat.vector[part] for part in parts]
         self._parameters = [min(max(0, flat.parameter_size - part.start), len(flat.vector[part])) for part in parts]
-        self._backend = backend_for(flat.vector) if backend is None else backend
+        self.backend = backend_for(flat.vector) if backend is None else backend
+        self.timer: DeviceTimer | None = None
         elements = range(len(flat.vector))
         self._layouts = [Int8Layout.of(elements[part], flat.parameter_size, flat.vector.dtype) for part in parts]
         self._rounding = Int8Rounding(self._blocks[0], repr(("rounding", seed, *worker)))
@@ -59,19 +64,20 @@ class WeightCopier:
 
     def _protect_snapshots(self) -> None:
         """Let all later work wait until the snapshots are complete."""
-        self._backend.protect_snapshot()
+        self.backend.protect_snapshot()
         self._copying.clear()
-
-    def limit_lead(self) -> None:
-        """Keep the host from requesting many steps in advance, behind which messages would wait."""
-        self._backend.limit_lead()
 
     def write(self, slot: Tensor, block: int = 0) -> Event | None:
         """Copy a block of the weights into a slot; returns the event after the copy, None if it is complete."""
+        if self.timer is None:
+            return self._write(slot, block)
+        return self.timer.run(Operation.WRITE, partial(self._write, slot, block))
+
+    def _write(self, slot: Tensor, block: int) -> Event | None:
         if slot.dtype == torch.int8:
-            return self._backend.compute_into(slot, partial(self._round, block))
+            return self.backend.compute_into(slot, partial(self._round, block))
         weights = self._blocks[block]
-        event = self._backend.snapshot(slot[: len(weights)], weights, self._parameters[block])
+        event = self.backend.snapshot(slot[: len(weights)], weights, self._parameters[block])
         self._copying.add(block)
         if not self._overlaps:
             self._protect_snapshots()
@@ -98,15 +104,20 @@ class WeightCopier:
         """
         if block in self._copying:  # snapshots of other blocks may go on
             self._protect_snapshots()
+        if self.timer is None:
+            return self._merge(slot, weight, steps, block)
+        return self.timer.run(Operation.MERGE, partial(self._merge, slot, weight, steps, block))
+
+    def _merge(self, slot: Tensor, weight: float, steps: int, block: int) -> Event | None:
         observe = weight != 1.0 and steps >= self._observe_at[block]
         if observe:
             self._observe_at[block] = steps + _OBSERVATION_STEPS
-        message = self._backend.fetch(slot)
+        message = self.backend.fetch(slot)
         if message.dtype == torch.int8:
             self._merge_int8(message, weight, block, observe)
         else:
             self._merge_floats(message, weight, block, observe)
-        return self._backend.record()
+        return self.backend.record()
 
     def _merge_int8(self, slot: Tensor, weight: float, block: int, observe: bool) -> None:
         layout = self._layouts[block]

@@ -63,6 +63,8 @@ class MessageQueue:
         patience: a peer that leaves a message unread for more than this many steps is no longer chosen.
         slot_limit: number of slots above which none is added, except in place of those that stopped peers hold. With
             0 a slot is added whenever all are occupied.
+        transit_steps: steps for which a message may hold its slot although the peer reads it at once, as on a GPU. No
+            slot is added for such messages.
         approve: returns whether the weights that were written for a message may be sent. It is called once the copy is
             complete. A message that it refuses is never announced, and its mass stays.
 
@@ -84,6 +86,7 @@ class MessageQueue:
     peers: list[Peer] = field(default_factory=list)
     checked_at: float = 0.0
     slot_limit: int = 0
+    transit_steps: int = 0
     approve: Callable[[MessageId], bool] | None = None
 
     def __post_init__(self) -> None:
@@ -269,7 +272,11 @@ class MessageQueue:
         return None if location is None else _Place(slot, location, filled=False)
 
     def _may_add_slot(self, unread: list[PendingSend], step: int) -> bool:
-        if not self.slot_limit or self.status.state == State.LEAVING:  # a leaving worker makes no steps to wait for
+        if self.status.state == State.LEAVING:  # a leaving worker makes no steps to wait for
+            return True
+        if self.transit_steps and all(step - message.step <= self.transit_steps for message in unread):
+            return False
+        if not self.slot_limit:
             return True
         held_by_stopped = {message.slot for message in unread if step - message.step > self.patience}
         return self.transport.slots() - len(held_by_stopped) < self.slot_limit

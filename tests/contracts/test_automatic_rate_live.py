@@ -2,15 +2,7 @@
 
 import numpy as np
 import pytest
-import torch
 from support.workers import Worker
-
-from gosgd.gossip.flat_parameters import FlatParameters
-from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.queue.copying import WeightCopier
-from gosgd.gossip.queue.cost_meter import time_a_message
-from gosgd.gossip.transports.shared_memory import SharedMemory
-from gosgd.gossip.transports.vector_layout import VectorSpec
 
 
 class Listening(Worker):
@@ -58,19 +50,3 @@ def test_the_rate_can_be_fixed_and_released_during_the_training(team):
     job.ask("change_rate", "auto")
     in_turns(job, 10)
     assert all(stats["sent"] > 0 and stats["rho"] > 0 for stats in job.ask("stats"))
-
-
-@pytest.mark.parametrize("wire_dtype", [None, torch.bfloat16, torch.int8])
-def test_timing_a_message_changes_neither_the_weights_nor_the_estimate(wire_dtype):
-    flat = FlatParameters(torch.nn.Linear(40, 40))
-    before = flat.vector.clone()
-    directory = JobDirectory.create(1, 1)
-    transport = SharedMemory(directory, 0, VectorSpec(flat.dimension, slots=1, wire_dtype=wire_dtype))
-    copier = WeightCopier(flat, seed=0)
-    try:
-        assert time_a_message(transport, copier) > 0
-    finally:
-        transport.close()
-        directory.remove()
-    assert torch.equal(flat.vector, before)
-    assert copier.consensus_error(workers=2) is None

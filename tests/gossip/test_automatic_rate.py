@@ -8,7 +8,6 @@ from support.in_process import InProcess, Meeting
 
 from gosgd.gossip.methods.gosgd_options import GoSGDConfig
 from gosgd.gossip.queue.automatic_rate import AutomaticRate, Limit, best_rho
-from gosgd.gossip.queue.cost_meter import CostMeter
 from gosgd.gossip.queue.link_pacer import LinkPacer
 from gosgd.gossip.queue.mass import TOTAL
 from gosgd.gossip.queue.protocol import MessageQueue
@@ -101,15 +100,6 @@ def test_the_rate_follows_a_lasting_change_and_ignores_a_pause():
     assert workers[0].automatic.rho == pytest.approx(0.5)
     train(workers, [0.16] * 4, message_s=0.004)
     assert workers[0].automatic.rho == pytest.approx(2.0)
-
-
-def test_the_measured_cost_of_a_device_counts_if_the_training_thread_only_requests_copies():
-    meter = CostMeter()
-    meter.least_message_s = 0.05
-    for step in range(1, 9):
-        meter.add_exchange(1e-5)
-        meter.end_step(now=0.1 * step, transfers=2 * step)
-    assert meter.message_s == 0.05
 
 
 def test_a_slow_link_limits_the_messages_to_other_hosts_only():

@@ -1,6 +1,7 @@
 """Order of copy, event, announcement, merge and acknowledgement on a simulated device."""
 
 import threading
+import time
 
 import pytest
 import torch
@@ -9,6 +10,8 @@ from support.remote_objects import PATIENCE_S, until
 from support.simulated_streams import CheckedStreams, FakeStreams
 from torch import nn
 
+from benchmarks.common.simulated_clock import in_simulated_time
+from benchmarks.common.simulated_gpu import BUSES, SimulatedGpu
 from gosgd.gossip.consensus import OnlineEstimate
 from gosgd.gossip.flat_parameters import FlatParameters
 from gosgd.gossip.membership import control_words
@@ -91,13 +94,21 @@ def test_a_snapshot_is_copied_aside_behind_what_was_asked_and_recorded():
     assert not event.query()
 
 
-def test_the_host_is_at_most_two_steps_ahead_of_the_gpu():
-    streams = FakeStreams()
-    backend, waits = GpuBackend(streams), []
-    for _ in range(4):
-        backend.limit_lead()
-        waits.append(streams.log.count("the host waits"))
-    assert waits == [0, 0, 1, 2]
+def test_the_host_waits_for_the_last_step_and_its_snapshot_but_not_for_the_present_one():
+    def steps():
+        gpu = SimulatedGpu(BUSES["host"], magnification=0.25 * BUSES["host"].bytes_per_s / (4 * D))
+        backend = GpuBackend(gpu)
+        began = time.monotonic()
+        gpu.launch(1.0)
+        backend.wait_for_last_step()
+        first = time.monotonic() - began
+        backend.snapshot(torch.zeros(D), torch.ones(D), D)
+        backend.end_step()
+        gpu.launch(1.0)
+        backend.wait_for_last_step()
+        return first, time.monotonic() - began
+
+    assert in_simulated_time([steps]) == [pytest.approx((0.0, 1.25), abs=1e-3)]
 
 
 def test_statistics_that_the_forward_pass_changes_are_copied_in_line():
