@@ -71,6 +71,6 @@ class Format:
 
 CHECKPOINT = Format("checkpoint", 1)
 SNAPSHOT = Format("central variable", 2)
-TRACE = Format("trace", 2)
+TRACE = Format("trace", 3)
 SUMMARY = Format("summary", 2)
 RUN_DIRECTORY = Format("run directory", 3)

@@ -89,9 +89,10 @@ class Recorder:
         """Record the initial central variable of a resumed run."""
         self._write({"do": "center"}, vector)
 
-    def update(self, vector: Tensor, step: int) -> None:
-        """Record the weights after local step `step`, counted from 1."""
-        event = {"do": "update", "step": step, "job_step": self._job_step() if self._job_step else step - 1}
+    def update(self, vector: Tensor, step: int, lr_factor: float = 1.0) -> None:
+        """Record the weights after local step `step`, counted from 1, and the factor on its learning rate."""
+        job_step = self._job_step() if self._job_step else step - 1
+        event = {"do": "update", "step": step, "job_step": job_step, "lr_factor": lr_factor}
         self._write(event, vector - self._before if self._updates else None)
         self._keep(vector)
 

@@ -22,6 +22,9 @@ class Tracer:
         member: the worker process.
         flat: its weights.
         workers: number of workers with which the job started.
+
+    Attributes:
+        lr_factor: returns the factor that the method has applied to the learning rate of the last update.
     """
 
     def __init__(self, member: Member, flat: FlatParameters, workers: int) -> None:
@@ -29,6 +32,7 @@ class Tracer:
         self._flat = flat
         self._workers = workers
         self._recorder: Recorder | None = None
+        self.lr_factor: Callable[[], float] = lambda: 1.0
 
     @property
     def on(self) -> bool:
@@ -64,7 +68,7 @@ class Tracer:
     def update(self, step: int) -> None:
         """Record the weights after a local step."""
         if self._recorder is not None:
-            self._recorder.update(self._flat.vector, step)
+            self._recorder.update(self._flat.vector, step, self.lr_factor())
 
     def move(self, do: str, **fields: Any) -> None:
         """Record a move of the stacked state that has changed the weights; see `Recorder.move`."""

@@ -13,6 +13,7 @@ import torch
 from gosgd.configs.errors import UserError
 from gosgd.gossip.analysis.replay import Array, Replay, State, Trace, read
 from gosgd.gossip.flat_parameters import FlatParameters
+from gosgd.gossip.learning_rate_scaling import LearningRateScaling
 from gosgd.gossip.membership.member import Member
 from gosgd.gossip.methods import METHODS
 from gosgd.gossip.methods.fully_sync import FullySync
@@ -61,7 +62,7 @@ def _rerun(run: Run, traces: list[Trace], where: Path) -> Replay:
     data = datasets.build(run.data)
     workers = {trace.name: _Worker(run, data, trace) for trace in traces}
     state: State = {name: worker.flat.vector.numpy() for name, worker in workers.items()}
-    made = _Rerun(traces, state, lambda name, job_step: workers[name].step(job_step))
+    made = _Rerun(traces, state, lambda name, job_step, lr_factor: workers[name].step(job_step, lr_factor))
     made.run()
     return made
 
@@ -77,10 +78,13 @@ class _Worker:
         member = Member(*trace.about["member"])
         batches = worker_batches(run, data, member, trace.about["workers"])
         self._local = LocalTrainer(run, model, model, batches, device, regularizers, task=tasks.build(run.task, data))
+        self._lr_factor = 1.0
+        LearningRateScaling(lambda: self._lr_factor).attach(self._local.optimizer)
         self._device = device
         self._generators = state_of_all(device)
 
-    def step(self, job_step: int) -> None:
+    def step(self, job_step: int, lr_factor: float) -> None:
+        self._lr_factor = lr_factor
         restore_all(self._generators, self._device)
         self._local.step(job_step)
         self._generators = state_of_all(self._device)

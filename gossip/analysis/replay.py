@@ -28,8 +28,9 @@ Array = NDArray[Any]
 State = dict[Row, Array]
 CENTER = "center"
 Event = dict[str, Any]
-LocalStep = Callable[[str, int], None]
-"""Makes a local step; arguments: name of the worker in the trace, and step of the learning-rate schedule from 0."""
+LocalStep = Callable[[str, int, float], None]
+"""Makes a local step. It gets the name of the worker in the trace, the step of the learning-rate schedule from 0, and
+the factor on the learning rate."""
 
 
 @dataclass
@@ -247,7 +248,7 @@ class Replay:
         if isinstance(update, np.ndarray):
             self.state[row] += update
         elif self._local is not None:
-            self._local(row, event["job_step"])
+            self._local(row, event["job_step"], event.get("lr_factor", 1.0))  # traces have it from version 3 on
             update = self.state[row] - before
         else:
             raise UserError("got a trace of events, without local updates; expected exchange.trace: updates")

@@ -61,9 +61,13 @@ READS_GPU = 19  # 1 if it reads messages in the GPU memory of others; final when
 LOST = 20  # steps that no weights contain because all workers died; known to the member that began again
 PUBLISHED_AT = 21  # step of the job at the newest publication
 SPONSOR = 22  # one more than the rank of the member of another host that is to send it weights; 0 for none
+UPDATE_WEIGHT = 23  # sum of the weights of its updates (gosgd.gossip.queue.compensation), in units of 1 / WEIGHT_SCALE
+CLAIM = 24  # its claim to mass, modulo 2^64
+CLAIM_CHECK = 25  # its claim plus the checksum of the workers that the claim counts, modulo 2^64
 PUBLICATION = HEADER - 2 * (MAX_BLOCKS + 1)  # (step, mass) of every published block
 
 DRIFT_SCALE = 1 << 20
+WEIGHT_SCALE = 1 << 16
 
 ANNOUNCEMENT_SIZE = 16
 GIVEN_UP_MASS = 1  # shares of all messages to this rank that were given up

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.control_words import DONE, HELD, STATE, STEP, Words
+from gosgd.gossip.membership.control_words import DONE, HELD, MASK, STATE, STEP, Words
 from gosgd.gossip.membership.member import FinalModel, Finish, JobPhase, State
 
 _NANOSECONDS = 1e9
@@ -155,6 +155,18 @@ class MemberStatus:
     def drift(self) -> float:
         """The member's estimate of its distance from the mean, which adaptive peers use."""
         return self._words[control_words.DRIFT] / control_words.DRIFT_SCALE
+
+    # ---- values for the compensation of delays (gosgd.gossip.queue.compensation)
+
+    @property
+    def update_weight(self) -> float:
+        """The sum of the weights of the member's updates."""
+        return self._words[control_words.UPDATE_WEIGHT] / control_words.WEIGHT_SCALE
+
+    def claim(self, checksum: int) -> int | None:
+        """Return the member's claim to mass, modulo 2^64. It is None if it has another checksum or is being written."""
+        claim = self._words[control_words.CLAIM]
+        return claim if self._words[control_words.CLAIM_CHECK] == (claim + checksum) & MASK else None
 
     # ---- measurements for `rho: auto`, which are 0 until the member has made them
 
@@ -331,6 +343,15 @@ class OwnStatus(MemberStatus):
     def set_drift(self, drift: float) -> None:
         """Set `drift`."""
         self._words[control_words.DRIFT] = int(drift * control_words.DRIFT_SCALE)
+
+    def set_update_weight(self, weight: float) -> None:
+        """Set `update_weight`."""
+        self._words[control_words.UPDATE_WEIGHT] = int(weight * control_words.WEIGHT_SCALE)
+
+    def set_claim(self, shares: int, checksum: int) -> None:
+        """Set `claim`, with the checksum of the workers that it counts."""
+        self._words[control_words.CLAIM] = shares & MASK
+        self._words[control_words.CLAIM_CHECK] = (shares + checksum) & MASK
 
     def set_costs(self, step_s: float, message_s: float) -> None:
         """Set `step_s` and `message_s`. Neither becomes 0, which would mean that it is unknown."""

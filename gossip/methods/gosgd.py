@@ -45,6 +45,9 @@ from gosgd.gossip.transports.remote.multi_host import MultiHost
 from gosgd.gossip.transports.shared_memory import SharedMemory
 
 _STAY_PERIOD_S = 0.002
+_NOTICEABLE = 0.1
+_STEPS_TO_WARN = 100
+"""A loop without an optimizer is warned after this many steps whose learning rate was off by `_NOTICEABLE`."""
 _WAIT_TO_BEGIN_S = 5.0
 """If no worker has weights, a joining worker waits this long for the worker that should begin."""
 
@@ -102,11 +105,21 @@ class GoSGD(Exchange):
         self._newest_magnitudes: dict[int, Magnitude] = {}  # by block
         self._magnitudes: dict[MessageId, Magnitude] = {}  # of messages that are not announced yet
         self._pushes = self._policy(ByteBudget(self.options.max_bandwidth, self._bytes))
+        self._compensation = Compensation(self.queue, self.options.compensate)
+        self._scaling = LearningRateScaling(lambda: self._compensation.lr_factor)
+        self._unscaled_steps = 0
+        self._search_optimizers()
+        self.tracer.lr_factor = lambda: self._scaling.applied
         self._automatic: AutomaticRate | None = None
         self._rate_shown = False
         self._apply_rho()
         if self.job.hosts is None and self.job.shard is None:
             self._further.open_group = self._open_group
+
+    def _search_optimizers(self) -> None:
+        """Find the optimizers of a loop that does not name them, so that their learning rates can be scaled."""
+        modules = [self._model, *self._other_modules]
+        self._scaling.search(parameter for module in modules for parameter in module.parameters())
 
     def _open_group(self, module: nn.Module, job: Job, announced: bool) -> Exchange:
         options = self.options.model_dump() | {"rho": self._pushes.rho}
@@ -259,13 +272,14 @@ class GoSGD(Exchange):
         """Copy messages during the next gradient computation; then only `optimizer` may change the weights.
 
         Without this, the next step on a GPU waits for the copy. With a single optimizer, messages that arrive during
-        the computation are also merged before the update, not after it. Otherwise the update would not apply to the
-        mass in them, which lowers the learning rate of the consensus model.
+        the computation are also merged before the update, not after it, so that they are a step less old.
         """
         if optimizer not in self._optimizers:
             super().overlap(optimizer)
             self._hooks.append(self._copier.overlap(optimizer))  # first: merges wait for the copies
             self._hooks.append(optimizer.register_step_pre_hook(self._merge_before_update))
+            self._scaling.end_search()
+            self._scaling.attach(optimizer)
 
     def _merge_before_update(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         self._check_own_weights("a step")
@@ -288,12 +302,29 @@ class GoSGD(Exchange):
             return
         self._copier.backend.wait_for_last_step()
         began = time.perf_counter()
+        self._compensation.count_update()
+        self._pushes.mass_factor = self._compensation.mass_factor
+        self._check_scaling()
         self._pushes.push_next(self.steps)
         self._pushes.after_step(self.steps)
         joining_and_leaving.maintain(self.queue, self.steps)
         self._copier.backend.end_step()
         if self._automatic is not None:
             self._adapt_rate(self._automatic, began)
+
+    def _check_scaling(self) -> None:
+        """Warn once if the loop has no optimizer although its learning rate should have been scaled for a while."""
+        self._scaling.end_search()
+        factor = self._compensation.lr_factor
+        if abs(factor - 1) > _NOTICEABLE and not self._scaling.optimizers:
+            self._unscaled_steps += 1
+            if self._unscaled_steps == _STEPS_TO_WARN:
+                log.warning(
+                    "worker %d: the consensus learns %.2f times as fast as with DDP, and no optimizer is known whose"
+                    " learning rate could correct this; call exchange.overlap(optimizer), or set compensate=False",
+                    self.me.rank,
+                    1 / factor,
+                )
 
     def _replace_weights(self) -> Replacement:
         """Wait for the weights of a peer, like a worker that joins."""
@@ -392,6 +423,7 @@ class GoSGD(Exchange):
             "staleness_max": most,
             "consensus_estimate": self._copier.consensus_error(len(self.queue.peers) + 1),
             "mass_reissued": self.status.minted_mass / TOTAL,
+            "lr_factor": self._scaling.applied,
             **self._rate_stats(),
             **super().stats(),
         }
@@ -421,6 +453,11 @@ class GoSGD(Exchange):
             return super().leave(timeout_s, stay)
         self.abandon()
         return False
+
+    def release(self, last: bool) -> None:
+        """Do the second half of `close`, after which the optimizers are as they were before."""
+        self._scaling.close()
+        super().release(last)
 
     def _stay(self, timeout_s: float) -> None:
         """Answer messages until all workers have made their local steps, or no worker has made one for `timeout_s`.

@@ -55,6 +55,8 @@ class GoSGDConfig(MethodConfig):
         memory: where workers on GPUs store messages: `auto`, in GPU memory if a test between the workers of one host
             succeeds, else in host memory; `device`, in GPU memory, also between hosts if their network can read it; or
             `host`.
+        compensate: whether the learning rate of each update is scaled so that the consensus learns as fast as with DDP,
+            however long messages take. Slow messages then also carry less mass. `false` is the method of the thesis.
     """
 
     method: Literal["gosgd"] = "gosgd"
@@ -68,6 +70,7 @@ class GoSGDConfig(MethodConfig):
     max_bandwidth: float | None = Field(default=None, gt=0)
     leave_host: float = Field(default=0.1, ge=0, le=1)
     memory: Literal["auto", "device", "host"] = "auto"
+    compensate: bool = True
 
     @property
     def first_rho(self) -> float:

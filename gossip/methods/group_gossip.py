@@ -32,6 +32,12 @@ class GroupGossip(GoSGD):
         self._interrupted = leader._interrupted
         self._others_had_weights = time.monotonic()
 
+    def _search_optimizers(self) -> None:
+        """Leave the optimizers to the leader, whose factor also holds for the tensors of this group."""
+
+    def _check_scaling(self) -> None:
+        """Leave the warning to the leader."""
+
     def _initial_mass(self) -> int:
         return TOTAL if self._announced else 0
 

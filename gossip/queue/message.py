@@ -70,6 +70,7 @@ class Peer:
         valid: False after an invalid announcement; then it is neither read nor chosen.
         slot_lost: whether the slot of its last message was lost before its process had ended, as at a normal exit.
         next_block: the block with which to continue if it is joining, so that every block gets a slot in turn.
+        net_sent: shares that this worker has sent to it, minus those that it has received from it.
     """
 
     member: Member
@@ -81,6 +82,7 @@ class Peer:
     valid: bool = True
     slot_lost: bool = False
     next_block: int = 0
+    net_sent: int = 0
 
     def state(self) -> int:
         """Return the peer's `State`."""

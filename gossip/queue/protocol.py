@@ -251,6 +251,7 @@ class MessageQueue:
         peer.pending[block] = message
         copies[block] = message
         self._add_mass(block, -shares)
+        peer.net_sent += shares
         self.counters.sent += counted
         self._completions.add(event, partial(self._announce, peer, message))
         return block in peer.pending
@@ -294,6 +295,7 @@ class MessageQueue:
             del peer.pending[block]
             self._sequence[lane] -= 1
             self._add_mass(block, message.shares)
+            peer.net_sent -= message.shares
             if block == 0:
                 self.counters.sent -= 1
             return
@@ -360,6 +362,7 @@ class MessageQueue:
             self._ignore(peer, error)
             return 0
         self._accept(MessageId(peer.member, me, announcement.sequence, block), details, slot)
+        peer.net_sent -= details.shares
         return 1
 
     def _accept(self, message_id: MessageId, details: Details, slot: Slot | None) -> None:

@@ -60,8 +60,12 @@ class PushPolicy(ABC):
         rho: pushes per local step, on average; may be changed at any time. Above 1, several peers get one after a step.
         generator: source of randomness.
         budget: limit for the bytes sent.
+
+    Attributes:
+        mass_factor: factor on the mass of every message, at most 1.
     """
 
+    mass_factor = 1.0
     _pacer: LinkPacer | None = None
 
     def __init__(self, queue: MessageQueue, rho: float, generator: random.Random, budget: ByteBudget) -> None:
@@ -106,13 +110,17 @@ class PushPolicy(ABC):
         if self._budget.messages() < 1:
             queue.counters.skipped_bandwidth += 1
             return False
-        sent = queue.push(peer, split(queue.masses[0], parts)[1], step, copies=copies)
+        sent = queue.push(peer, self._shares(0, parts), step, copies=copies)
         if sent:
             self._budget.spend()
             if self._pacer is not None:
                 self._pacer.sent(peer, time.monotonic())
             self._send_later(peer, 1, parts)
         return sent
+
+    def _shares(self, block: int, parts: int) -> int:
+        _, shares = split(self._queue.masses[block], parts)
+        return shares if self.mass_factor == 1.0 else int(shares * self.mass_factor)
 
     def _send_later(self, peer: Peer, block: int, parts: int) -> None:
         if block < self._queue.transport.blocks:
@@ -128,7 +136,7 @@ class PushPolicy(ABC):
         copies: Copies = {}
         for peer, block, parts in unsent:
             if peer in available:
-                queue.push(peer, split(queue.masses[block], parts)[1], step, block, copies)
+                queue.push(peer, self._shares(block, parts), step, block, copies)
                 self._send_later(peer, block + 1, parts)
 
 

@@ -80,10 +80,12 @@ def cases(given: argparse.Namespace) -> list[Case]:
             )
         variant = known[name] if name in known else Variant(name, METHODS.get(name).Options, {})
         given_alpha = {"alpha": given.alpha} if "alpha" in variant.config.model_fields else {}
+        # The simulation has the moves of a method without compensation, so live workers must make the same ones.
+        plain = {"compensate": False} if "compensate" in variant.config.model_fields else {}
         for word, rho in rates.items() if variant.config.at_rate(1.0) else [("", None)]:
             automatic = variant.config.automatic() if word == AUTO else {}
             try:
-                config = variant.at(rho or 0.0, **given_alpha, **automatic)
+                config = variant.at(rho or 0.0, **given_alpha, **plain, **automatic)
             except ZeroDivisionError:
                 raise UserError(
                     f"got --rhos {rho:g} for a method with a period of round(1/rho) steps, expected above 0"

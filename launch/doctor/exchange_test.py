@@ -80,7 +80,7 @@ class Probe:
         with torch.no_grad():
             for parameter in model.parameters():
                 parameter.zero_()
-        exchange = gossip.build("gosgd", model, job=self.jobs[0], rho=1.0)
+        exchange = gossip.build("gosgd", model, job=self.jobs[0], rho=1.0, compensate=False)
         exchange.start()
         vector, times = exchange.flat.vector, []
         for _ in range(_STEPS):

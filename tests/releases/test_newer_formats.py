@@ -111,7 +111,7 @@ def test_a_worker_does_not_fall_back_to_an_older_checkpoint():
 def test_a_server_does_not_start_beside_a_newer_snapshot(caplog):
     run = copy_of("3d812c8/downpour")
     newer_snapshot(run)
-    with pytest.raises(UserError, match="format version 17, expected at most 2"):
+    with pytest.raises(UserError, match="format version 17, expected at most 3"):
         snapshots.newest(run / "checkpoints/server", 1, 1)
     assert "checksum" not in caplog.text
 
@@ -120,7 +120,7 @@ def test_a_recorder_does_not_overwrite_a_newer_trace():
     run = copy_of("3d812c8/downpour")
     newer_trace(run)
     before = contents(run)
-    with pytest.raises(UserError, match="format version 17, expected at most 2"):
+    with pytest.raises(UserError, match="format version 17, expected at most 3"):
         Recorder(run / "trace", Member(1, 0), False, {}, None)
     assert contents(run) == before
 
