@@ -15,7 +15,7 @@ WHEELS=${WHEELS:+$(realpath -m "$WHEELS")}
 CIFAR=${CIFAR:+$(realpath -m "$CIFAR")}
 cd "$(dirname "$(realpath "$0")")/../.." || exit 1 # realpath, because benchmarks/gpu_suite.sh is a link to this file
 
-STAGES=(about transport hosts methods memory exchange steps training language_model profile)
+STAGES=(about transport hosts methods progress memory exchange steps training language_model profile)
 if [[ ${1:-} == --list ]]; then
     printf '%s\n' "${STAGES[@]}"
     exit 0
@@ -116,6 +116,10 @@ PYTHON_END
         LIMIT=540
         tests methods tests/contracts/test_on_devices.py tests/trainers/test_on_gpu.py tests/trainers/test_data_build.py \
             -k "gpu or Gpu"
+        ;;
+    progress)
+        # Fails unless the consensus moves as far per step as with DDP, wherever the loop waits for its GPU.
+        run progress 580 "$PYTHON" -m benchmarks.progress --device cuda --steps 150 --json "$OUT/gpu_progress.json"
         ;;
     memory)
         run memory 300 "$PYTHON" -m benchmarks.gpu --parts memory --models 7m 25m --json "$OUT/gpu_memory.json"

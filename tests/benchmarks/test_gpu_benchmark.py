@@ -50,7 +50,8 @@ def test_without_a_gpu_the_script_says_so(monkeypatch, capsys):
 def test_the_suite_names_its_stages_and_refuses_others():
     suite = ["bash", str(ROOT / "benchmarks" / "gpu" / "suite.sh")]
     shown = subprocess.run([*suite, "--list"], capture_output=True, text=True, check=True).stdout.split()
-    assert " ".join(shown) == "about transport hosts methods memory exchange steps training language_model profile"
+    stages = "about transport hosts methods progress memory exchange steps training language_model profile"
+    assert shown == stages.split()
     wrong = subprocess.run([*suite, "nonsense"], capture_output=True, text=True, check=False)
     assert wrong.returncode == 2
     assert "got stage nonsense, expected one of: about" in wrong.stderr

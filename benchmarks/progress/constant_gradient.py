@@ -1,0 +1,176 @@
+"""Gossip with a gradient that is always -1 and a learning rate of 1. With DDP, every step adds 1 to each weight."""
+
+from __future__ import annotations
+
+import os
+import random
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from datetime import timedelta
+from functools import partial
+from statistics import fmean
+from typing import Any, NamedTuple
+
+import torch
+from torch._C._distributed_c10d import TCPStore
+
+import gosgd
+from benchmarks.common import network_namespaces
+from benchmarks.common.shared_memory import job_directories
+from benchmarks.common.simulated_clock import in_simulated_time
+from benchmarks.common.simulated_gpu import BUSES, SimulatedGpu
+from benchmarks.progress.timings import CPU, TIMINGS, CudaGpu, Gpu
+from gosgd.gossip.job import Job
+from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.transports.rendezvous import Hosts
+from gosgd.launch.worker_pool import WorkerPool
+
+_JITTER = 0.03
+_PORT = 29500
+_KEY = b"of this benchmark"
+
+
+@dataclass(frozen=True)
+class Case:
+    """One job.
+
+    Attributes:
+        timing: a key of `TIMINGS`.
+        options: of the method `gosgd`.
+        steps: steps of the job.
+        step_s: duration of a step of each worker.
+        elements: number of weights, which are float64.
+        bus: a key of `BUSES`, for a simulated GPU.
+        simulated_bytes: size of the weights that a simulated GPU assumes for the time of copies.
+    """
+
+    timing: str
+    options: dict[str, Any] = field(default_factory=dict)
+    steps: int = 400
+    step_s: Sequence[float] = (0.1, 0.1, 0.1, 0.1)
+    elements: int = 8192
+    bus: str = "nvlink"
+    simulated_bytes: float = 100e6
+
+    @property
+    def workers(self) -> int:
+        """Number of workers."""
+        return len(self.step_s)
+
+
+class WorkerResult(NamedTuple):
+    """What one worker reports.
+
+    Attributes:
+        consensus: mean of the final weights, on the worker that holds the consensus.
+        idle: part of the time in which its GPU had no work.
+        step_s, message_s: the times that `rho: auto` has measured.
+        lines: what the exchange had to say to the user.
+    """
+
+    consensus: float | None
+    steps: int
+    stats: dict[str, Any]
+    slots: int
+    idle: float
+    step_s: float
+    message_s: float
+    lines: list[str]
+
+
+class Result(NamedTuple):
+    """Result of a job.
+
+    Attributes:
+        move: distance that the consensus has moved per step of the job; with DDP it is 1.
+        messages: messages per local step.
+    """
+
+    move: float
+    messages: float
+    workers: list[WorkerResult]
+
+    @classmethod
+    def of(cls, workers: list[WorkerResult]) -> Result:
+        """Combine the reports of all workers."""
+        (consensus,) = [one.consensus for one in workers if one.consensus is not None]
+        job_steps = fmean(one.steps for one in workers)
+        return cls(consensus / job_steps, fmean(one.stats["sent"] for one in workers) / job_steps, workers)
+
+    @property
+    def idle(self) -> float:
+        """The largest part of the time in which a GPU had no work."""
+        return max(one.idle for one in self.workers)
+
+
+def train(job: Job, case: Case, device: torch.device | None = None) -> WorkerResult:
+    """Train as one worker, on a real GPU if `device` is one and otherwise on a simulated one."""
+    simulated = SimulatedGpu(BUSES[case.bus], case.simulated_bytes / (8 * case.elements))
+    gpu: Gpu = simulated if device is None else CudaGpu(device)
+    on_gpu = case.timing != CPU
+    model = torch.nn.Linear(case.elements, 1, bias=False, device=device if on_gpu else None, dtype=torch.float64)
+    torch.nn.init.zeros_(model.weight)
+    gradient = -torch.ones_like(model.weight)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+    with simulated.in_use(on_gpu and device is None):
+        exchange = gosgd.attach(model, optimizer, job=job, **case.options)
+    lines: list[str] = []
+    exchange.report_to(lines.append)
+    jitter = random.Random(job.rank)
+    with exchange:
+        exchange.start()
+        time.sleep(jitter.random() * case.step_s[job.rank])  # real workers do not stay in phase either
+        gpu.launch(0.0)
+        idle_before = gpu.idle_s
+        began = time.monotonic()
+        while exchange.progress(case.steps * case.workers) < 1:
+            model.weight.grad = gradient
+            TIMINGS[case.timing](gpu, case.step_s[job.rank] * jitter.uniform(1 - _JITTER, 1 + _JITTER))
+            optimizer.step()
+        idle = (gpu.idle_s - idle_before) / (time.monotonic() - began)
+        stats, slots = exchange.stats(), exchange.transport.slots()
+    consensus = model.weight.mean().item() if exchange.holds_consensus else None
+    status = exchange.status
+    return WorkerResult(consensus, status.steps_made, stats, slots, idle, status.step_s, status.message_s, lines)
+
+
+def on_simulated_devices(case: Case) -> Result:
+    """Run a job on one host in simulated time."""
+    with job_directories(1, case.workers) as (directory,):
+        jobs = [Job(rank, case.workers, rank, directory, supervised=True) for rank in range(case.workers)]
+        return Result.of(in_simulated_time([partial(train, job, case) for job in jobs]))
+
+
+class _GpuWorker:
+    def __init__(self, rank: int, case: Case, directory: JobDirectory) -> None:
+        job = Job(rank, case.workers, rank, directory, supervised=True)
+        self.train = partial(train, job, case, job.device())
+
+
+def on_real_gpus(case: Case) -> Result:
+    """Run a job on the GPUs of this host. Workers share them if there are too few."""
+    with (
+        job_directories(1, case.workers) as (directory,),
+        WorkerPool(case.workers, _GpuWorker, case, directory) as pool,
+    ):
+        return Result.of(pool.call("train"))
+
+
+class _HostWorker:
+    def __init__(self, rank: int, case: Case, names: list[str], address: str, directories: list[JobDirectory]) -> None:
+        network_namespaces.move_to(names[rank])
+        os.environ |= {"UCX_TLS": "tcp", "UCX_NET_DEVICES": "eth0"}
+        store = TCPStore(address, _PORT, case.workers, rank == 0, timedelta(seconds=120))
+        hosts = Hosts(store, _KEY, "exchange", [[one] for one in range(case.workers)], [rank])
+        self.train = partial(train, Job(rank, case.workers, 0, directories[rank], supervised=True, hosts=hosts), case)
+
+
+def over_a_link(case: Case, copies_per_step: float) -> Result:
+    """Run a job in real time, with each worker in a network namespace whose link carries this many copies per step."""
+    mbits_per_s = copies_per_step * 64 * case.elements / fmean(case.step_s) / 1e6
+    with network_namespaces.network(case.workers) as network, job_directories(case.workers, case.workers) as places:
+        for host in range(case.workers):
+            network.limit(host, mbits_per_s, queue_ms=200)
+        with WorkerPool(case.workers, _HostWorker, case, network.names, network.addresses[0], places) as pool:
+            return Result.of(pool.call("train"))

@@ -1,0 +1,135 @@
+"""The factor on the learning rate when workers stop, die or join, with slow messages, and in loops of all kinds."""
+
+import time
+from statistics import fmean
+
+import pytest
+import torch
+from support.simulated_jobs import simulated_job
+
+import gosgd
+from benchmarks.common import network_namespaces
+from benchmarks.progress.constant_gradient import Case, over_a_link
+
+
+def weight_and_optimizer():
+    model = torch.nn.Linear(1, 1, bias=False, dtype=torch.float64)
+    torch.nn.init.zeros_(model.weight)
+    model.weight.grad = -torch.ones_like(model.weight)
+    return model, torch.optim.SGD(model.parameters(), lr=1.0)
+
+
+def speed_of_first_worker(disturb, capacity=None):
+    """Return how far the weight of worker 0 moves per local step, long after `disturb` was called at step 20."""
+
+    def train(job):
+        model, optimizer = weight_and_optimizer()
+        exchange = gosgd.attach(model, optimizer, job=job, rho=1.0)
+        weights = []
+        with exchange:
+            time.sleep(3.0 if job.rank >= job.workers else 0.0)
+            exchange.start()
+            time.sleep(0.023 * job.rank)
+            for step in range(240):
+                if step == 20 and disturb(exchange):
+                    return None
+                time.sleep(0.1)
+                optimizer.step()
+                weights.append(model.weight.item())
+        return (fmean(weights[-20:]) - fmean(weights[-120:-100])) / 100
+
+    return simulated_job(4, train, capacity)[0]
+
+
+def test_the_mass_of_a_dead_worker_does_not_raise_the_learning_rate_of_the_others():
+    def die(exchange):
+        if exchange.job.rank >= 2:
+            exchange.abandon()
+        return exchange.job.rank >= 2
+
+    assert speed_of_first_worker(die) == pytest.approx(1, abs=0.03)
+
+
+def test_the_mass_of_a_stopped_worker_does_not_raise_the_learning_rate_of_the_others():
+    def stop(exchange):
+        if exchange.job.rank == 3:
+            time.sleep(25)
+
+    assert speed_of_first_worker(stop) == pytest.approx(1, abs=0.03)
+
+
+def test_workers_that_join_without_mass_do_not_change_the_learning_rate():
+    assert speed_of_first_worker(lambda exchange: False, capacity=7) == pytest.approx(1, abs=0.03)
+
+
+def test_a_single_worker_makes_exactly_the_steps_of_its_optimizer():
+    model, optimizer = weight_and_optimizer()
+    with gosgd.attach(model, optimizer, rho=1.0):
+        for _ in range(20):
+            optimizer.step()
+    assert model.weight.item() == 20
+
+
+def own_loop(update, **options):
+    """Run a loop that calls `exchange.step()` itself, and return the move of the consensus per step."""
+
+    def train(job):
+        model, optimizer = weight_and_optimizer()
+        with gosgd.build("gosgd", model, job=job, rho=3, **options) as exchange:
+            exchange.start()
+            time.sleep(0.023 * job.rank)
+            for _ in range(200):
+                time.sleep(0.1)
+                update(model, optimizer)
+                exchange.step()
+        return model.weight.item() / 200 if exchange.holds_consensus else 0.0
+
+    return max(simulated_job(4, train))
+
+
+def test_the_optimizer_of_a_loop_that_does_not_name_it_is_found():
+    assert own_loop(lambda model, optimizer: optimizer.step()) == pytest.approx(1, abs=0.045)
+
+
+def test_an_optimizer_of_another_model_is_left_alone():
+    other, other_optimizer = weight_and_optimizer()
+
+    def update(model, optimizer):
+        other_optimizer.step()
+        optimizer.step()
+
+    own_loop(update)
+    assert other.weight.item() == 4 * 200
+
+
+@pytest.mark.parametrize(("compensate", "warnings"), [(True, 4), (False, 0)])
+def test_a_loop_without_an_optimizer_is_warned_once(caplog, compensate, warnings):
+    assert own_loop(lambda model, optimizer: model.weight.data.add_(1), compensate=compensate) < 0.9
+    assert caplog.text.count("call exchange.overlap(optimizer)") == warnings
+
+
+def test_schedulers_and_checkpoints_see_the_learning_rate_of_the_script():
+    def train(job):
+        model, optimizer = weight_and_optimizer()
+        scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
+        with gosgd.attach(model, optimizer, job=job, rho=1.0) as exchange:
+            for _ in range(30):
+                time.sleep(0.1 + 0.001 * job.rank)
+                optimizer.step()
+                scheduler.step()
+            return exchange.stats()["lr_factor"], optimizer.state_dict()["param_groups"][0]["lr"]
+
+    for factor, learning_rate in simulated_job(2, train):
+        assert factor < 0.9
+        assert learning_rate == 0.5**30
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("timing", "rho", "blocks"), [("cpu", 1, 1), ("never-waits", "auto", 8)])
+def test_the_consensus_moves_as_far_over_a_slow_link(timing, rho, blocks):
+    """Without compensation it moves about half as far. The margin is wide, because the clock is the real one."""
+    pytest.importorskip("nixl", reason="nixl is not installed")
+    if reason := network_namespaces.why_none():
+        pytest.skip(reason)
+    case = Case(timing, {"rho": rho, "blocks": blocks}, steps=400, step_s=(0.03,) * 3, elements=1 << 16)
+    assert over_a_link(case, copies_per_step=0.1).move == pytest.approx(1, abs=0.15)
