@@ -6,7 +6,7 @@ data: {name: text, context: 64, batch_size: 16}
 model: {name: gpt, layers: 4, heads: 4, width: 128}
 optimizer:
   name: muon
-  lr: 8e-3
+  lr: 16e-3
   beta2: 0.95
   weight_decay: 0.1
   decay: weights
