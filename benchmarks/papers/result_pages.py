@@ -85,6 +85,8 @@ def index(pages: Sequence[tuple[str, Recipe, Found]]) -> str:
             "",
             "Figures and tables of [the papers](../README.md#sources), reproduced with gosgd. Each page says",
             "what was reduced compared with the paper (scale `cpu`: fewer steps, samples and seeds), and what agrees.",
+            "Gossip was measured without [compensation](../methods/gosgd.md#compensation), and the recipe `gpt` with",
+            "a learning rate of 8e-3.",
             "",
             "Command: `python -m benchmarks.papers kept --data-root DIR --backgrounds IMAGES --pages docs/results`.",
             "`DIR` contains the published files of the data sets, `IMAGES` natural images (a folder, or an .npz with",

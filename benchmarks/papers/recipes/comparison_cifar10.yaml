@@ -17,10 +17,10 @@ rows:
   none: {}
   fully_sync: {exchange: {method: fully_sync}}
   persyn: {exchange: {method: persyn, rho: 0.1}}
-  gossip_uniform: {exchange: {method: gosgd, rho: 0.1, peers: uniform}}
+  gossip_uniform: {exchange: {method: gosgd, rho: 0.1, peers: uniform, compensate: false}}
   gossip: {exchange: {method: gosgd, rho: 0.1}}
   persyn_qhm: {exchange: {method: persyn, rho: 0.1}, optimizer: {name: qhm, weight_decay: 1.0e-4}}
-  gossip_uniform_qhm: {exchange: {method: gosgd, rho: 0.1, peers: uniform}, optimizer: {name: qhm, weight_decay: 1.0e-4}}
+  gossip_uniform_qhm: {exchange: {method: gosgd, rho: 0.1, peers: uniform, compensate: false}, optimizer: {name: qhm, weight_decay: 1.0e-4}}
   gossip_qhm: {exchange: {method: gosgd, rho: 0.1}, optimizer: {name: qhm, weight_decay: 1.0e-4}}
   gossip_rho_7_qhm: {exchange: {method: gosgd, rho: 7}, optimizer: {name: qhm, weight_decay: 1.0e-4}}
   fully_sync_qhm: {exchange: {method: fully_sync}, optimizer: {name: qhm, weight_decay: 1.0e-4}}

@@ -19,7 +19,7 @@ rows:
   none: {}
   fully_sync: {exchange: {method: fully_sync}}
   persyn: {exchange: {method: persyn, rho: 0.1}}
-  gossip_uniform: {exchange: {method: gosgd, rho: 0.1, peers: uniform}}
+  gossip_uniform: {exchange: {method: gosgd, rho: 0.1, peers: uniform, compensate: false}}
   gossip: {exchange: {method: gosgd, rho: 0.1}}
   gossip_0.4: {exchange: {method: gosgd, rho: 0.4}}
   gossip_1: {exchange: {method: gosgd, rho: 1}}

@@ -16,9 +16,9 @@ arms:
   PerSyn 0.01: {exchange: {method: persyn, rho: 0.01}}
   PerSyn 0.1: {exchange: {method: persyn, rho: 0.1}}
   PerSyn 0.4: {exchange: {method: persyn, rho: 0.4}}
-  GoSGD 0.01: {exchange: {method: gosgd, rho: 0.01, peers: uniform}}
-  GoSGD 0.1: {exchange: {method: gosgd, rho: 0.1, peers: uniform}}
-  GoSGD 0.4: {exchange: {method: gosgd, rho: 0.4, peers: uniform}}
+  GoSGD 0.01: {exchange: {method: gosgd, rho: 0.01, peers: uniform, compensate: false}}
+  GoSGD 0.1: {exchange: {method: gosgd, rho: 0.1, peers: uniform, compensate: false}}
+  GoSGD 0.4: {exchange: {method: gosgd, rho: 0.4, peers: uniform, compensate: false}}
 scales:
   smoke: {change: {run: {workers: 2}}, over: {data: {batch_size: 8}, train: {steps: 10}, run: {log_every: 5, eval_every: 5}}, arms: [one worker, PerSyn 0.4, GoSGD 0.4]}
   cpu:

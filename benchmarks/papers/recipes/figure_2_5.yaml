@@ -12,7 +12,7 @@ job:
   train: {steps: 20000}
   run: {workers: 8, log_every: 100, eval_every: 500, eval_samples: 2000, tensorboard: false}
 arms:
-  GoSGD: {exchange: {method: gosgd, rho: 0.02, peers: uniform}}
+  GoSGD: {exchange: {method: gosgd, rho: 0.02, peers: uniform, compensate: false}}
   EASGD, synchronous: {exchange: {method: easgd, tau: 50}}
   EASGD, asynchronous: {exchange: {method: easgd, tau: 50, mode: async}}
 scales:

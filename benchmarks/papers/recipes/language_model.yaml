@@ -29,7 +29,7 @@ scales:
   paper: {seeds: 3}
 short: gossip is at most 0.04 nats behind `fully_sync` with Muon, and ahead of `fully_sync` with AdamW
 text: |
-  `gossip` is the recipe as it is, with Muon and `rho: auto`, which chose 2.5 and 2.7 messages per step at the start. All rows use the
+  `gossip` is the recipe of gosgd 0.2.0, with Muon and `rho: auto`, which chose 2.5 and 2.7 messages per step at the start. All rows use the
   recipe's learning rate, which was chosen for AdamW. With one seed, differences of 0.01 nats are not significant.
 
   Tiny Shakespeare is read from `--data-root DIR`. Four workers share two cores, so the seconds are about the same for all methods.
