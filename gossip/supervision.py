@@ -19,6 +19,7 @@ from gosgd.gossip.central.server import Server
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_directory import JobDirectory, root
 from gosgd.gossip.membership.job_view import JobView
+from gosgd.gossip.transports.remote.nixl import check_installed
 
 
 @dataclass(frozen=True)
@@ -81,6 +82,13 @@ class Supervision:
 
         Raises:
             UserError: they cannot.
+        """
+
+    def check_network(self) -> None:
+        """Check that this host can exchange weights with others.
+
+        Raises:
+            UserError: it cannot.
         """
 
     def check_joining(self) -> None:
@@ -177,6 +185,10 @@ class GossipSupervision(RejoiningSupervision):
 
     network = "nixl"
     survives_any_loss = True
+
+    def check_network(self) -> None:
+        """Check that NIXL is installed."""
+        check_installed()
 
     def react(self, failure: Failure) -> Reaction:
         """Restart the workers, unless the job is ending: they might find no peer that sends them weights."""

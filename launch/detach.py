@@ -18,7 +18,7 @@ from typing import IO
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.membership.members import JobMembers
 from gosgd.launch.errors import DONE
-from gosgd.launch.job.plan import Plan
+from gosgd.launch.job.job_spec import JobSpec
 from gosgd.launch.job.supervised_process import WorkerProcess
 from gosgd.launch.job.supervisor import SupervisorCallback
 from gosgd.launch.process_setup import DETACHED
@@ -43,7 +43,7 @@ class Background(SupervisorCallback):
             os.dup2(nothing.fileno(), 0)
         _write_output_to(self._early_output)
 
-    def follow(self, plan: Plan) -> None:
+    def follow(self, plan: JobSpec) -> None:
         """Name the job before it starts."""
         self._directory = plan.directory
         if plan.supervision.survives_any_loss:

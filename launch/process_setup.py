@@ -10,6 +10,7 @@ import contextlib
 import ctypes
 import io
 import locale
+import logging
 import multiprocessing
 import os
 import signal
@@ -48,6 +49,11 @@ def is_worker() -> bool:
     return all(name in os.environ for name in ("RANK", "LOCAL_RANK", "WORLD_SIZE"))
 
 
+def is_supervised_worker() -> bool:
+    """Whether a supervisor started this process as a worker. Importing `gossip.job.JOB` here would take seconds."""
+    return is_worker() and "GOSGD_JOB" in os.environ
+
+
 def is_child_of_torchrun() -> bool:
     """Whether torchrun started this process, and not a supervisor that runs under torchrun."""
     return "TORCHELASTIC_RUN_ID" in os.environ and "LOCAL_WORLD_SIZE" in os.environ and SUPERVISOR not in os.environ
@@ -79,6 +85,11 @@ def restore_standard_streams() -> None:
         sys.stdout.reconfigure(errors="backslashreplace")  # file names may contain any bytes
     if signal.getsignal(signal.SIGCHLD) is signal.SIG_IGN:
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # exit codes of children are lost otherwise
+
+
+def log_to_stderr() -> None:
+    """Write the log of this process, with the time and the level of each line."""
+    logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s", level=logging.INFO, stream=sys.stderr)
 
 
 def prctl(option: int, argument: Any) -> None:

@@ -15,19 +15,16 @@ from __future__ import annotations
 import argparse
 import os
 from argparse import ArgumentParser, Namespace
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from gosgd.configs.errors import UserError
 from gosgd.launch.argument_parser import NOT_RESUMED, add_resume, add_value, duration
-from gosgd.launch.cli.address_options import add_join_and_listen, given_address
-from gosgd.launch.job.hosts.address import Address
+from gosgd.launch.cli.place_options import add_join_and_listen, given_place
+from gosgd.launch.job.places import Place, launch
 from gosgd.launch.process_setup import is_child_of_torchrun
 
 if TYPE_CHECKING:
-    from gosgd.launch.job.job_membership import JobMembership
-    from gosgd.launch.script.plan import ScriptPlan
-    from gosgd.trainers.scripts.config import Script
+    from gosgd.launch.script.program import ScriptProgram
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -50,104 +47,42 @@ def run(given: Namespace) -> int:
         del given.script[0]
     if not given.script and given.join is None:
         given.parser.error("the following arguments are required: SCRIPT")
-    address = given_address(given)
-    if given.join is not None and ((given.script and address is None) or given.resume != NOT_RESUMED):
+    place = given_place(given)
+    if given.join is not None and ((given.script and place.address is None) or given.resume != NOT_RESUMED):
         raise UserError("got --join with SCRIPT or --resume, expected --join alone: the job has a script")
     if given.workers is not None and given.workers < 1:
         raise UserError(f"got --workers {given.workers}, expected 1 or more")
     if is_child_of_torchrun():
-        return _run_under_torchrun(given)
-    if address is not None:
-        return _run_with_other_hosts(given, address)
-    from gosgd.launch.job.fork_server import ForkServer
-    from gosgd.launch.script.supervisor import ScriptSupervisor
-
-    with ForkServer() as fork_server:
-        plan, membership = _joining(given) if given.join is not None else _new(given)
-        return ScriptSupervisor(plan, fork_server, membership=membership).run()
-
-
-def _run_under_torchrun(given: Namespace) -> int:
-    """Run one of the processes that torchrun has started."""
-    workers = int(os.environ["WORLD_SIZE"])
-    if given.join is not None or given.listen is not None or given.workers not in (None, workers):
-        raise UserError(
-            f"got --join, --listen or --workers under torchrun, which started {workers} workers; expected none of them"
-        )
-    from gosgd.launch.script.under_torchrun import run_child
-
-    return run_child(lambda earlier: _plan(given, workers, earlier))
+        workers = int(os.environ["WORLD_SIZE"])
+        if place != Place() or given.workers not in (None, workers):
+            raise UserError(
+                f"got --join, --listen or --workers under torchrun, which started {workers} workers; expected none of"
+                " them"
+            )
+        given.workers = workers
+        place = Place(torchrun=True)
+    return launch(lambda: _program(given), place)
 
 
-def _run_with_other_hosts(given: Namespace, address: Address) -> int:
-    """Begin or join a job that has an address."""
-    listens = given.listen is not None
-    from gosgd.launch.job.fork_server import ForkServer
-    from gosgd.launch.job.hosts import open_job
-    from gosgd.launch.script.join_command import RunCommand
-    from gosgd.launch.script.supervisor import ScriptSupervisor
-
-    with ForkServer() as fork_server:
-        workers = given.workers or _one_per_device()
-        command = RunCommand(
-            new_plan=(lambda: _plan(given, workers)) if listens else None,
-            script=_script(given) if given.script else None,
-            folder=given.run_dir if given.resume in (NOT_RESUMED, "auto") else given.resume,
-            workers=workers,
-            options=_options_of_host(given),
-        )
-        take_part = open_job.listen if listens else open_job.join
-        return take_part(
-            address, command, lambda plan, part: ScriptSupervisor(plan, fork_server, membership=part).run()
-        )
-
-
-def _new(given: Namespace) -> tuple[ScriptPlan, JobMembership]:
-    from gosgd.launch.job.job_membership import JobMembership
-
-    plan = _plan(given, given.workers or _one_per_device())
-    return plan, JobMembership(plan)
-
-
-def _one_per_device() -> int:
-    from gosgd.gossip.device_assignment import find_accelerators
-
-    return max(1, len(find_accelerators().names))
-
-
-def _plan(given: Namespace, workers: int, resume: str | None = None) -> ScriptPlan:
-    from gosgd.launch.script.plan import plan_script
-
-    options = {"workers": workers, "max_workers": given.max_workers, **_options_of_host(given)}
-    return plan_script(_script(given), given.run_dir, resume or given.resume, **options)
-
-
-def _script(given: Namespace) -> Script:
+def _program(given: Namespace) -> ScriptProgram:
+    from gosgd.launch.script.program import ScriptProgram
     from gosgd.trainers.scripts.config import Script
 
-    path, *arguments = given.script
-    return Script(path=path, is_module=given.is_module, arguments=tuple(arguments))
-
-
-def _options_of_host(given: Namespace) -> dict[str, float]:
-    """Return the options in which the hosts of a job may differ."""
-    return {
-        "restarts": given.restarts,
-        "grace_s": given.grace,
-        "log_every": given.log_every,
-        "checkpoint_every_s": given.checkpoint_every,
-    }
-
-
-def _joining(given: Namespace) -> tuple[ScriptPlan, JobMembership]:
-    """Plan to add workers to a job on this host. They start in the folder in which the job was started."""
-    from gosgd.launch.job.create_or_join import find_running_job
-    from gosgd.launch.job.job_membership import JobMembership
-    from gosgd.launch.script.plan import stored_plan
-    from gosgd.trainers.run_directory import RunDirectory
-
-    running = find_running_job(given.join)
-    plan = stored_plan(RunDirectory(Path(given.join).absolute()))
-    if running.folder.is_dir():
-        os.chdir(running.folder)
-    return plan, JobMembership(plan, running.job, given.workers or 1)
+    script = None
+    if given.script:
+        path, *arguments = given.script
+        script = Script(path=path, is_module=given.is_module, arguments=tuple(arguments))
+    return ScriptProgram(
+        script=script,
+        workers=given.workers,
+        resume=given.resume,
+        listens=given.listen is not None,
+        folder=given.run_dir,
+        max_workers=given.max_workers,
+        options={
+            "restarts": given.restarts,
+            "grace_s": given.grace,
+            "log_every": given.log_every,
+            "checkpoint_every_s": given.checkpoint_every,
+        },
+    )

@@ -21,14 +21,14 @@ from gosgd.configs import dump
 from gosgd.configs.deprecation import warn_deprecated
 from gosgd.configs.errors import UserError
 from gosgd.launch.argument_parser import NOT_RESUMED, add_config, add_resume
-from gosgd.launch.cli.address_options import add_join_and_listen, given_address
-from gosgd.launch.job.hosts.address import Address
-from gosgd.launch.process_setup import is_worker
+from gosgd.launch.cli.place_options import add_join_and_listen, given_place
+from gosgd.launch.job import worker_main
+from gosgd.launch.job.places import Place, launch
+from gosgd.launch.process_setup import is_supervised_worker, is_worker
 
 if TYPE_CHECKING:
-    from gosgd.launch.job.create_or_join import JobMembership
-    from gosgd.launch.job.job_spec import JobSpec
-    from gosgd.launch.job.plan import Plan
+    from gosgd.launch.job.supervisor import SupervisorCallback
+    from gosgd.launch.job.yaml_program import YamlProgram
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -48,12 +48,13 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(given: Namespace) -> int:
-    """Check and run the job; under torchrun, run one of its workers."""
+    """Check and run the job; under a supervisor, run one of its workers."""
     if given.config is None and given.join is None:
         given.parser.error("the following arguments are required: CONFIG")
-    address = given_address(given)
-    if address is not None:
-        return _run_with_other_hosts(given, address)
+    place = given_place(given)
+    if place.address is not None:
+        _check_options_with_address(given)
+        return launch(lambda: _program(given, place), place)
     if given.join is not None and (given.config is not None or given.overrides or given.resume != NOT_RESUMED):
         raise UserError(
             "got --join with CONFIG, key=value or --resume, expected --join RUN_DIR alone: the job has a configuration"
@@ -71,82 +72,65 @@ def run(given: Namespace) -> int:
 
         return host_list.run(given.hosts, given.config, given.overrides, given.workers, given.resume, given.run)
     if given.print_config or given.dry_run:
-        return _show(given)
+        return _show(given, place)
+    if is_supervised_worker():
+        worker_main.run(given.config, given.overrides, given.resume != NOT_RESUMED)
     if is_worker():
         if given.join is not None or str(given.workers or os.environ["WORLD_SIZE"]) != os.environ["WORLD_SIZE"]:
             raise UserError(
                 f"got --join or --workers under torchrun, which started {os.environ['WORLD_SIZE']} workers; expected"
                 " CONFIG, key=value and --resume"
             )
-        from gosgd.launch.job import worker_main
+        given.workers = int(os.environ["WORLD_SIZE"])
+        place = Place(torchrun=True)
+    background = None
+    if given.detach and not place.torchrun:
+        from gosgd.launch.detach import Background
 
-        worker_main.run(given.config, given.overrides, given.resume)
-    from gosgd.launch.detach import Background
-    from gosgd.launch.job.fork_server import ForkServer
-    from gosgd.launch.job.supervisor import Supervisor
-
-    background = Background() if given.detach else None
-    with ForkServer() as fork_server:
-        plan, membership = _planned(given)
-        if given.join is None and plan.is_finished():
-            print(plan.describe_finished())
-            return 0
-        if background is not None:
-            background.follow(plan)
-        return Supervisor(plan, fork_server, background, membership).run()
+        background = Background()  # it forks, so it comes before the fork server
+    return launch(lambda: _program(given, place, background), place)
 
 
-def _run_with_other_hosts(given: Namespace, address: Address) -> int:
-    """Begin or join a job that has an address."""
+def _check_options_with_address(given: Namespace) -> None:
     option = "--join" if given.listen is None else "--listen"
     if given.hosts is not None or given.run or given.detach or given.dry_run or given.print_config or is_worker():
         raise UserError(
             f"got {option} HOST:PORT with --hosts, --detach, --dry-run, --print-config or torchrun, expected it without"
             " these"
         )
-    config, overrides = given.config, given.overrides
-    if given.listen is None:
-        overrides = overrides if config is None else [config, *overrides]  # argparse takes the first for CONFIG
-        config = None
-        if given.resume != NOT_RESUMED or not all("=" in override for override in overrides):
-            raise UserError(
-                "got --join with CONFIG or --resume, expected only settings of this host (key=value): the job has a"
-                " configuration"
-            )
-    from gosgd.launch.job.fork_server import ForkServer
-    from gosgd.launch.job.hosts import open_job
+    if given.listen is not None:
+        return
+    if given.config is not None:  # argparse takes the first setting for CONFIG
+        given.overrides = [given.config, *given.overrides]
+        given.config = None
+    if given.resume != NOT_RESUMED or not all("=" in override for override in given.overrides):
+        raise UserError(
+            "got --join with CONFIG or --resume, expected only settings of this host (key=value): the job has a"
+            " configuration"
+        )
+
+
+def _program(given: Namespace, place: Place, callback: SupervisorCallback | None = None) -> YamlProgram:
     from gosgd.launch.job.hosts.log_echo import LogEcho
-    from gosgd.launch.job.hosts.train_command import TrainCommand
-    from gosgd.launch.job.supervisor import Supervisor
+    from gosgd.launch.job.yaml_program import YamlProgram
 
-    with ForkServer() as fork_server:
-
-        def supervise(plan: JobSpec, membership: JobMembership) -> int:
-            return Supervisor(plan, fork_server, LogEcho(everything=False), membership).run()
-
-        take_part = open_job.join if given.listen is None else open_job.listen
-        return take_part(address, TrainCommand(config, overrides, given.workers, given.resume), supervise)
+    if place.torchrun or place.address is not None:
+        callback = LogEcho(everything=place.torchrun)  # under torchrun, as if it had started the workers
+    return YamlProgram(
+        config=given.config, overrides=given.overrides, workers=given.workers, resume=given.resume, callback=callback
+    )
 
 
-def _show(given: Namespace) -> int:
+def _show(given: Namespace, place: Place) -> int:
     """Print the configuration or the plan of the job."""
-    from gosgd.launch.load_config import read
+    from gosgd.launch.job.plan import Plan
+    from gosgd.launch.job.same_host import plan_on_this_host
 
+    program = _program(given, place)
     if given.print_config and given.join is None:
-        print(dump(read(given.config, given.overrides, given.workers, given.resume).config), end="")
+        print(dump(program.read().config), end="")
         return 0
-    plan, _ = _planned(given)
+    plan, _ = plan_on_this_host(program, place.running_in)
+    assert isinstance(plan, Plan)
     print(dump(plan.run) if given.print_config else f"{plan.describe()}\n", end="")
     return 0
-
-
-def _planned(given: Namespace) -> tuple[Plan, JobMembership]:
-    """The job and this launcher's membership in it."""
-    from gosgd.launch.job.create_or_join import JobMembership, plan_to_join
-    from gosgd.launch.job.plan import make_plan
-    from gosgd.launch.load_config import read
-
-    if given.join is not None:
-        return plan_to_join(given.join, 1 if given.workers is None else given.workers)
-    plan = make_plan(read(given.config, given.overrides, given.workers, given.resume), given.resume)
-    return plan, JobMembership(plan)

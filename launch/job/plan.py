@@ -13,7 +13,7 @@ from torch import nn
 from torch.nn.parameter import is_lazy
 from typing_extensions import Self
 
-from gosgd.configs import Loaded
+from gosgd.configs import Loaded, dump
 from gosgd.configs.errors import UserError, one_line
 from gosgd.gossip.flat_parameters import FlatParameters
 from gosgd.gossip.membership import open_file_limit
@@ -31,6 +31,7 @@ from gosgd.launch.job.memory_check import (
     check_memory,
     memory_per_worker,
 )
+from gosgd.launch.job.program import with_directory
 from gosgd.launch.load_config import (
     custom_components,
     exchange_options,
@@ -59,7 +60,7 @@ _CUDA_ERROR = re.compile(r"CUDA (driver |runtime )?error|CUDA out of memory|\bCU
 
 @dataclass(frozen=True)
 class Plan:
-    """A YAML job that has been checked. It is a `JobSpec`, so a supervisor can run it.
+    """A YAML job that has been checked. It is a `ProgramPlan`, so a supervisor can run it.
 
     Attributes:
         loaded: the configuration with its text.
@@ -92,6 +93,11 @@ class Plan:
     def workers(self) -> int:
         """Number of workers with which the job starts."""
         return self.run.run.workers
+
+    @property
+    def description(self) -> str:
+        """The configuration with all defaults, without the run directory of this host."""
+        return dump(with_directory(self.run, None))
 
     @cached_property
     def exchange(self) -> MethodConfig:
@@ -147,8 +153,10 @@ class Plan:
             made = round(self.steps * summary["epochs"] / epochs)
         return self.resume and summary.get("interrupted") is False and made >= self.steps
 
-    def describe_finished(self) -> str:
-        """Return the line that says that there is nothing to do."""
+    def describe_if_finished(self) -> str | None:
+        """Return the line that says that there is nothing to do, or None if there is."""
+        if not self.is_finished():
+            return None
         length = "train.epochs" if self.run.train.epochs else "train.steps"
         return f"{self.directory.path}: the run is finished; raise {length} to continue it"
 

@@ -5,13 +5,18 @@ Started by the launcher, or under torchrun by worker 0.
 
 from __future__ import annotations
 
-import logging
 import os
 import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from gosgd.launch.process_setup import SUPERVISOR, clean_up_after_launcher, end_with_launcher, restore_python_path
+from gosgd.launch.process_setup import (
+    SUPERVISOR,
+    clean_up_after_launcher,
+    end_with_launcher,
+    log_to_stderr,
+    restore_python_path,
+)
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -19,7 +24,7 @@ def main(arguments: Sequence[str]) -> int:
     run, job, *snapshots = arguments
     restore_python_path()
     end_with_launcher()
-    logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s", level=logging.INFO, stream=sys.stderr)
+    log_to_stderr()
     from gosgd.gossip.central.server_process import serve
     from gosgd.trainers.loggers import Metrics
     from gosgd.trainers.run_directory import RunDirectory

@@ -61,6 +61,9 @@ class Exit(NamedTuple):
 class SupervisorCallback:
     """Runs beside the supervisor of a job, for example to inject faults. This one does nothing."""
 
+    def follow(self, plan: JobSpec) -> None:
+        """Take note of the job, before its directories exist."""
+
     def prepare(self, job: JobDirectory) -> None:
         """Prepare for a job. This is called before the workers start, and before all of them restart."""
 
@@ -114,6 +117,7 @@ class Supervisor:
             UserError: a worker found a mistake of the user.
             RunFailedError: the job cannot continue.
         """
+        self._callback.follow(self.plan)
         with self._interruption:
             try:
                 self._wait_for_fork_server()

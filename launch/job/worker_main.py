@@ -20,8 +20,8 @@ from gosgd.launch.process_setup import (
 )
 
 
-def run(config: str, overrides: Sequence[str], resume: str) -> NoReturn:
-    """Train as the worker described by the environment, then end this process.
+def run(config: str, overrides: Sequence[str], resume: bool) -> NoReturn:
+    """Train as the worker of a YAML job that a supervisor has started, then end this process.
 
     The exit code is 0 after training, 2 after a user error and 1 after any other failure.
     """

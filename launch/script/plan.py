@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import importlib.util
-import itertools
 import os
 import sys
 from collections.abc import Sequence
@@ -17,10 +16,9 @@ from gosgd.configs import Loaded, dump, load
 from gosgd.configs.errors import UserError
 from gosgd.configs.usable_processors import usable_processors
 from gosgd.gossip.supervision import GossipSupervision, Supervision
-from gosgd.launch.argument_parser import NOT_RESUMED
 from gosgd.launch.job.job_spec import Command, Fallback, Limits, limits_of
 from gosgd.trainers.run_directory import RunDirectory
-from gosgd.trainers.scripts.config import Script, ScriptOptions, ScriptRun
+from gosgd.trainers.scripts.config import Script, ScriptRun
 
 OPTIONS = {
     "dir": "--run-dir",
@@ -35,15 +33,24 @@ OPTIONS = {
 
 @dataclass(frozen=True)
 class ScriptPlan:
-    """`JobSpec` of a script. Its workers tell the length of the job when they have started.
-
-    Attributes:
-        run: the configuration.
-        directory: run directory.
-    """
+    """`ProgramPlan` of a script. Its workers tell the length of the job when they have started."""
 
     run: ScriptRun
     directory: RunDirectory
+
+    @property
+    def resume(self) -> bool:
+        """Always True: workers continue from the checkpoint whenever the run directory has one."""
+        return True
+
+    @property
+    def description(self) -> str:
+        """The script and its arguments, as JSON."""
+        return self.run.script.model_dump_json()
+
+    def describe_if_finished(self) -> str | None:
+        """Return None: only the script knows its length."""
+        return None
 
     @property
     def supervision(self) -> Supervision:
@@ -107,37 +114,8 @@ class ScriptPlan:
         return None
 
     def resumed(self) -> Self:
-        """Return this plan. Workers continue from the checkpoint whenever the run directory has one."""
+        """Return this plan, which always resumes."""
         return self
-
-
-def plan_script(script: Script, folder: str | None, resume: str, **options: float) -> ScriptPlan:
-    """Check a new or resumed job of a script.
-
-    Args:
-        folder: the run directory that the user has named.
-        resume: `never`, `auto`, or the run directory to continue.
-        options: see `ScriptOptions`.
-
-    Raises:
-        UserError: the script does not exist, an option is out of range, or the run directory cannot be used.
-    """
-    check_script(script)
-    resumes = resume != NOT_RESUMED
-    if resume not in (NOT_RESUMED, "auto"):
-        folder = resume
-        if not RunDirectory(folder).resolved.is_file():
-            raise UserError(f"--resume: got {resume}, expected auto, never or the directory of an earlier run")
-    directory = RunDirectory(folder or _default_folder(script.name, resumes))
-    if not resumes and directory.path.is_dir() and any(directory.path.iterdir()):
-        raise UserError(f"--run-dir: got {folder}, which is not empty; expected a new directory or --resume auto")
-    directory.check(resumes)
-    if resumes and directory.resolved.exists():
-        stored_plan(directory)
-    checked = ScriptOptions.of(dir=str(directory.path), **options)
-    if checked.workers > checked.max_workers:
-        checked = ScriptOptions.of(**checked.model_dump() | {"max_workers": checked.workers})
-    return ScriptPlan(ScriptRun(name=script.name, script=script, run=checked), directory)
 
 
 def stored_plan(directory: RunDirectory) -> ScriptPlan:
@@ -169,14 +147,3 @@ def check_script(script: Script) -> None:
         sys.path.pop(0)
     if not found:
         raise UserError(f"-m: got {script.path}, expected a module that is installed or in the working directory")
-
-
-def _default_folder(name: str, resumes: bool) -> Path:
-    """Return the first free one of runs/NAME, runs/NAME-2 ..., or the last one that exists to resume it."""
-    folder = Path("runs", name)
-    for number in itertools.count(2):
-        following = Path("runs", f"{name}-{number}")
-        if not (following if resumes else folder).exists():
-            break
-        folder = following
-    return folder

@@ -17,10 +17,11 @@ from gosgd.gossip.transports.vector_layout import VectorSpec
 from gosgd.launch.cli import recipes
 from gosgd.launch.cli.main import main as run
 from gosgd.launch.errors import last_message, say
+from gosgd.launch.job.hosts.torchrun_handshake import _answer, _plan_as_rank_0
 from gosgd.launch.job.plan import make_plan
 from gosgd.launch.job.progress import Progress
 from gosgd.launch.job.restart_policy import RestartPolicy
-from gosgd.launch.job.worker_training import _train_as_rank_0
+from gosgd.launch.job.yaml_program import YamlProgram
 from gosgd.launch.load_config import read
 
 
@@ -53,10 +54,12 @@ def test_an_error_in_the_users_code_names_its_line(job, capsys, statement, code,
 def test_other_hosts_do_not_wait_for_a_job_that_the_users_code_has_ended(job):
     (job / "parts.py").write_text("def points():\n    open('no/such/file')\n")
     hosts, directory = Hosts(HashStore(), b"key", "job", ((0,), (1,)), (0,)), JobDirectory.create(2, 2)
+    program = YamlProgram(config="own.yaml", overrides=["model={name: mlp}"], workers=2, resume="never")
     try:
         with pytest.raises(FileNotFoundError):
-            _train_as_rank_0(Job(0, 2, 0, directory, False, hosts), "own.yaml", ["model={name: mlp}"], "never")
-        assert hosts.get("plan", 1.0) is None
+            _plan_as_rank_0(program, Job(0, 2, 0, directory, False, hosts))
+        with pytest.raises(ValueError, match="on the node of rank 0: the job has not started"):
+            _answer(program, hosts, 1)
     finally:
         directory.remove()
 

@@ -10,7 +10,7 @@ from support.remote_objects import in_new_process, reaped
 from support.run_files import lines, summary_of
 
 from gosgd.configs import dump
-from gosgd.launch.job.create_or_join import JobMembership
+from gosgd.launch.job.job_membership import JobMembership
 from gosgd.launch.job.plan import make_plan
 from gosgd.launch.load_config import read
 from gosgd.trainers.run_directory import RunDirectory

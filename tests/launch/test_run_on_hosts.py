@@ -40,6 +40,14 @@ def events(run):
     return [(event["event"], event["worker"]) for event in lines(run / "events.jsonl")]
 
 
+def start_node(folder, room, address, node, *words, **variables):
+    """Start one of two nodes under torchrun, with its own shared memory."""
+    port = address.split(":")[1]
+    options = ["--nnodes=2", f"--node-rank={node}", "--master-addr=127.0.0.1", f"--master-port={port}"]
+    variables |= {"GOSGD_SHM_DIR": str(room), "UCX_TLS": "tcp"}
+    return Command(folder, [*options, "-m", "gosgd", "run", *words], environment() | variables, torchrun)
+
+
 def test_a_script_under_torchrun_survives_the_death_of_a_worker(job):
     (job / "train.py").write_text(SCRIPT)
     with start_torchrun(job, "-m", "gosgd", "run", "train.py", "end") as process:
@@ -57,12 +65,9 @@ def test_a_missing_script_under_torchrun_is_reported_once(job):
 @needs_nixl
 def test_a_script_under_torchrun_on_two_hosts_survives_the_death_of_a_worker(job, host, address):
     (job / "train.py").write_text(SCRIPT)
-    _, port = address.split(":")
 
     def start(node):
-        options = ["--nnodes=2", f"--node-rank={node}", "--master-addr=127.0.0.1", f"--master-port={port}"]
-        variables = {"GOSGD_SHM_DIR": str(host(f"node-{node}").room), "UCX_TLS": "tcp"}
-        return Command(job, [*options, "-m", "gosgd", "run", "train.py", "end"], environment() | variables, torchrun)
+        return start_node(job, host(f"node-{node}").room, address, node, "train.py", "end")
 
     with start(0) as first, start(1) as second:
         assert [first.wait(), second.wait()] == [0, 0], first.output(1) + second.output(1)
@@ -136,3 +141,32 @@ def test_one_child_supervises_although_torchrun_gives_all_the_local_rank_0(job, 
         assert process.wait() == 0, process.output(1)
     assert events(job / "runs/train") == [("failure", 1), ("restart", 1)]
     assert [(job / f"device-{rank}").read_text() for rank in (0, 1)] == ["6", "7"]
+
+
+@needs_nixl
+@pytest.mark.parametrize(
+    ("words", "version", "said"),
+    [
+        (["train.py", "--lr=2"], None, "script.arguments: got ['--lr=2'] on this host and ['--lr=1'] on worker 0's"),
+        (["--restarts=1", "train.py", "--lr=1"], None, "run.restarts: got 1 on this host and 3 on worker 0's"),
+        (["train.py", "--lr=1"], "9.9.9", "got gosgd 9.9.9 on this host and "),
+    ],
+    ids=["arguments", "options", "version"],
+)
+def test_hosts_of_a_script_under_torchrun_that_do_not_fit_together_refuse_to_start(
+    job, host, address, words, version, said
+):
+    (job / "train.py").write_text("import sys; sys.exit('the script has started')")
+    variables = {}
+    if version:
+        (job / f"other/gosgd-{version}.dist-info").mkdir(parents=True)
+        (job / f"other/gosgd-{version}.dist-info/METADATA").write_text(f"Name: gosgd\nVersion: {version}\n")
+        variables["PYTHONPATH"] = f"{job}/other:{environment()['PYTHONPATH']}"
+    with (
+        start_node(job, host("a").room, address, 0, "train.py", "--lr=1") as first,
+        start_node(job, host("b").room, address, 1, *words, **variables) as second,
+    ):
+        for node in (first, second):
+            assert node.wait() == 1
+            assert said in node.output(1)
+    assert not list(job.glob("runs/*")), "the corrected job can start in the same run directory"

@@ -13,8 +13,9 @@ from gosgd.configs.errors import UserError
 from gosgd.configs.loader import dump, flatten
 from gosgd.launch.cli.main import main
 from gosgd.launch.cluster.torchrun import check_job
-from gosgd.launch.job import config_agreement
+from gosgd.launch.job.job_description import Proposal
 from gosgd.launch.job.plan import make_plan
+from gosgd.launch.job.yaml_program import YamlProgram
 from gosgd.launch.load_config import read
 
 pytestmark = pytest.mark.filterwarnings("ignore:server. sharded is deprecated")
@@ -164,9 +165,14 @@ def test_a_job_on_a_cluster_has_the_stored_settings():
 def test_other_hosts_agree_to_the_stored_settings():
     run = copy_of("8fae1bd/persyn")
     plan = make_plan(read("digits_persyn", ["train.steps=20"], 2), "run")
-    proposal = {"config": dump(plan.run), "versions": {}, "directory": str(run.absolute()), "resume": True}
+    proposal = Proposal(config=dump(plan.run), versions={}, directory=str(run.absolute()), identity="", resume=True)
     plan.directory.prepare(plan.loaded, 2)
     plan.directory.release()
-    config_agreement._prepare(plan.directory, proposal, "digits_persyn", ["train.steps=20"], 2)
+
+    def agree(*overrides):
+        program = YamlProgram(config="digits_persyn", overrides=overrides, workers=2, resume="run")
+        program.prepare_other_host(proposal)
+
+    agree("train.steps=20")
     with pytest.raises(UserError, match=r"train\.steps: got 30 on this host and 20"):
-        config_agreement._prepare(plan.directory, proposal, "digits_persyn", ["train.steps=30"], 2)
+        agree("train.steps=30")

@@ -33,9 +33,10 @@ _PRELOADED = ["torch.distributed.run", "torch.nn.parallel", "torch._dynamo", "to
 _OURS = [
     "gosgd.launch.cli.main",
     "gosgd.launch.cli.parser",
-    "gosgd.launch.job.supervisor",
-    "gosgd.launch.job.worker_training",
-    "gosgd.launch.job.create_or_join",
+    "gosgd.launch.job.yaml_program",
+    "gosgd.launch.job.same_host",
+    "gosgd.launch.job.hosts.open_job",
+    "gosgd.launch.job.hosts.torchrun_handshake",
     "gosgd.launch.job.server_main",
     "gosgd.gossip.central.server_process",
     "gosgd.trainers.model_sharding",

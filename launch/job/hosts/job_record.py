@@ -1,13 +1,11 @@
-"""The record with which a job describes itself to hosts that want to join, and the proof that the job is running."""
+"""The records at the address of a job: its description for hosts that want to join, and the proof that it runs."""
 
 from __future__ import annotations
 
 import os
 import secrets
 import time
-from typing import Any
 
-from pydantic import BaseModel
 from torch._C._distributed_c10d import Store
 
 from gosgd.configs.errors import UserError
@@ -17,49 +15,18 @@ from gosgd.launch.job.hosts.relay import CHALLENGES, ROSTER, status_record
 from gosgd.launch.job.hosts.roster import Roster
 from gosgd.launch.job.hosts.sealed_records import Encryption, SealedRecords
 from gosgd.launch.job.hosts.tcp_store import StoreClient, StoreLostError
-from gosgd.trainers.run_directory import packages
+from gosgd.launch.job.job_description import JobRecord, check_versions
 
 _PREFIX = "gosgd-job"
 _JOB = "job"
-_COMPARED_PACKAGES = ("gosgd", "torch")
 _ANSWER_S = 10.0
 """Time in which a host of a running job answers a challenge."""
 _CHALLENGES_KEPT = 32
 _POLL_S = 0.05
 
 
-class JobRecord(BaseModel):
-    """A job that hosts can join. It does not change while the job runs.
-
-    Attributes:
-        id: random name of the job.
-        run: random name of the run, which stays the same when it is resumed.
-        versions: of the packages that must be equal on all hosts.
-        command: `train` or `run`.
-        description: what this command needs to plan the job on another host.
-        capacity: number of ranks.
-        workers, steps, samples, parameters: see `JobSpec`.
-    """
-
-    id: str
-    run: str
-    versions: dict[str, str]
-    command: str
-    description: Any
-    capacity: int
-    workers: int
-    steps: int
-    samples: int
-    parameters: int
-
-
 class NoJobError(UserError):
     """No job that can be joined runs at an address."""
-
-
-def own_versions() -> dict[str, str]:
-    """Return the versions that all hosts must share. The build, as in +cpu, may differ."""
-    return {name: packages()[name].partition("+")[0] for name in _COMPARED_PACKAGES}
 
 
 def key_for(purpose: str, secret: str | None = None) -> bytes:
@@ -162,9 +129,7 @@ class JobAddress:
         if stored is None:
             source = SECRET if SECRET in os.environ else f"{secret_file()} (or set {SECRET})"
             raise UserError(f"got {self.client.address}, whose job has another secret; expected its secret in {source}")
-        for name, here in own_versions().items():  # first, because other versions may have other records
-            if (there := stored["versions"].get(name)) != here:
-                raise UserError(f"got {name} {here} on this host and {there} in the job, expected one version")
+        check_versions(stored["versions"], "in the job")  # first, because other versions may have other records
         return JobRecord.model_validate(stored)
 
     def _is_answered(self, records: SealedRecords, challenge: str) -> bool:

@@ -5,9 +5,8 @@ from __future__ import annotations
 import contextlib
 import os
 import secrets
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
-from typing import Any, Protocol
 
 from gosgd.configs.errors import UserError
 from gosgd.gossip.membership.job_directory import JobDirectory
@@ -16,47 +15,23 @@ from gosgd.gossip.transports.remote.nixl import check_installed
 from gosgd.gossip.transports.rendezvous import interface
 from gosgd.launch.errors import DONE, say
 from gosgd.launch.job.exit_message import describe_ranks
+from gosgd.launch.job.fork_server import ForkServer
 from gosgd.launch.job.hosts.address import Address
 from gosgd.launch.job.hosts.host_membership import HostMembership, RanksLostError
-from gosgd.launch.job.hosts.job_record import JobAddress, JobRecord, NoJobError, key_for, own_versions
+from gosgd.launch.job.hosts.job_record import JobAddress, NoJobError, key_for
 from gosgd.launch.job.hosts.relay import Relay
 from gosgd.launch.job.hosts.roster import Roster
 from gosgd.launch.job.hosts.tcp_store import AddressTakenError, StoreClient, StoreLostError, serve
-from gosgd.launch.job.job_membership import JobMembership, Placement
+from gosgd.launch.job.job_description import JobRecord, earlier_part, own_versions
+from gosgd.launch.job.job_membership import Placement
 from gosgd.launch.job.job_spec import JobSpec
-from gosgd.trainers.run_directory import RunDirectory
+from gosgd.launch.job.program import Program, ProgramPlan
 
 _REFILL_S = 3.0
 """Time in which the hosts of a running job notice that its store is back, and fill it."""
 
-Supervise = Callable[[JobSpec, JobMembership], int]
-"""Runs a `Supervisor`, and returns its exit code."""
 
-
-class JobCommand(Protocol):
-    """The command line of `gosgd train` or `gosgd run`, as far as it concerns a job on several hosts."""
-
-    @property
-    def name(self) -> str:
-        """`train` or `run`."""
-
-    def plan_new_job(self) -> tuple[JobSpec, Any] | None:
-        """Return the job of the command line, and its description for other hosts, which JSON must be able to hold.
-
-        Return None if there is nothing to do, after saying so.
-        """
-
-    def plan_to_join(self, job: JobRecord) -> tuple[JobSpec, int]:
-        """Return a running job with the settings of this host, and the number of workers to start here.
-
-        The `workers` of the result are those of `job`, and its workers do not resume from checkpoints.
-
-        Raises:
-            UserError: the command line does not fit the job.
-        """
-
-
-def listen(address: Address, command: JobCommand, supervise: Supervise) -> int:
+def listen(address: Address, program: Program, fork_server: ForkServer) -> int:
     """Run a job that other hosts can join, and return the exit code. If the job is running already, join it.
 
     This process serves the address, unless another one does.
@@ -80,39 +55,30 @@ def listen(address: Address, command: JobCommand, supervise: Supervise) -> int:
                 raise _unreachable(address, error) from None
             raise UserError(f"--listen: {taken}, or an address at which `gosgd serve` answers ({error})") from None
         if running is not None:
-            return _take_part(place, running, command, supervise)
-        planned = command.plan_new_job()
-        if planned is None:
+            return _take_part(place, running, program, fork_server)
+        plan = program.plan_new()
+        if finished := plan.describe_if_finished():
+            print(finished)
             return DONE
-        plan, description = planned
         if not plan.supervision.survives_any_loss:
             raise UserError(
                 f"--listen: got a job with the method {plan.supervision.method}, whose hosts are fixed; expected gosgd"
             )
         try:
-            return supervise(plan, ElasticMembership(plan, place, _record(plan, command.name, description)))
+            return program.supervise(plan, fork_server, ElasticMembership(plan, place, _record(plan, program.command)))
         except RanksLostError as error:
             say(f"{error}; it joins again")
-        return _take_part(place, _find_job(place), command, supervise)
+        return _take_part(place, _find_job(place), program, fork_server)
 
 
-def join(address: Address, command: JobCommand, supervise: Supervise) -> int:
+def join(address: Address, program: Program, fork_server: ForkServer) -> int:
     """Add this host to the job at an address, and return the exit code.
 
     Raises:
         UserError: there is no job that this host can join.
     """
     place = _open(address)
-    return _take_part(place, _find_job(place), command, supervise)
-
-
-def has_taken_part(directory: RunDirectory, job: JobRecord) -> bool:
-    """Return whether a run directory is that of a host of this job, or of an earlier job of the same run."""
-    return _earlier_part(directory).get("run") == job.run
-
-
-def _earlier_part(directory: RunDirectory) -> dict[str, str]:
-    return dict(directory.read_environment().get("hosts", {}))
+    return _take_part(place, _find_job(place), program, fork_server)
 
 
 def _open(address: Address) -> JobAddress:
@@ -133,13 +99,13 @@ def _unreachable(address: Address, error: StoreLostError) -> UserError:
     )
 
 
-def _record(plan: JobSpec, command: str, description: Any) -> JobRecord:
+def _record(plan: ProgramPlan, command: str) -> JobRecord:
     return JobRecord(
         id=secrets.token_hex(8),
-        run=_earlier_part(plan.directory).get("run") or secrets.token_hex(8),
+        run=earlier_part(plan.directory).get("run") or secrets.token_hex(8),
         versions=own_versions(),
         command=command,
-        description=description,
+        description=plan.description,
         capacity=plan.limits.max_workers,
         workers=plan.workers,
         steps=plan.steps,
@@ -148,15 +114,15 @@ def _record(plan: JobSpec, command: str, description: Any) -> JobRecord:
     )
 
 
-def _take_part(place: JobAddress, job: JobRecord, command: JobCommand, supervise: Supervise) -> int:
+def _take_part(place: JobAddress, job: JobRecord, program: Program, fork_server: ForkServer) -> int:
     """Run workers in a running job. If their ranks are given away while this host is cut off, run others."""
     while True:
-        if job.command != command.name:
+        if job.command != program.command:
             address = place.client.address
             raise UserError(f"got {address} with a job of `gosgd {job.command}`, expected gosgd {job.command} --join")
-        plan, workers = command.plan_to_join(job)
+        plan, workers = program.plan_to_join(job)
         try:
-            return supervise(plan, ElasticMembership(plan, place, job, workers))
+            return program.supervise(plan, fork_server, ElasticMembership(plan, place, job, workers))
         except RanksLostError as error:
             say(f"{error}; it joins again")
         job = _find_job(place)
@@ -187,7 +153,7 @@ class ElasticMembership(HostMembership):
         plan, record, relay = self._plan, self._record, self._own_relay
         address = self._place.client.address
         network = _interface(address)
-        earlier_host = _earlier_part(plan.directory).get("host")
+        earlier_host = earlier_part(plan.directory).get("host")
         plan.prepare_directory()  # its lock proves that the earlier host with this directory has ended
         try:
             self._job = JobDirectory.create(record.capacity, record.workers)

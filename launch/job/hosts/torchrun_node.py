@@ -54,7 +54,7 @@ def _index_on_node() -> int:
 
 def is_first_of_node() -> bool:
     """Return whether this child of torchrun is the one that supervises."""
-    return int(os.environ["RANK"]) == node_ranks()[0]
+    return _index_on_node() == 0
 
 
 def _start_file(job: Job, name: str, rank: int) -> Path:
@@ -123,12 +123,11 @@ def _own_placement() -> Placement:
     return Placement(environment, sorted(os.sched_getaffinity(0)))
 
 
-def supervise_node(plan: JobSpec, job: Job, supervise: Callable[[JobSpec, JobMembership], int]) -> int:
+def supervise_node(plan: JobSpec, job: Job, supervise: Callable[[JobMembership], int]) -> int:
     """Run the workers of this node, in the first child of torchrun. Return the exit code of all children.
 
     Args:
         plan: the job, whose run directory has been prepared.
-        job: of this child.
         supervise: runs a `Supervisor`.
     """
     path = _start_file(job, "supervisor", job.rank)
@@ -138,7 +137,7 @@ def supervise_node(plan: JobSpec, job: Job, supervise: Callable[[JobSpec, JobMem
         print(os.getpid(), file=file, flush=True)
         draft.rename(path)
         try:
-            code = supervise(plan, TorchrunMembership(plan, job))
+            code = supervise(TorchrunMembership(plan, job))
         except Exception as error:
             code = report(error)
         print(code, file=file, flush=True)

@@ -11,10 +11,9 @@ from typing import Any
 
 from gosgd.configs import Loaded
 from gosgd.configs.errors import UserError
-from gosgd.configs.loader import dump, flatten
+from gosgd.configs.loader import flatten
 from gosgd.launch.argument_parser import NOT_RESUMED
-from gosgd.launch.job.hosts.job_record import JobRecord
-from gosgd.launch.job.hosts.open_job import has_taken_part
+from gosgd.launch.job.job_description import JobRecord
 from gosgd.launch.job.plan import Plan, make_plan
 from gosgd.launch.load_config import read, run_folder
 from gosgd.launch.stored_settings import assignment
@@ -43,76 +42,45 @@ HOST_SETTINGS = (
 _PATH_KEY = re.compile(r"(data|model|task)\.(.*[._])?(path|root|dir|folder|file|tokenizer)s?")
 
 
-@dataclasses.dataclass(frozen=True)
-class TrainCommand:
-    """The command line of `gosgd train` with `--listen` or `--join HOST:PORT`. It is a `JobCommand`.
+def plan_with_host_settings(job: JobRecord, overrides: Sequence[str], workers: int, whole: Run | None) -> Plan:
+    """Check a running job with the settings of this host.
 
-    Attributes:
-        config: a YAML file or a recipe; None with `--join`.
-        overrides, workers, resume: as given.
+    Args:
+        whole: the configuration of this host, if it has one, as with `--listen`. It replaces the overrides.
+
+    Raises:
+        UserError: a setting concerns the whole job, or the model or the data of this host are not those of the job.
     """
+    with tempfile.TemporaryDirectory() as folder:
+        file = str(Path(folder, "job.yaml"))
+        Path(file).write_text(job.description)
+        try:
+            of_job = read(file, []).config
+            overrides = overrides if whole is None else _as_overrides(whole, of_job)
+            own = read(file, overrides).config
+            _refuse_settings_of_job(_differences(own, of_job), of_job)
+            loaded = read(file, [*overrides, *_same_samples_per_step(own, of_job, job)])
+            plan = _plan_in_own_directory(loaded, job, workers)
+        except UserError as error:  # the user knows nothing of this file
+            raise UserError(re.sub(rf"{re.escape(file)}(:\d+)?", "the job", str(error))) from None
+    if plan.parameters != job.parameters:
+        raise UserError(
+            f"got a model with {plan.parameters:,} parameters on this host and {job.parameters:,} in the job,"
+            " expected the same model and data on every host"
+        )
+    if plan.samples != job.samples or plan.steps != job.steps:
+        raise UserError(
+            f"got {plan.steps:,} steps of {plan.samples:,} samples on this host and {job.steps:,} of"
+            f" {job.samples:,} in the job, expected the same data on every host"
+        )
+    return plan
 
-    config: str | None
-    overrides: Sequence[str]
-    workers: int | None
-    resume: str
-    name: str = "train"
 
-    def plan_new_job(self) -> tuple[Plan, str] | None:
-        """Return the job and its configuration with all defaults, or None if its run is finished."""
-        assert self.config is not None
-        plan = make_plan(read(self.config, self.overrides, self.workers, self.resume), self.resume)
-        if plan.is_finished():
-            print(plan.describe_finished())
-            return None
-        without_directory = plan.run.run.model_copy(update={"dir": None})
-        return plan, dump(plan.run.model_copy(update={"run": without_directory}))
-
-    def plan_to_join(self, job: JobRecord) -> tuple[Plan, int]:
-        """Return the running job with the settings of this host, and the number of workers to start here.
-
-        Raises:
-            UserError: a setting concerns the whole job, or the model or the data of this host are not those of the job.
-        """
-        with tempfile.TemporaryDirectory() as folder:
-            file = Path(folder) / "job.yaml"
-            file.write_text(job.description)
-            try:
-                return self._plan(str(file), job)
-            except UserError as error:  # the user knows nothing of this file
-                raise UserError(re.sub(rf"{re.escape(str(file))}(:\d+)?", "the job", str(error))) from None
-
-    def _plan(self, file: str, job: JobRecord) -> tuple[Plan, int]:
-        of_job = read(file, []).config
-        overrides, workers = self._own_settings(of_job)
-        if workers < 1:
-            raise UserError(f"got --workers {workers}, expected 1 or more")
-        own = read(file, overrides).config
-        _check_host_settings(own, of_job)
-        overrides += _same_samples_per_step(own, of_job, job)
-        plan = _plan_in_own_directory(read(file, overrides), job, workers)
-        if plan.parameters != job.parameters:
-            raise UserError(
-                f"got a model with {plan.parameters:,} parameters on this host and {job.parameters:,} in the job,"
-                " expected the same model and data on every host"
-            )
-        if plan.samples != job.samples or plan.steps != job.steps:
-            raise UserError(
-                f"got {plan.steps:,} steps of {plan.samples:,} samples on this host and {job.steps:,} of"
-                f" {job.samples:,} in the job, expected the same data on every host"
-            )
-        return plan, workers
-
-    def _own_settings(self, of_job: Run) -> tuple[list[str], int]:
-        """Return the overrides of this host and its number of workers. With `--listen` it has a whole configuration."""
-        if self.config is None:
-            return [*self.overrides], 1 if self.workers is None else self.workers
-        loaded = read(self.config, self.overrides, self.workers, self.resume)
-        differences = _differences(loaded.config, of_job)
-        differences.pop("run.workers", None)
-        differences["run.dir"] = str(run_folder(loaded, self.resume))
-        _refuse_settings_of_job(differences, of_job)
-        return [assignment(key, value) for key, value in differences.items()], loaded.config.run.workers
+def _as_overrides(own: Run, of_job: Run) -> list[str]:
+    differences = _differences(own, of_job)
+    differences.pop("run.workers", None)
+    _refuse_settings_of_job(differences, of_job)
+    return [assignment(key, value) for key, value in differences.items()]
 
 
 def _values(run: Run) -> dict[str, Any]:
@@ -123,10 +91,6 @@ def _differences(own: Run, of_job: Run) -> dict[str, Any]:
     """Return the values of this host for the keys in which it differs from the job."""
     here, there = _values(own), _values(of_job)
     return {key: here.get(key) for key in here | there if here.get(key) != there.get(key)}
-
-
-def _check_host_settings(own: Run, of_job: Run) -> None:
-    _refuse_settings_of_job(_differences(own, of_job), of_job)
 
 
 def _refuse_settings_of_job(differences: dict[str, Any], of_job: Run) -> None:
@@ -161,7 +125,7 @@ def _same_samples_per_step(own: Run, of_job: Run, job: JobRecord) -> list[str]:
 def _plan_in_own_directory(loaded: Loaded[Run], job: JobRecord, workers: int) -> Plan:
     """Check the job on this host. Its run directory must be new, or that of an earlier part in the same run."""
     directory = RunDirectory(run_folder(loaded, NOT_RESUMED))
-    returns = has_taken_part(directory, job)
+    returns = job.has_used(directory)
     if not returns and directory.path.is_dir() and any(directory.path.iterdir()):
         raise UserError(
             f"run.dir: got {directory.path}, which is not empty and not of this job; expected a new directory"

@@ -1,20 +1,37 @@
-"""Plans to add workers to a running YAML job (`gosgd train --join`)."""
+"""A job on one host: a new one, or further workers for a running one (`--join RUN_DIR`)."""
 
 from __future__ import annotations
 
-import dataclasses
-import json
 import os
 from pathlib import Path
 
 from gosgd.configs.errors import UserError
-from gosgd.launch.job.job_membership import JobMembership as JobMembership
-from gosgd.launch.job.plan import Plan, make_plan
-from gosgd.launch.load_config import read
+from gosgd.launch.job.job_membership import JobMembership
+from gosgd.launch.job.program import Program, ProgramPlan
 from gosgd.trainers.run_directory import RunDirectory, Running
 
 
-def find_running_job(folder: str) -> Running:
+def plan_on_this_host(program: Program, running_in: str | None) -> tuple[ProgramPlan, JobMembership]:
+    """Plan a new job, or further workers for the job that is running in a run directory.
+
+    Further workers start in the folder in which the job was started, so that relative paths stay valid.
+
+    Raises:
+        UserError: the job cannot start, or there is none that workers can join.
+    """
+    if running_in is None:
+        plan = program.plan_new()
+        return plan, JobMembership(plan)
+    running = _find_running_job(running_in)
+    directory = RunDirectory(Path(running_in).absolute())
+    if running.folder.is_dir():
+        os.chdir(running.folder)
+    workers = program.workers or 1
+    plan = program.plan_to_add(directory, running.job, workers)
+    return plan, JobMembership(plan, running.job, workers)
+
+
+def _find_running_job(folder: str) -> Running:
     """Return the running job with this run directory.
 
     Raises:
@@ -40,25 +57,3 @@ def find_running_job(folder: str) -> Running:
             " with a run directory of its own"
         )
     return running
-
-
-def plan_to_join(folder: str, workers: int) -> tuple[Plan, JobMembership]:
-    """Plan to add workers to the running job of a run directory.
-
-    Relative paths in its configuration start at the folder in which the job was started.
-
-    Raises:
-        UserError: there is no such job, its method does not let workers join, or shared memory is too small.
-    """
-    if workers < 1:
-        raise UserError(f"got --workers {workers}, expected 1 or more")
-    running = find_running_job(folder)
-    path = Path(folder).absolute()
-    if running.folder.is_dir():
-        os.chdir(running.folder)
-    loaded = read(str(RunDirectory(path).resolved), [f"run.dir={json.dumps(str(path), ensure_ascii=False)}"])
-    there = len(running.job.ranks_in_use()) + workers
-    plan = make_plan(loaded, str(path), workers=workers, here=there, job=running.job)
-    plan.supervision.check_joining()
-    plan = dataclasses.replace(plan, resume=False)
-    return plan, JobMembership(plan, running.job, workers)

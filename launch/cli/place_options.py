@@ -7,6 +7,7 @@ from pathlib import Path
 
 from gosgd.configs.errors import UserError
 from gosgd.launch.job.hosts.address import Address, is_address
+from gosgd.launch.job.places import Place
 
 
 def add_join_and_listen(parser: ArgumentParser, join_note: str) -> None:
@@ -23,16 +24,20 @@ def add_join_and_listen(parser: ArgumentParser, join_note: str) -> None:
     )
 
 
-def given_address(given: Namespace) -> Address | None:
-    """Return the address of `--listen` or `--join`; None without one, as for `--join RUN_DIR`.
+def given_place(given: Namespace) -> Place:
+    """Return the place that `--listen` and `--join` name.
 
     Raises:
-        UserError: both options are given, or the address is invalid.
+        UserError: both options are given, the address is invalid, or no worker is to join.
     """
     if given.listen is not None and given.join is not None:
         raise UserError("got --listen with --join, expected one of them: a job has one address")
     if given.listen is not None:
-        return Address.parse(given.listen, "--listen")
-    if given.join is not None and is_address(given.join) and not Path(given.join).is_dir():
-        return Address.parse(given.join, "--join")
-    return None
+        return Place(address=Address.parse(given.listen, "--listen"), listens=True)
+    if given.join is None:
+        return Place()
+    if given.workers is not None and given.workers < 1:
+        raise UserError(f"got --workers {given.workers}, expected 1 or more")
+    if is_address(given.join) and not Path(given.join).is_dir():
+        return Place(address=Address.parse(given.join, "--join"))
+    return Place(running_in=given.join)
