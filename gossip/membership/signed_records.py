@@ -14,7 +14,7 @@ import os
 import secrets
 import stat
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -63,19 +63,77 @@ def _digest(key: bytes, name: str, payload: bytes) -> bytes:
 
 
 class Records:
-    """Signed records of one job.
+    """The signed records of one job in a store. One that has not been sealed with the key counts as missing.
 
     Args:
         store: not trusted, because any client may write to it.
-        key: of this job, see `job_key`.
+        key: see `job_key`.
+        prefix: of the names of the job's records.
     """
 
-    def __init__(self, store: Store, key: bytes) -> None:
-        self._store, self._key = store, key
+    def __init__(self, store: Store, key: bytes, prefix: str = "") -> None:
+        self._store = store
+        self._key = key
+        self._prefix = prefix
+
+    def _seal(self, path: str, value: Any) -> str:
+        """Return the record for a value that JSON can hold. It is valid only under this path."""
+        return sign(self._key, path, value).decode()
+
+    def _unseal(self, path: str, record: bytes) -> Any:
+        """Return the value of a record, or raise a `ValueError` if it has another key or path, or has been changed."""
+        return verify(self._key, path, record)
+
+    def _open(self, path: str, record: bytes) -> Any:
+        try:
+            return self._unseal(path, record)
+        except ValueError:
+            return None
+
+    def exists(self, name: str) -> bool:
+        """Return whether there is a record, sealed with whichever key."""
+        return bool(self._raw(self._path(name)))
+
+    def read(self, name: str) -> Any:
+        """Return the value of a record, or None if it is missing or invalid. This does not wait."""
+        path = self._path(name)
+        return self._open(path, self._raw(path))
 
     def put(self, name: str, value: Any) -> None:
-        """Write a record; `value` must be representable in JSON."""
-        self._store.set(name, sign(self._key, name, value).decode())
+        """Write a record."""
+        path = self._path(name)
+        self._store.set(path, self._seal(path, value))
+
+    def delete(self, name: str) -> None:
+        """Remove a record."""
+        self._store.delete_key(self._path(name))
+
+    def update(self, name: str, change: Callable[[Any], Any]) -> Any:
+        """Replace a value atomically by the result of `change`, and return that.
+
+        Args:
+            change: gets the present value or None. It is called again if another host has written in between.
+        """
+        path = self._path(name)
+        while True:
+            record = self._raw(path)
+            before = self._open(path, record)
+            after = change(before)
+            if after == before:
+                return after
+            sealed = self._seal(path, after)
+            if before is None and record:  # an invalid record need not be text, which `compare_set` expects
+                self._store.set(path, sealed)
+                return after
+            if self._store.compare_set(path, record.decode(), sealed) == sealed.encode():
+                return after
+
+    def _path(self, name: str) -> str:
+        return f"{self._prefix}/{name}" if self._prefix else name
+
+    def _raw(self, path: str) -> bytes:
+        # `get` would wait for a missing key. This returns the present value, and creates an empty one if it is missing.
+        return self._store.compare_set(path, "", "")
 
     def get(self, name: str, timeout_s: float) -> Any:
         """Wait for a record; one with a wrong signature is logged once and ignored.
@@ -83,6 +141,7 @@ class Records:
         Raises:
             TimeoutError: no worker of this job has written it.
         """
+        name = self._path(name)
         began = time.monotonic()
         deadline = began + timeout_s
         invalid: bytes | None = None
@@ -91,7 +150,7 @@ class Records:
             try:
                 self._store.wait([name], timedelta(seconds=left))
                 record = self._store.get(name)
-                return verify(self._key, name, record)
+                return self._unseal(name, record)
             except DistNetworkError:
                 reason = "the connection to the store is lost"
                 break

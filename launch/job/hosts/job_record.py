@@ -9,11 +9,11 @@ import time
 from torch._C._distributed_c10d import Store
 
 from gosgd.configs.errors import UserError
-from gosgd.gossip.membership.signed_records import SECRET, job_key, secret_file
+from gosgd.gossip.membership.signed_records import SECRET, Records, job_key, secret_file
+from gosgd.launch.job.hosts.encrypted_records import EncryptedRecords, check_encryption
 from gosgd.launch.job.hosts.host_status import HostStatus
 from gosgd.launch.job.hosts.relay import CHALLENGES, ROSTER, status_record
 from gosgd.launch.job.hosts.roster import Roster
-from gosgd.launch.job.hosts.sealed_records import Encryption, SealedRecords
 from gosgd.launch.job.hosts.tcp_store import StoreClient, StoreLostError
 from gosgd.launch.job.job_description import JobRecord, check_versions
 
@@ -50,7 +50,8 @@ class JobAddress:
 
     def __init__(self, client: StoreClient, secret: str | None = None) -> None:
         self.client = client
-        self._seal = Encryption(key_for("records at the address of a job", secret))
+        self._key = key_for("records at the address of a job", secret)
+        check_encryption()
 
     def announce(self, job: JobRecord) -> None:
         """Make a new job the one at this address.
@@ -60,14 +61,14 @@ class JobAddress:
         """
         self.client.use(lambda store: self._records(store).put(_JOB, job.model_dump(mode="json")))
 
-    def records_of(self, job: JobRecord, store: Store) -> SealedRecords:
+    def records_of(self, job: JobRecord, store: Store) -> Records:
         """Return the records of a job that this host is a part of, and announce the job again if the store is new.
 
         Raises:
             StoreLostError: the store has begun to serve another job.
         """
         records = self._records(store)
-        stored = records.get(_JOB)
+        stored = records.read(_JOB)
         if stored is None:
             records.put(_JOB, job.model_dump(mode="json"))
         elif stored["id"] != job.id:
@@ -110,29 +111,29 @@ class JobAddress:
         def read(store: Store) -> tuple[JobRecord, Roster, dict[str, HostStatus]]:
             job = self._read_job(store)
             records = self._records(store, job)
-            if job is None or (stored := records.get(ROSTER)) is None:
+            if job is None or (stored := records.read(ROSTER)) is None:
                 raise self._not_begun()
             roster = Roster.model_validate(stored)
-            statuses = {host: records.get(status_record(host)) for host in roster.hosts}
+            statuses = {host: records.read(status_record(host)) for host in roster.hosts}
             return job, roster, {host: HostStatus.model_validate(one) for host, one in statuses.items() if one}
 
         return self.client.use(read)
 
-    def _records(self, store: Store, job: JobRecord | None = None) -> SealedRecords:
-        return SealedRecords(store, self._seal, _PREFIX if job is None else f"{_PREFIX}/{job.id}")
+    def _records(self, store: Store, job: JobRecord | None = None) -> Records:
+        return EncryptedRecords(store, self._key, _PREFIX if job is None else f"{_PREFIX}/{job.id}")
 
     def _read_job(self, store: Store) -> JobRecord | None:
         records = self._records(store)
         if not records.exists(_JOB):
             return None
-        stored = records.get(_JOB)
+        stored = records.read(_JOB)
         if stored is None:
             source = SECRET if SECRET in os.environ else f"{secret_file()} (or set {SECRET})"
             raise UserError(f"got {self.client.address}, whose job has another secret; expected its secret in {source}")
         check_versions(stored["versions"], "in the job")  # first, because other versions may have other records
         return JobRecord.model_validate(stored)
 
-    def _is_answered(self, records: SealedRecords, challenge: str) -> bool:
+    def _is_answered(self, records: Records, challenge: str) -> bool:
         """Return whether a host has repeated a random number. Old records that somebody has copied cannot."""
 
         def add(challenges: list[str] | None) -> list[str]:
@@ -141,7 +142,7 @@ class JobAddress:
             return [*(challenges or []), challenge][-_CHALLENGES_KEPT:]
 
         records.update(CHALLENGES, add)
-        stored = records.get(ROSTER)
+        stored = records.read(ROSTER)
         if stored is None:
             return False
         roster = Roster.model_validate(stored)
@@ -149,7 +150,7 @@ class JobAddress:
             raise self._ended("has ended")
         if not roster.hosts:
             raise self._ended("has been stopped on all hosts")
-        statuses = [status for host in roster.hosts if (status := records.get(status_record(host)))]
+        statuses = [status for host in roster.hosts if (status := records.read(status_record(host)))]
         answering = [status for status in statuses if challenge in status["answers"]]
         if any(status["ending"] for status in answering):
             raise UserError(f"got {self.client.address}, whose job has made all its steps and is ending")

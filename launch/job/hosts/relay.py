@@ -21,11 +21,11 @@ from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.membership.job_history import JobHistory
 from gosgd.gossip.membership.job_view import JobView
 from gosgd.gossip.membership.members import JobMembers
+from gosgd.gossip.membership.signed_records import Records
 from gosgd.gossip.transports.relayed_store import RelayedStore
 from gosgd.launch.job.exit_message import describe_ranks
 from gosgd.launch.job.hosts.host_status import HostStatus, WorkerWatch
 from gosgd.launch.job.hosts.roster import Roster
-from gosgd.launch.job.hosts.sealed_records import SealedRecords
 from gosgd.launch.job.hosts.tcp_store import StoreClient, StoreLostError
 
 ROSTER = "roster"
@@ -68,7 +68,6 @@ class Relay:
     """Connects one host with the store of its job.
 
     Args:
-        client: of the store.
         records_in: returns the records of the job in a store.
         length: returns `HostStatus.length`.
 
@@ -80,7 +79,7 @@ class Relay:
     """
 
     def __init__(
-        self, client: StoreClient, records_in: Callable[[Store], SealedRecords], length: Callable[[], int] = lambda: 0
+        self, client: StoreClient, records_in: Callable[[Store], Records], length: Callable[[], int] = lambda: 0
     ) -> None:
         self._client = client
         self._length = length
@@ -158,7 +157,7 @@ class Relay:
             self._use(self._say_farewell)
         self._members.close()
 
-    def _use(self, operations: Callable[[SealedRecords], None]) -> None:
+    def _use(self, operations: Callable[[Records], None]) -> None:
         self._client.use(lambda store: operations(self._records_in(store)))
 
     def _round(self) -> None:
@@ -214,24 +213,24 @@ class Relay:
             workers=self._watch.statuses(),
         )
 
-    def _exchange(self, records: SealedRecords, status: HostStatus) -> None:
+    def _exchange(self, records: Records, status: HostStatus) -> None:
         """Write the records of this host, and read those of the others."""
         before = self.roster
         self.roster = self._change_roster(records, lambda roster: self._keep_place(roster, status))
         if self.roster.ranks_of(self.host) != self._ranks:
             self.replaced = True
             return
-        stored = records.get(status_record(self.host))
+        stored = records.read(status_record(self.host))
         if stored is None or stored["edition"] != status.edition:
             records.put(_relayed_record(self.host), {"edition": status.edition, "records": self._own_records})
-        status.answers = records.get(CHALLENGES) or []
+        status.answers = records.read(CHALLENGES) or []
         records.put(status_record(self.host), status.model_dump(mode="json"))
         for host in self._others.keys() - self.roster.hosts.keys():
             self._forget(records, host, quietly=status.ending)
         for host in self.roster.hosts.keys() - {self.host}:
             self._read(records, host, is_new=host not in before.hosts)
 
-    def _change_roster(self, records: SealedRecords, change: Callable[[Roster], None]) -> Roster:
+    def _change_roster(self, records: Records, change: Callable[[Roster], None]) -> Roster:
         def changed(stored: Any) -> Any:
             known = [self.roster] if stored is None else [Roster.model_validate(stored), self.roster]
             newest = max(known, key=lambda roster: roster.version)
@@ -255,25 +254,25 @@ class Relay:
             if time.monotonic() - other.heard_at > LEASE_S:
                 roster.remove(host)
 
-    def _read(self, records: SealedRecords, host: str, is_new: bool) -> None:
+    def _read(self, records: Records, host: str, is_new: bool) -> None:
         if host not in self._others:
             description = f"{self.roster.hosts[host]} ({describe_ranks(self.roster.ranks_of(host))})"
             self._others[host] = _OtherHost(description, time.monotonic())
             if is_new:
                 self.news.append(f"host {description} has joined")
         other = self._others[host]
-        stored = records.get(status_record(host))
+        stored = records.read(status_record(host))
         if stored is None:
             return
         status = HostStatus.model_validate(stored)
         if other.status is None or status.beat > other.status.beat:
             other.status = status
             other.heard_at = time.monotonic()
-        if status.edition > other.edition and (relayed := records.get(_relayed_record(host))):
+        if status.edition > other.edition and (relayed := records.read(_relayed_record(host))):
             other.edition = relayed["edition"]
             other.records = relayed["records"]
 
-    def _forget(self, records: SealedRecords, host: str, quietly: bool) -> None:
+    def _forget(self, records: Records, host: str, quietly: bool) -> None:
         other = self._others.pop(host)
         silent_s = time.monotonic() - other.heard_at
         if silent_s > LEASE_S:
@@ -282,7 +281,7 @@ class Relay:
             self.news.append(f"host {other.description} has left")
         _delete_records(records, host)
 
-    def _say_farewell(self, records: SealedRecords) -> None:
+    def _say_farewell(self, records: Records) -> None:
         generations = {member.rank: member.generation + 1 for member in self._view.members()}
 
         def remove(roster: Roster) -> None:
@@ -294,6 +293,6 @@ class Relay:
         _delete_records(records, self.host)
 
 
-def _delete_records(records: SealedRecords, host: str) -> None:
+def _delete_records(records: Records, host: str) -> None:
     records.delete(status_record(host))
     records.delete(_relayed_record(host))

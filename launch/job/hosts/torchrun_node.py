@@ -14,17 +14,18 @@ import os
 import signal
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from types import FrameType
 
 from gosgd.configs.atomic_files import write_atomically
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.membership.signed_records import Records
 from gosgd.launch.errors import FAILED, RunFailedError, report
 from gosgd.launch.job.hosts.address import Address
 from gosgd.launch.job.hosts.host_membership import HostMembership
 from gosgd.launch.job.hosts.relay import Relay
-from gosgd.launch.job.hosts.sealed_records import SealedRecords, Signature
 from gosgd.launch.job.hosts.tcp_store import StoreClient, StoreLostError
 from gosgd.launch.job.job_membership import JobMembership, Placement
 from gosgd.launch.job.job_spec import JobSpec
@@ -68,9 +69,8 @@ class TorchrunMembership(HostMembership):
     def __init__(self, plan: JobSpec, job: Job) -> None:
         relay = None
         if job.hosts is not None:
-            seal, prefix = Signature(job.hosts.key), f"{job.hosts.prefix}/supervisors"
             client = StoreClient(Address(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])))
-            relay = Relay(client, lambda store: SealedRecords(store, seal, prefix))
+            relay = Relay(client, partial(Records, key=job.hosts.key, prefix=f"{job.hosts.prefix}/supervisors"))
         super().__init__(plan, relay)
         self._of_torchrun = job
         self._running = job.directory  # another torchrun on this machine may share it

@@ -1,0 +1,49 @@
+"""Records at the address of a job, which contain its configuration and are therefore encrypted."""
+
+from __future__ import annotations
+
+import base64
+import importlib.util
+import json
+import os
+from typing import Any
+
+from torch._C._distributed_c10d import Store
+
+from gosgd.configs.errors import UserError
+from gosgd.gossip.membership.signed_records import Records
+
+_NONCE_BYTES = 12
+
+
+def check_encryption() -> None:
+    """Raise a `UserError` if the package that `EncryptedRecords` needs is not installed."""
+    if importlib.util.find_spec("cryptography") is None:
+        raise UserError(
+            "got a host without the package cryptography, expected it for --listen and --join HOST:PORT;"
+            " pip install '.[cluster]' in a clone of gosgd"
+        )
+
+
+class EncryptedRecords(Records):
+    """Records that are encrypted and authenticated with AES-256-GCM. Each begins with a random nonce."""
+
+    def __init__(self, store: Store, key: bytes, prefix: str) -> None:
+        from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+        super().__init__(store, key, prefix)
+        self._cipher = AESGCM(key)
+
+    def _seal(self, path: str, value: Any) -> str:
+        nonce = os.urandom(_NONCE_BYTES)
+        encrypted = self._cipher.encrypt(nonce, json.dumps(value).encode(), path.encode())
+        return base64.b64encode(nonce + encrypted).decode()
+
+    def _unseal(self, path: str, record: bytes) -> Any:
+        from cryptography.exceptions import InvalidTag
+
+        raw = base64.b64decode(record)
+        try:
+            return json.loads(self._cipher.decrypt(raw[:_NONCE_BYTES], raw[_NONCE_BYTES:], path.encode()))
+        except InvalidTag:
+            raise ValueError("the record has another key or path, or has been changed") from None
