@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-import math
-import time
 from collections.abc import Iterator
 from typing import Any
 
 from torch import Tensor
 
-from gosgd.configs.atomic_files import to_json, write_atomically
-from gosgd.configs.format_versions import SUMMARY
 from gosgd.gossip.consensus import Consensus
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.queue.mass import TOTAL
@@ -26,7 +22,8 @@ from gosgd.trainers.final_model import save_model
 from gosgd.trainers.model_folder import save_descriptions
 from gosgd.trainers.models.pretrained import PretrainedConfig
 from gosgd.trainers.precision import Precision
-from gosgd.trainers.run_directory import RunDirectory, RunSummary
+from gosgd.trainers.run_directory import RunDirectory
+from gosgd.trainers.run_summary import summarize, write_summary
 from gosgd.trainers.train_step import LocalTrainer
 
 _LEDGER_S = 0.1
@@ -37,11 +34,6 @@ class ConsensusEvaluation:
     """Evaluates the consensus of all workers on the test data, with this worker's model and the consensus weights.
 
     Args:
-        run: configuration.
-        directory: run directory.
-        exchange: of this worker.
-        local: of this worker.
-        data: of the run.
         stopping: is asked before every batch whether the worker has to stop.
         writers: processes of this worker, which evaluate together.
     """
@@ -177,7 +169,8 @@ class ConsensusEvaluation:
             OSError: the files cannot be written, for example on a full disk.
         """
         exchange = self._exchange
-        seconds = time.time() - began
+        samples = self._local.batches.batch_size * self._run.train.grad_accum_steps
+        summary = summarize(self._run.name, self._run.exchange.method, exchange, self._directory, samples, began)
         failure = None
         try:
             with_base = not isinstance(self._run.model, PretrainedConfig)
@@ -193,28 +186,14 @@ class ConsensusEvaluation:
         score = None if interrupted else self._score()
         if score and consensus:
             self._write(exchange.job_step, score, consensus, ledger)
-        samples = exchange.total_steps() * self._local.batches.batch_size * self._run.train.grad_accum_steps
-        summary: RunSummary = {
-            "format_version": SUMMARY.version,
-            "name": self._run.name,
-            "method": self._run.exchange.method,
-            "workers": exchange.job.workers,
-            "steps": exchange.job_step,
-            "epochs": exchange.job_step / self._local.epoch_steps if self._local.epoch_steps else None,
-            "steps_total": exchange.total_steps(earlier=True),
-            "samples_per_second": samples / max(seconds, 1e-9),
-            "seconds": seconds,
-            "mass_total": ledger.get("total"),
-            "mass_lost": ledger.get("lost"),
-            "consensus_error": consensus.error if consensus else None,
-            "interrupted": score is None,
-            "job": self._directory.job_number(),
-            "diverged": score is not None and not math.isfinite(score["loss"]),
-        }
-        figures = score or dict.fromkeys(("loss", *self._local.reported))
-        text = to_json({**summary, **figures}, indent=2) + "\n"
+        if self._local.epoch_steps:
+            summary["epochs"] = summary["steps"] / self._local.epoch_steps
+        summary["mass_total"] = ledger.get("total")
+        summary["mass_lost"] = ledger.get("lost")
+        summary["consensus_error"] = consensus.error if consensus else None
+        summary["interrupted"] = score is None
         if self._shard.index == 0:
-            write_atomically(self._directory.summary, lambda path: path.write_text(text))
+            write_summary(self._directory, summary, score or dict.fromkeys(("loss", *self._local.reported)))
 
     def close(self, timeout_s: float) -> None:
         """Close the metrics; see `Metrics.close`."""

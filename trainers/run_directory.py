@@ -31,9 +31,9 @@ import sys
 import tempfile
 import time
 import uuid
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, NamedTuple, TypedDict
+from typing import Any, NamedTuple
 
 import torch
 
@@ -57,31 +57,6 @@ _NO_SPACE = (errno.ENOSPC, errno.EDQUOT, errno.ENOENT, errno.EEXIST)
 """Errors of a full disk, or of a path at which no directory can be created."""
 _SAVE_TIMEOUT_S = 8.0
 """Time for the workers of a killed launcher to save and leave."""
-
-
-class RunSummary(TypedDict):
-    """Entries of final/summary.json for every task; the others are the figures of the task, such as `loss`."""
-
-    format_version: int
-    name: str
-    method: str
-    workers: int
-    steps: int
-    epochs: float | None
-    steps_total: int
-    samples_per_second: float
-    seconds: float
-    mass_total: float | None
-    mass_lost: float | None
-    consensus_error: float | None
-    interrupted: bool
-    job: int
-    diverged: bool
-
-
-def task_figures(summary: Mapping[str, Any]) -> dict[str, Any]:
-    """The figures of the task in a summary, such as loss and accuracy."""
-    return {name: value for name, value in summary.items() if name not in RunSummary.__annotations__}
 
 
 class Running(NamedTuple):

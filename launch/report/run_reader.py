@@ -14,7 +14,8 @@ import yaml
 
 from gosgd.configs.errors import UserError
 from gosgd.configs.loader import flatten
-from gosgd.trainers.run_directory import RunDirectory, task_figures, timed_objects
+from gosgd.trainers.run_directory import RunDirectory, timed_objects
+from gosgd.trainers.run_summary import task_figures
 
 Line = dict[str, Any]
 _FAULTS = ("failure", "restart", "restart_all", "leave")

@@ -3,28 +3,20 @@
 from __future__ import annotations
 
 import functools
-import math
 import time
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from gosgd.configs.atomic_files import to_json, write_atomically
-from gosgd.configs.format_versions import SUMMARY
 from gosgd.gossip.methods import Exchange
 from gosgd.trainers import loggers
-from gosgd.trainers.run_directory import RunDirectory, RunSummary
+from gosgd.trainers.run_directory import RunDirectory
+from gosgd.trainers.run_summary import RunSummary, summarize, write_summary
 from gosgd.trainers.scripts.config import ScriptRun
 
 
 class ScriptRecords:
-    """Writes the same files as a worker of `gosgd train`, as far as a script tells the figures.
-
-    Args:
-        run: configuration.
-        directory: run directory.
-        exchange: of this worker.
-    """
+    """Writes the same files as a worker of `gosgd train`, as far as a script tells the figures."""
 
     def __init__(self, run: ScriptRun, directory: RunDirectory, exchange: Exchange) -> None:
         self._run = run
@@ -80,25 +72,11 @@ class ScriptRecords:
     def prepare_summary(self, interrupted: bool) -> None:
         """Collect the figures of the job, while its shared memory exists."""
         exchange = self._exchange
-        seconds = time.time() - exchange.job.started_at()
-        consensus = exchange.consensus()
-        self._summary = {
-            "format_version": SUMMARY.version,
-            "name": self._run.name,
-            "method": "gosgd",
-            "workers": exchange.job.workers,
-            "steps": exchange.job_step,
-            "epochs": None,
-            "steps_total": exchange.total_steps(earlier=True),
-            "samples_per_second": exchange.total_steps() * self._samples_per_step / max(seconds, 1e-9),
-            "seconds": seconds,
-            "mass_total": None,
-            "mass_lost": None,
-            "consensus_error": None if consensus is None else consensus.error,
-            "interrupted": interrupted,
-            "job": self._directory.job_number(),
-            "diverged": not math.isfinite(self._final_figures.get("loss", 0.0)),
-        }
+        began = exchange.job.started_at()
+        self._summary = summarize(self._run.name, "gosgd", exchange, self._directory, self._samples_per_step, began)
+        self._summary["interrupted"] = interrupted
+        if (consensus := exchange.consensus()) is not None:
+            self._summary["consensus_error"] = consensus.error
 
     def close(self, succeeded: bool) -> None:
         """Close the metrics. Write the summary, which tells the launcher that the job is done, if this worker has it.
@@ -109,5 +87,4 @@ class ScriptRecords:
         self._metrics.close(self._run.run.grace_s / 4)
         self._evaluations.close(self._run.run.grace_s / 4)
         if succeeded and self._summary is not None:
-            text = to_json({**self._final_figures, **self._summary}, indent=2) + "\n"
-            write_atomically(self._directory.summary, lambda draft: draft.write_text(text))
+            write_summary(self._directory, self._summary, self._final_figures)

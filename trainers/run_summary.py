@@ -1,0 +1,73 @@
+"""The file final/summary.json, which tells the launcher that a job is done and the user how it went."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Mapping
+from typing import Any, TypedDict
+
+from gosgd.configs.atomic_files import to_json, write_atomically
+from gosgd.configs.format_versions import SUMMARY
+from gosgd.gossip.methods import Exchange
+from gosgd.trainers.run_directory import RunDirectory
+
+
+class RunSummary(TypedDict):
+    """Entries of final/summary.json for every task; the others are the figures of the task, such as `loss`."""
+
+    format_version: int
+    name: str
+    method: str
+    workers: int
+    steps: int
+    epochs: float | None
+    steps_total: int
+    samples_per_second: float
+    seconds: float
+    mass_total: float | None
+    mass_lost: float | None
+    consensus_error: float | None
+    interrupted: bool
+    job: int
+    diverged: bool
+
+
+def task_figures(summary: Mapping[str, Any]) -> dict[str, Any]:
+    """The figures of the task in a summary, such as loss and accuracy."""
+    return {name: value for name, value in summary.items() if name not in RunSummary.__annotations__}
+
+
+def summarize(
+    name: str, method: str, exchange: Exchange, directory: RunDirectory, samples_per_step: int, began: float
+) -> RunSummary:
+    """Collect what every job knows, while its shared memory exists. The caller adds what else it knows.
+
+    Args:
+        began: start time of the job, in seconds since 1970.
+    """
+    seconds = time.time() - began
+    return {
+        "format_version": SUMMARY.version,
+        "name": name,
+        "method": method,
+        "workers": exchange.job.workers,
+        "steps": exchange.job_step,
+        "epochs": None,
+        "steps_total": exchange.total_steps(earlier=True),
+        "samples_per_second": exchange.total_steps() * samples_per_step / max(seconds, 1e-9),
+        "seconds": seconds,
+        "mass_total": None,
+        "mass_lost": None,
+        "consensus_error": None,
+        "interrupted": False,
+        "job": directory.job_number(),
+        "diverged": False,
+    }
+
+
+def write_summary(directory: RunDirectory, summary: RunSummary, figures: Mapping[str, float | None]) -> None:
+    """Write the summary with the figures of the task, which are None if the model has not been evaluated."""
+    diverged = not math.isfinite(figures.get("loss") or 0.0)
+    text = to_json({**summary, "diverged": diverged, **task_figures(figures)}, indent=2) + "\n"
+    write_atomically(directory.summary, lambda draft: draft.write_text(text))
