@@ -90,9 +90,11 @@ class Coordination:
     Attributes:
         resume_together: number of workers that must resume from the same step, or 0 if each chooses its own.
         own_checkpoints_only: whether the checkpoints of other workers are of no use to this one.
+        has_ledger: whether the workers have mass, for which the metrics account.
     """
 
     own_checkpoints_only = True
+    has_ledger = False
 
     def __init__(self, exchange: Participant) -> None:
         self._exchange = exchange
@@ -210,6 +212,8 @@ class RejoiningCoordination(Coordination):
 
 class GossipCoordination(RejoiningCoordination):
     """Coordination of gossip workers. No process but the workers has weights, so they keep a copy for restarts."""
+
+    has_ledger = True
 
     def reads_checkpoint(self, resume: bool, restarted: bool) -> bool:
         """Return whether the job resumes and, for a restarted worker, whether no peer has weights to send yet."""

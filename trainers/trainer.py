@@ -62,8 +62,6 @@ class Worker:
     """One worker of a run.
 
     Args:
-        run: configuration.
-        directory: run directory.
         job: rank, world size and device of this worker.
         resume: whether to resume from the newest checkpoint.
 

@@ -16,7 +16,6 @@ from gosgd.gossip.flat_parameters import FlatParameters
 from gosgd.gossip.learning_rate_scaling import LearningRateScaling
 from gosgd.gossip.membership.member import Member
 from gosgd.gossip.methods import METHODS
-from gosgd.gossip.methods.fully_sync import FullySync
 from gosgd.trainers import data as datasets
 from gosgd.trainers import regularizer_setup, tasks
 from gosgd.trainers.completed_run import load_config
@@ -51,7 +50,7 @@ def replay(directory: RunDirectory) -> Replay:
 def _rerun(run: Run, traces: list[Trace], where: Path) -> Replay:
     if any(trace.events and trace.events[0]["step"] > 0 for trace in traces):
         raise UserError(f"{where}: got a run resumed from a checkpoint, expected one that started at step 0")
-    averages_gradients = issubclass(METHODS.get(run.exchange.method), FullySync)
+    averages_gradients = METHODS.get(run.exchange.method).Options.averages_gradients
     clipped = run.train.clip is not None or run.train.clip_layers is not None
     if averages_gradients and (getattr(run.optimizer, "name", None) != "sgd" or clipped):
         raise UserError(

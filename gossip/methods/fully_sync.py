@@ -7,7 +7,7 @@ Floating-point buffers, such as batch-norm statistics, are also averaged at ever
 from __future__ import annotations
 
 import inspect
-from typing import Any, Literal
+from typing import Any, ClassVar, Literal
 
 import torch.distributed as dist
 from torch import nn
@@ -51,6 +51,7 @@ class FullySyncConfig(MethodConfig):
 
     method: Literal["fully_sync"] = "fully_sync"
     find_unused_parameters: bool = False
+    averages_gradients: ClassVar[bool] = True
 
     def exchanges(self, workers: int) -> Schedule:
         """All workers and w~ take the mean of the workers after every step."""

@@ -27,6 +27,8 @@ class MethodConfig(Config):
     """Options of the variants that `gosgd consensus` and `gosgd explain` compare, by the suffix of their names."""
     live_difference: ClassVar[str] = ""
     """How live workers differ from simulated ones, for the output of `gosgd consensus --real`."""
+    averages_gradients: ClassVar[bool] = False
+    """Whether the workers average their gradients before the optimizer's step, which a replay cannot repeat."""
 
     def exchanges(self, workers: int) -> Schedule:
         """Return the schedule of moves for M workers. Matrices, costs and simulations are derived from it.
