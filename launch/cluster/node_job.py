@@ -7,12 +7,20 @@ With c10d all workers restart together, as collective methods require, and get n
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from pathlib import Path
+from typing import ClassVar
 
+from gosgd.configs import dump
 from gosgd.configs.atomic_files import private_folder
 from gosgd.configs.errors import UserError
 from gosgd.gossip.supervision import Supervision
+from gosgd.launch.cluster.control_characters import refuse_control_characters
+from gosgd.launch.errors import say
 from gosgd.launch.job.job_spec import Limits
+from gosgd.launch.job.program import with_directory
+from gosgd.trainers.config import Run
 from gosgd.trainers.run_directory import RunDirectory
+from gosgd.trainers.scripts.config import ScriptRun
 
 JOIN_S = 600
 """Seconds for which torchrun waits for the other nodes."""
@@ -27,14 +35,22 @@ class NodeJob(ABC):
         gpus: whether each worker has a GPU.
     """
 
+    _INSTEAD: ClassVar[str] = "a new directory"
+    """What the user can give in place of a finished run."""
+
     nodes: int
     workers_per_node: int
     gpus: bool
 
     @property
     @abstractmethod
+    def run(self) -> Run | ScriptRun:
+        """The configuration with the total number of workers."""
+
+    @property
     def name(self) -> str:
         """The name of the run."""
+        return self.run.name
 
     @property
     @abstractmethod
@@ -57,25 +73,48 @@ class NodeJob(ABC):
         """How the processes of the exchange method are started and restarted."""
 
     @property
-    @abstractmethod
     def folder(self) -> str:
         """The run directory, as a node sees it whose files are not those of this machine."""
+        return self.run.run.dir or f"runs/{self.name}"
 
     @abstractmethod
     def setting(self, name: str) -> str:
         """Return the key or the option with which the user sets `dir` or one of the `limits`."""
 
     @abstractmethod
+    def _folder_here(self) -> Path:
+        """Return the path of the run directory on this machine."""
+
+    @abstractmethod
+    def _repeats(self, directory: RunDirectory) -> bool:
+        """Return whether this job has the length of the last one in a run directory."""
+
     def prepare_directory(self) -> RunDirectory:
         """Create the run directory, to which the launch files are written.
 
         Raises:
-            UserError: the directory cannot be used.
+            UserError: the path contains a control character, or the directory cannot be created or written to, belongs
+                to another user, or contains a finished run that this job would not make longer.
         """
+        setting = self.setting("dir")
+        directory = RunDirectory(self._folder_here())
+        refuse_control_characters(setting, directory.path)
+        directory.check(resume=True)
+        if directory.resolved.is_file():
+            if self._repeats(directory) and directory.summary_of_last_job().get("interrupted") is False:
+                raise UserError(f"{setting}: got {directory.path}, whose run is finished; expected {self._INSTEAD}")
+            say(f"the job continues the run in {directory.path}")
+        try:
+            private_folder(directory.path)
+            directory.check_owner()
+            private_folder(directory.logs)
+        except OSError as error:
+            raise UserError(f"{setting}: got {directory.path}, which cannot be created ({error.strerror})") from None
+        return directory
 
-    @abstractmethod
     def configuration(self, directory: str) -> str:
         """Return the configuration as YAML with all defaults, for a run directory as the workers see it."""
+        return dump(with_directory(self.run, directory))
 
     @abstractmethod
     def command(self, file: str, directory: str) -> list[str]:
@@ -141,17 +180,3 @@ def check_count(count: int, what: str) -> None:
     """
     if count < 1:
         raise UserError(f"got {count} {what}, expected 1 or more")
-
-
-def create_directory(directory: RunDirectory, setting: str) -> None:
-    """Create a run directory and its folder for logs. `setting` is the key or option that names it.
-
-    Raises:
-        UserError: it cannot be created, or belongs to another user.
-    """
-    try:
-        private_folder(directory.path)
-        directory.check_owner()
-        private_folder(directory.logs)
-    except OSError as error:
-        raise UserError(f"{setting}: got {directory.path}, which cannot be created ({error.strerror})") from None

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from pathlib import Path
 
-from gosgd.configs import dump
-from gosgd.configs.errors import UserError
 from gosgd.gossip.supervision import GossipSupervision, Supervision
 from gosgd.launch.cluster.control_characters import refuse_control_characters
-from gosgd.launch.cluster.node_job import NodeJob, check_count, create_directory
-from gosgd.launch.errors import say
+from gosgd.launch.cluster.node_job import NodeJob, check_count
 from gosgd.launch.job.job_spec import Limits, limits_of
 from gosgd.launch.script.plan import OPTIONS, stored_plan
 from gosgd.trainers.run_directory import RunDirectory
@@ -22,21 +20,17 @@ _CPUS_PER_GPU = 4
 
 @dataclass(frozen=True)
 class ScriptJob(NodeJob):
-    """A job of `gosgd run` for several nodes.
+    """A job of `gosgd run` for several nodes."""
 
-    Attributes:
-        run: the configuration with the total number of workers.
-    """
-
-    run: ScriptRun
+    script_run: ScriptRun
     nodes: int
     workers_per_node: int
     gpus: bool
 
     @property
-    def name(self) -> str:
-        """The name of the script."""
-        return self.run.name
+    def run(self) -> ScriptRun:
+        """The configuration. The nodes get it by `command`, so its file is only a record."""
+        return self.script_run
 
     @property
     def limits(self) -> Limits:
@@ -58,34 +52,15 @@ class ScriptJob(NodeJob):
         """Scripts always gossip."""
         return GossipSupervision("gosgd")
 
-    @property
-    def folder(self) -> str:
-        """`--run-dir`, or runs/NAME."""
-        return self.run.run.dir
-
     def setting(self, name: str) -> str:
         """Return the option of the command line."""
         return OPTIONS[name]
 
-    def prepare_directory(self) -> RunDirectory:
-        """Create the run directory.
+    def _folder_here(self) -> Path:
+        return Path(self.folder)
 
-        Raises:
-            UserError: it cannot be used, or has a run of a YAML file, or a finished run of the same command line.
-        """
-        directory = RunDirectory(self.folder)
-        directory.check(resume=True)
-        if directory.resolved.is_file():
-            same_command = stored_plan(directory).run.script == self.run.script
-            if same_command and directory.summary_of_last_job().get("interrupted") is False:
-                raise UserError(f"--run-dir: got {directory.path}, whose run is finished; expected a new directory")
-            say(f"the job continues the run in {directory.path}")
-        create_directory(directory, "--run-dir")
-        return directory
-
-    def configuration(self, directory: str) -> str:
-        """Return the script and the options as YAML. This is only a record: the nodes get them by `command`."""
-        return dump(self.run.model_copy(update={"run": self.run.run.model_copy(update={"dir": directory})}))
+    def _repeats(self, directory: RunDirectory) -> bool:
+        return stored_plan(directory).run.script == self.run.script
 
     def command(self, file: str, directory: str) -> list[str]:
         """Return the arguments for `gosgd run`."""

@@ -4,15 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from pathlib import Path
 
-from gosgd.configs import Loaded, dump, load
+from gosgd.configs import Loaded, load
 from gosgd.configs.errors import UserError
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.supervision import Supervision
-from gosgd.launch.cluster.control_characters import refuse_control_characters
-from gosgd.launch.cluster.node_job import NodeJob, check_count, create_directory
-from gosgd.launch.errors import say
+from gosgd.launch.cluster.node_job import NodeJob, check_count
 from gosgd.launch.job.job_spec import Limits, limits_of
 from gosgd.launch.load_config import exchange_options, read, run_folder
 from gosgd.trainers.config import Run
@@ -33,6 +32,8 @@ class ClusterJob(NodeJob):
         workers_per_node: number of workers on each node.
         gpus: whether each worker has a GPU.
     """
+
+    _INSTEAD = "a new directory, or more train.steps"
 
     loaded: Loaded[Run]
     method: type[Exchange]
@@ -63,31 +64,20 @@ class ClusterJob(NodeJob):
         return self.method.supervision(self.run.exchange.method, self.exchange)
 
     @property
-    def name(self) -> str:
-        """The name of the run."""
-        return self.run.name
-
-    @property
     def limits(self) -> Limits:
         """The limits for the processes."""
         return limits_of(self.run.run, self.run.train.threads)
-
-    @property
-    def folder(self) -> str:
-        """`run.dir`, or runs/NAME."""
-        return self.run.run.dir or f"runs/{self.name}"
 
     def setting(self, name: str) -> str:
         """Return the key of the configuration."""
         return f"run.{name}"
 
-    def prepare_directory(self) -> RunDirectory:
-        """Create the run directory; see the function of this name."""
-        return prepare_directory(self)
+    def _folder_here(self) -> Path:
+        return run_folder(self.loaded, "auto")
 
-    def configuration(self, directory: str) -> str:
-        """Return the configuration as YAML with all defaults."""
-        return resolved_config(self, directory)
+    def _repeats(self, directory: RunDirectory) -> bool:
+        train, before = self.run.train, load(directory.resolved, [], Run).config.train
+        return (train.steps, train.epochs) == (before.steps, before.epochs)
 
     def command(self, file: str, directory: str) -> list[str]:
         """Return the arguments for `gosgd train`. The file names the run directory."""
@@ -131,35 +121,3 @@ def check_job(
     loaded = read(config, overrides, nodes * workers_per_node, resume)
     method, exchange = exchange_options(loaded)
     return ClusterJob(loaded, method, exchange, nodes, workers_per_node, gpus is not None)
-
-
-def prepare_directory(job: ClusterJob) -> RunDirectory:
-    """Create the run directory, to which the launch files are written.
-
-    Raises:
-        UserError: the path contains a control character, or the directory cannot be created or written to, belongs to
-            another user, or contains a finished run of the same length.
-    """
-    folder = run_folder(job.loaded, "auto")
-    refuse_control_characters("run.dir", folder)
-    directory = RunDirectory(folder)
-    directory.check(resume=True)
-    if directory.resolved.is_file():
-        train, before = job.run.train, load(directory.resolved, [], Run).config.train
-        same_length = (train.steps, train.epochs) == (before.steps, before.epochs)
-        if same_length and directory.summary_of_last_job().get("interrupted") is False:
-            raise UserError(
-                f"run.dir: got {directory.path}, whose run is finished; expected a new directory, or more train.steps"
-            )
-        say(f"the job continues the run in {directory.path}")
-    create_directory(directory, "run.dir")
-    return directory
-
-
-def resolved_config(job: ClusterJob, directory: str) -> str:
-    """The configuration as YAML with all defaults.
-
-    Args:
-        directory: run directory as seen by the workers.
-    """
-    return dump(job.run.model_copy(update={"run": job.run.run.model_copy(update={"dir": directory})}))

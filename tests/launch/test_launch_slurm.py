@@ -15,7 +15,7 @@ from launching import ROOT, environment, job_directories, processes, steps_made,
 from gosgd import configs
 from gosgd.launch.cli.main import main
 from gosgd.launch.cluster.slurm import seconds
-from gosgd.launch.cluster.torchrun import check_job, prepare_directory
+from gosgd.launch.cluster.torchrun import check_job
 from gosgd.launch.load_config import read
 from gosgd.trainers.config import Run
 from gosgd.trainers.run_directory import RunDirectory
@@ -303,7 +303,7 @@ def test_the_directory_of_another_user_is_refused(job, monkeypatch):
     with monkeypatch.context() as patch, pytest.raises(ValueError, match=f"theirs, which belongs to user {owner}"):
         patch.setattr(os, "getuid", lambda: owner + 1)
         patch.setattr(os, "fstat", lambda descriptor: SimpleNamespace(st_uid=owner + 1))
-        prepare_directory(checked)
+        checked.prepare_directory()
     assert not [*(job / "theirs").iterdir()]
 
 
