@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import Any
+
+from torch import nn
+
 
 class Listener:
     """Is told about the life cycle of one exchange. This one does nothing."""
@@ -13,12 +18,29 @@ class Listener:
     def plans(self, total_steps: int) -> None:
         """Take note of the steps that all workers together will make."""
 
-    def stepped(self) -> None:
-        """React to a local step that has been counted."""
-
     def ends(self, last: bool) -> None:
         """React to the orderly end of the exchange, before its memory is released.
 
         Args:
             last: whether this worker's model is the consensus.
         """
+
+
+Adopter = Callable[[Any, nn.Module], Listener | None]
+"""Gets a new exchange and its model. It returns a listener, or None if the exchange does not concern it."""
+
+_adopters: list[Adopter] = []
+
+
+def follow_exchanges(adopt: Adopter) -> None:
+    """Offer every exchange that this process builds from now on to `adopt`."""
+    _adopters.append(adopt)
+
+
+def listener_of(exchange: Any, model: nn.Module) -> Listener:
+    """Return the listener of a new exchange. It does nothing unless `follow_exchanges` has named another one."""
+    for adopt in _adopters:
+        listener = adopt(exchange, model)
+        if listener is not None:
+            return listener
+    return Listener()

@@ -29,7 +29,7 @@ from gosgd.gossip.flat_parameters import FlatParameters
 from gosgd.gossip.further_groups import FurtherGroups
 from gosgd.gossip.further_tensors import FurtherTensors
 from gosgd.gossip.job import Job
-from gosgd.gossip.listener import Listener
+from gosgd.gossip.listener import Listener, listener_of
 from gosgd.gossip.membership.job_view import JobView
 from gosgd.gossip.membership.member import Finish, JobPhase, Member, State
 from gosgd.gossip.membership.published_weights import Published, Publisher
@@ -114,8 +114,6 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
     """Whether the method exchanges models that FSDP2 shards over the ranks of a worker."""
     averages_published: ClassVar[bool] = True
     """Whether the consensus is the mean of published weights, rather than a central variable or any worker's model."""
-    make_listener: ClassVar[Callable[[Exchange, nn.Module], Listener]] = lambda exchange, model: Listener()
-    """Returns the `listener` of a new exchange and its model. `gosgd run` replaces it."""
     holds_consensus = False
     """Whether this worker's model is the consensus model. After `close` this is true on exactly one worker, or
     on one worker of every host if hosts can join the job (`--listen`)."""
@@ -173,6 +171,11 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         self._show: Callable[[str], None] = lambda line: print(line, file=sys.stderr)
         self._start_hook = self._start_at_first_forward_pass()
         self._hooks: list[RemovableHandle] = [self._start_hook]
+
+    @staticmethod
+    def make_listener(exchange: Exchange, model: nn.Module) -> Listener:
+        """Return the `listener` of a new exchange and its model."""
+        return listener_of(exchange, model)
 
     @classmethod
     def variant(cls, options: MethodConfig) -> type[Exchange]:
@@ -418,7 +421,6 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
             self._check_vector()
         self._further.after_step(self._done)
         self._publish_if_due()
-        self.listener.stepped()
 
     def check_weights(self) -> bool:
         """Make sure that the weights have not diverged, for example before they are saved. This waits for the device.

@@ -113,7 +113,11 @@ own_samples = [(0.0, 0)]
         ("digits", f"data.name={__name__}:own_samples", {"name": f"{__name__}:own_samples", "batch_size": 16}),
         ("gpt", "optimizer.schedule.name=constant", {"name": "constant", "warmup": 40}),
         ("gpt", f"model.name={__name__}:own_model", {"name": f"{__name__}:own_model", "width": 128}),
-        ("gpt", "optimizer.name=torch.optim:Adagrad", {"name": "torch.optim:Adagrad", "lr": 16e-3, "weight_decay": 0.1}),
+        (
+            "gpt",
+            "optimizer.name=torch.optim:Adagrad",
+            {"name": "torch.optim:Adagrad", "lr": 16e-3, "weight_decay": 0.1},
+        ),
         ("digits", "exchange.method=gosgd.gossip.methods.none:NoExchange", None),
     ],
 )

@@ -6,7 +6,8 @@ import logging
 import os
 import sys
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from functools import partial
 from types import FrameType
 from typing import ClassVar
 
@@ -14,7 +15,7 @@ from torch import nn
 
 from gosgd.configs.errors import UserError
 from gosgd.configs.stop_signals import handle_stop_signals
-from gosgd.gossip.listener import Listener
+from gosgd.gossip.listener import Listener, follow_exchanges
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.membership.job_view import JobView
 from gosgd.gossip.membership.liveness_locks import is_held, try_lock
@@ -84,17 +85,17 @@ class ScriptWorker(Listener):
     def install(self) -> None:
         """Follow the exchange that the script will build in this process."""
         ScriptWorker.current = self
-        Exchange.make_listener = self._adopt
+        follow_exchanges(self._adopt)
         self.group.install()
 
-    def _adopt(self, exchange: Exchange, model: nn.Module) -> Listener:
-        """Return the listener of a new exchange.
+    def _adopt(self, exchange: Exchange, model: nn.Module) -> Listener | None:
+        """Follow a new exchange, if it is that of the job.
 
         Raises:
             UserError: the launcher cannot supervise it, because it is not gossip or is the second one.
         """
         if exchange.job.directory.path != self._job.path:  # it exchanges further parameters, or is the script's own job
-            return Listener()
+            return None
         method = type(exchange)
         if not method.gossips:
             raise UserError(
@@ -107,6 +108,7 @@ class ScriptWorker(Listener):
             )
         self.exchange = exchange
         self._model = model
+        exchange.step = partial(self._step, exchange, exchange.step)  # type: ignore[method-assign]
         return self
 
     # ---- events of the exchange
@@ -139,10 +141,9 @@ class ScriptWorker(Listener):
         if self.exchange is not None and self._started_at is not None:
             self.records.announce(steps=total_steps // self.exchange.job.workers)
 
-    def stepped(self) -> None:
-        """Write the metrics and the checkpoint if they are due, and stop after a signal."""
-        exchange = self.exchange
-        assert exchange is not None
+    def _step(self, exchange: Exchange, exchange_step: Callable[[], None]) -> None:
+        """Exchange for the script. Then write the metrics and the checkpoint if due, and stop after a signal."""
+        exchange_step()
         options = self._run.run
         if exchange.status.steps_made == 1:
             # Until now a signal has ended the process at once. Trainers have installed their handlers, too.
