@@ -22,9 +22,8 @@ from torch.utils.hooks import RemovableHandle
 from gosgd.configs.component_registry import Registry
 from gosgd.configs.errors import UserError
 from gosgd.gossip.consensus import Consensus
-from gosgd.gossip.consensus_model import PublicationSchedule, RecentConsensus
+from gosgd.gossip.consensus_reader import ConsensusReader
 from gosgd.gossip.coordination import Coordination, GossipCoordination, RejoiningCoordination
-from gosgd.gossip.divergence import DivergenceWatch
 from gosgd.gossip.flat_parameters import FlatParameters
 from gosgd.gossip.further_groups import FurtherGroups
 from gosgd.gossip.further_tensors import FurtherTensors
@@ -36,7 +35,7 @@ from gosgd.gossip.membership.published_weights import Published, Publisher
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.publishing import Publishing
 from gosgd.gossip.queue.mass import share_out
-from gosgd.gossip.recovery import DivergedError, Recovery, Replacement
+from gosgd.gossip.recovery import Replacement
 from gosgd.gossip.sharded_replicas import Shard, find_shard
 from gosgd.gossip.shared_memory_space import make_room, shared_memory
 from gosgd.gossip.startup import check_models
@@ -52,6 +51,7 @@ from gosgd.gossip.transports.base import Transport
 from gosgd.gossip.transports.shared_memory import SharedMemory
 from gosgd.gossip.transports.vector_layout import VectorSpec
 from gosgd.gossip.weight_checks import CHECKED_EVERY, WeightChecks
+from gosgd.gossip.weight_guard import WeightGuard
 
 log = logging.getLogger("gosgd")
 
@@ -117,8 +117,6 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
     holds_consensus = False
     """Whether this worker's model is the consensus model. After `close` this is true on exactly one worker, or
     on one worker of every host if hosts can join the job (`--listen`)."""
-    _masses: Sequence[int] = ()
-    """Mass of every block of the weights. It is empty for methods without mass."""
 
     # ---- construction
 
@@ -150,12 +148,9 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         self.publishing = Publishing(self.transport, self.view, self.flat)
         self.tracer = Tracer(self.me, self.flat, self.job.workers)
         self.coordination = self._coordination()
-        self._reads_published = self.averages_published and (self.gossips or self.job.hosts is None)
-        self._publications = PublicationSchedule(self.job, self.flat.vector, self._reads_published)
-        self._recent = RecentConsensus(self.job, self.view, self.publishing)
-        self._consensus_ranks: list[int] | None = None  # set while the model has the consensus weights
-        self._watch = DivergenceWatch(self.flat, self.job.shard or Shard())
-        self._recovery = Recovery(self.job, self._watch, self._replace_weights if self.rejoins else None)
+        replace = self._replace_weights if self.rejoins else None
+        self._guard = WeightGuard(self.job, self.flat, replace, self._trains, self.abandon)
+        self._consensus = ConsensusReader(self, self._guard)
         tensors = FurtherTensors(self.flat, models)
         self._further: FurtherGroups[Exchange] = FurtherGroups(self.job, self.me, tensors, self.flat.vector.device)
         self._checks = WeightChecks(self.flat, self.me.rank)
@@ -274,7 +269,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
 
         The state of the optimizer is reset if this worker recovers from weights that have diverged.
         """
-        self._recovery.optimizers.add(optimizer)
+        self._guard.recovery.optimizers.add(optimizer)
         self.watch(optimizer)
 
     def watch(self, optimizer: Optimizer) -> None:
@@ -401,8 +396,8 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
             DivergedError: see `check_weights`.
         """
         if self._closed:
-            raise UserError("got a step after close(), expected none: this worker has left; build another exchange")
-        self._check_own_weights("a step")
+            raise UserError("step() was called after close(); this worker has left, so build a new exchange")
+        self._consensus.refuse_in_block("a step")
         if self.steps == 0 and not self.status.started:
             self.start()
         if self.flat.mirrors_outdated:
@@ -417,10 +412,9 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         if self._done % CHECKED_EVERY == 0 and not self.exchanges_further_tensors:
             self._checks.during_training()
         self.tracer.update(self.steps)
-        if self._watch.after_step(self._done) or self._recovery.pending:
-            self._check_vector()
+        self._guard.after_step(self.steps, self._done)
         self._further.after_step(self._done)
-        self._publish_if_due()
+        self._consensus.publish_if_due()
 
     def check_weights(self) -> bool:
         """Make sure that the weights have not diverged, for example before they are saved. This waits for the device.
@@ -434,7 +428,10 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         Raises:
             DivergedError: no good weights exist, or this worker has diverged too often. It has left the job.
         """
-        good = [self._check_vector(), *(group.check_weights() for group in self._groups_with_weights())]
+        good = [
+            self._consensus.in_model or self._guard.check(self.steps),
+            *(group.check_weights() for group in self._groups_with_weights()),
+        ]
         return all(good)
 
     @property
@@ -442,19 +439,10 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         return self.status.state != State.JOINING
 
     def _groups_with_weights(self) -> list[Exchange]:
-        return [group for group in self._further.exchanges if group._has_weights or group._recovery.pending]
+        return [group for group in self._further.exchanges if group._has_weights or group._guard.recovery.pending]
 
-    def _check_vector(self) -> bool:
-        if self._consensus_ranks is not None:
-            return True
-        self.flat.synchronize()
-        if self._left or self._closed or not self.status.started:
-            return self.flat.nonfinite() is None
-        try:
-            return self._recovery.run(self.steps)
-        except DivergedError:
-            self.abandon()
-            raise
+    def _trains(self) -> bool:
+        return self.status.started and not (self._left or self._closed)
 
     def _replace_weights(self) -> Replacement:
         """Replace weights that have diverged by those of the job. Methods whose workers rejoin implement this."""
@@ -465,7 +453,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
 
     def stats(self) -> dict[str, float | None]:
         """Return values for the metrics. Counts begin at the start."""
-        counts = [exchange._recovery.count for exchange in (self, *self._further.exchanges)]
+        counts = [exchange._guard.recovery.count for exchange in (self, *self._further.exchanges)]
         return {"recoveries": max(counts)} if self.rejoins else {}
 
     def _record_move(self, do: str, **fields: Any) -> None:
@@ -497,53 +485,10 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         Raises:
             UserError: the block makes a step or closes the exchange, or the consensus is not available to this worker.
         """
-        if self._consensus_ranks is not None:
-            yield self._consensus_ranks
-            return
-        vector, ranks = self._consensus_vector()
-        self._consensus_ranks = ranks
-        try:
-            with contextlib.ExitStack() as stack:
-                stack.enter_context(self.flat.replaced(self.flat.vector.clone() if vector is None else vector))
-                for group in self._groups_with_weights() if vector is not None else ():
-                    stack.enter_context(group.consensus_weights())
-                yield ranks
-        finally:
-            self._consensus_ranks = None
-
-    def _consensus_vector(self) -> tuple[Tensor | None, list[int]]:
-        """Return a copy of the consensus, or None if it is this worker's model, and the ranks that it averages."""
-        if self._left or self._closed:
-            if not self.holds_consensus:
-                raise UserError(
-                    "got consensus_weights() after close(), expected it during training; now the consensus is the model"
-                    " of the worker with `exchange.holds_consensus`"
-                )
-            return None, [self.me.rank]
-        if not self.status.started:
-            self.start()
-        self.flat.check()
-        if not self.check_weights() or self.status.state == State.JOINING:
-            raise UserError("got consensus_weights() on a worker that has not received weights, expected it later")
-        central = self.central()
-        if central is not None:
-            return central.clone(), []
-        if self.has_server:
-            raise UserError("got consensus_weights() while the server cannot be reached, expected a running server")
-        if not self.averages_published or self.job.directory.capacity == 1:
-            return None, list(range(self.job.workers))
-        if not self._reads_published:
-            raise UserError(
-                f"got consensus_weights() for {type(self).__name__} on several hosts, expected one host or the method"
-                " gosgd; here all workers have to call publish() together, and worker 0 then consensus()"
-            )
-        self._publications.request()
-        self._publish()
-        return self._recent.compute(self.job_step)
-
-    def _check_own_weights(self, action: str) -> None:
-        if self._consensus_ranks is not None:
-            raise UserError(f"got {action} inside `with exchange.consensus_weights()`, expected it after the block")
+        with self._consensus.weights(self._left or self._closed) as ranks, contextlib.ExitStack() as stack:
+            for group in self._groups_with_weights() if self._consensus.averaged else ():
+                stack.enter_context(group.consensus_weights())
+            yield ranks
 
     def publish_regularly(self, on: bool = True) -> None:
         """Choose whether this worker publishes its weights from time to time, for `consensus_weights` of the others.
@@ -551,10 +496,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         By default it does under `gosgd run`, with up to 32 MiB of weights on a CPU, and after a worker of its host has
         used `consensus_weights`; but no longer once the script calls `publish` itself.
         """
-        self._publications.choose(on)
-
-    def _publish_if_due(self) -> None:
-        self._publications.after_step(lambda: self.job_step, self._publish)
+        self._consensus.schedule.choose(on)
 
     @property
     def further_groups(self) -> FurtherGroups[Exchange]:
@@ -601,7 +543,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         """Do the first half of `close`. After it, the last worker can still read what the others have published."""
         if self._left or self._closed:
             return self.holds_consensus
-        self._check_own_weights("close()")
+        self._consensus.refuse_in_block("close()")
         if not self.status.started:
             self.start()
         if not self.check_weights():
@@ -745,13 +687,8 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         """Publish a copy of the weights for the worker that evaluates."""
         for group in self._further.exchanges:
             group.publish()
-        self._publications.leave_to_script()
-        self._publish()
-
-    def _publish(self) -> None:
-        # A joining worker has no weights yet, and inside `consensus_weights` the vector has those of others.
-        if self.status.state != State.JOINING and self._consensus_ranks is None and self._check_vector():
-            self.publishing.publish(self.steps, self.job_step, self._masses)
+        self._consensus.schedule.leave_to_script()
+        self._consensus.publish()
 
     def published(self, block: int = 0) -> list[Published]:
         """Return the newest published version of a block, from each worker that is alive or has finished."""
@@ -759,14 +696,9 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
 
     def all_published(self, job_step: int) -> bool:
         """Return whether all workers that train and are reachable have published since this step of the job."""
-        if not self.rejoins and self.view.awaited_founders():
-            return False  # workers without exchange do not wait for each other at the start
-        if self.gossips and self.job.hosts is not None:
-            self.published()  # requests the weights of other hosts
-        complete = self.view.all_published(job_step)
-        if complete:
-            for exchange in (self, *self._further.exchanges):
-                exchange._recent.confirm(job_step)
+        complete = self._consensus.all_published(job_step)
+        for group in self._further.exchanges if complete else ():
+            group._consensus.confirm(job_step)
         return complete
 
     def consensus(self) -> Consensus | None:

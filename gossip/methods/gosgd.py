@@ -96,10 +96,10 @@ class GoSGD(Exchange):
             transit_steps=TRANSIT_STEPS if self._copier.backend.asynchronous else 0,
             approve=self._approve,
         )
-        self._masses = self.queue.masses
+        self._consensus.masses = self.queue.masses
         self._generator = random.Random(repr((self.seed, *self.me)))
         self._bytes = spec.message_bytes()
-        self._optimizers = self._recovery.optimizers
+        self._optimizers = self._guard.recovery.optimizers
         self._request = weight_request.WeightRequest(self.queue, self.flat)
         self._parameter_blocks = [self.flat.vector[: self.flat.parameter_size][part] for part in parts]
         self._newest_magnitudes: dict[int, Magnitude] = {}  # by block
@@ -282,7 +282,7 @@ class GoSGD(Exchange):
             self._scaling.attach(optimizer)
 
     def _merge_before_update(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        self._check_own_weights("a step")
+        self._consensus.refuse_in_block("a step")
         # The step of one of several optimizers may lie between a forward and a backward pass through others' weights.
         # A replay computes gradients at the weights after the recorded merges.
         alone = len(self._optimizers) == 1 and not self.tracer.on
@@ -298,7 +298,7 @@ class GoSGD(Exchange):
     def step(self) -> None:
         """Push if it is time for it, then merge the received messages."""
         self.count_step()
-        if self._recovery.pending:
+        if self._guard.recovery.pending:
             return
         self._copier.backend.wait_for_last_step()
         began = time.perf_counter()
@@ -351,9 +351,9 @@ class GoSGD(Exchange):
 
     def answer(self) -> None:
         """Merge messages and pass their mass on, so that a pause neither holds mass nor lets the weights become old."""
-        if self._consensus_ranks is not None or self._recovery.pending:
+        if self._consensus.in_model or self._guard.recovery.pending:
             return
-        if self._watch.suspects and not self.check_weights():
+        if self._guard.watch.suspects and not self.check_weights():
             return
         self.flat.synchronize()
         self._further.follow()
@@ -371,7 +371,7 @@ class GoSGD(Exchange):
         for peer in self._generator.sample(peers, len(peers)):
             if self.queue.masses[0] > average:  # the other blocks follow a push by some steps
                 self._pushes.push(peer, self.steps, copies=copies)
-        self._publish_if_due()
+        self._consensus.publish_if_due()
 
     def _record_message(self, do: str, message_id: MessageId, **fields: float) -> None:
         """Record a push or a merge. Without a trace, its name is not computed."""
@@ -384,7 +384,7 @@ class GoSGD(Exchange):
         event = None
         if slot is not None:
             # The measurement comes first, so that a GPU has completed it when it has completed the copy.
-            self._newest_magnitudes[block] = self._watch.measure(self._parameter_blocks[block])
+            self._newest_magnitudes[block] = self._guard.watch.measure(self._parameter_blocks[block])
             event = self._copier.write(slot, block)
         self._magnitudes[message_id] = self._newest_magnitudes[block]
         self._record_message("push", message_id)
@@ -393,7 +393,7 @@ class GoSGD(Exchange):
     def _approve(self, message_id: MessageId) -> bool:
         magnitude = self._magnitudes.pop(message_id)
         # The weights were examined before the worker began to leave, and it has to hand over its mass.
-        return self.status.state == State.LEAVING or self._watch.approves(magnitude)
+        return self.status.state == State.LEAVING or self._guard.watch.approves(magnitude)
 
     def _merge(self, slot: Tensor, weight: float, step: int, message_id: MessageId) -> Event | None:
         event = self._copier.merge(slot, weight, self.steps, message_id.block)
@@ -449,7 +449,7 @@ class GoSGD(Exchange):
         """Leave the job. A worker that has no weights, or has not started and must not stay, leaves at once."""
         if not self.status.started and not stay and self.transport.capacity > 1:
             self._weights_ready()
-        elif self.status.state != State.JOINING or self._recovery.pending:
+        elif self.status.state != State.JOINING or self._guard.recovery.pending:
             return super().leave(timeout_s, stay)
         self.abandon()
         return False

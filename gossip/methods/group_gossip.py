@@ -28,7 +28,7 @@ class GroupGossip(GoSGD):
         self._announced = announced
         super().__init__(*arguments, **options)
         self._further.open_group = None
-        self._recovery.optimizers = leader._recovery.optimizers
+        self._guard.recovery.optimizers = leader._guard.recovery.optimizers
         self._interrupted = leader._interrupted
         self._others_had_weights = time.monotonic()
 
@@ -57,7 +57,7 @@ class GroupGossip(GoSGD):
     def step(self) -> None:
         """Exchange after a local step, or look for the first weights."""
         self.steps = self._leader.steps - 1
-        if self._has_weights or self._recovery.pending:
+        if self._has_weights or self._guard.recovery.pending:
             self._pushes.rho = self._leader._pushes.rho
             super().step()
         else:
@@ -68,7 +68,7 @@ class GroupGossip(GoSGD):
         """Answer messages, or look for the first weights."""
         if self._has_weights:
             super().answer()
-        elif not self._recovery.pending and self._consensus_ranks is None:
+        elif not self._guard.recovery.pending and not self._consensus.in_model:
             self._look_for_weights()
 
     def _look_for_weights(self) -> None:

@@ -159,7 +159,7 @@ def test_a_step_after_the_end_is_refused(alone, method):
     exchange = gosgd.build(method, make_model("mlp"))
     exchange.step()
     assert exchange.close()
-    with pytest.raises(ValueError, match=r"got a step after close\(\)"):
+    with pytest.raises(ValueError, match=r"step\(\) was called after close\(\)"):
         exchange.step()
 
 

@@ -34,7 +34,7 @@ class Large(Evaluator):
     def __init__(self, *arguments, **options):
         consensus_model._LOOK_S = 0.0
         super().__init__(*arguments, **options)
-        self.exchange._publications._on = False
+        self.exchange._consensus.schedule._on = False
 
 
 def in_turn(workers, rounds, lr=0.0):
@@ -113,7 +113,7 @@ def test_a_step_inside_the_block_is_refused_and_the_weights_return():
     with gosgd.attach(model, optimizer) as exchange:
         model(batch(0, 0)[0]).sum().backward()
         (before,) = exchange.copy_weights()
-        with pytest.raises(ValueError, match="a step inside"), exchange.consensus_weights():
+        with pytest.raises(ValueError, match="a step is not possible inside"), exchange.consensus_weights():
             optimizer.step()
         assert torch.equal(exchange.flat.vector, before)
         optimizer.step()
