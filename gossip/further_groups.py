@@ -18,15 +18,13 @@ import torch
 from torch import Tensor, nn
 
 from gosgd.configs.atomic_files import publish_once
+from gosgd.gossip.further_search import FurtherSearch
 from gosgd.gossip.further_tensors import Further, FurtherTensors
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.member import Member, State
 from gosgd.gossip.membership.status import OwnStatus
 
 _log = logging.getLogger("gosgd")
-_SEARCHED_EVERY = 20
-_COMPARED_EVERY = 100
-"""Steps between two searches, and between two that compare frozen values. Both also follow steps 1, 2, 4, 8 and 16."""
 _FIRST_DIRECTORY = 1000
 """Groups use the directories of shards with numbers that no sharded model reaches."""
 
@@ -104,29 +102,25 @@ def _layout(tensor: Tensor) -> tuple[object, ...]:
     return tensor.shape, tensor.dtype, tensor.device
 
 
-class FurtherGroups(Generic[E]):
-    """The groups of one worker. If they cannot be exchanged, this class warns about the tensors instead.
+class FurtherGroups(FurtherSearch, Generic[E]):
+    """The groups of one worker.
 
     Args:
-        job: of this worker.
-        me: this worker.
-        tensors: finds the further tensors.
         device: of the weights.
 
     Attributes:
-        open_group: is set by methods that can exchange groups.
-        harmless: reasons for which tensors stay equal on all workers without an exchange.
         groups: in the order of their announcements.
     """
 
-    def __init__(self, job: Job, me: Member, tensors: FurtherTensors, device: torch.device) -> None:
-        self._job = job
+    exchanges_them = True
+
+    def __init__(
+        self, job: Job, me: Member, tensors: FurtherTensors, device: torch.device, open_group: OpenGroup[E]
+    ) -> None:
+        super().__init__(job, tensors)
         self._me = me
         self._device = device
-        self._reported: set[str] = set()
-        self.tensors = tensors
-        self.open_group: OpenGroup[E] | None = None
-        self.harmless: set[str] = set()
+        self._open_group = open_group
         self.groups: list[Group[E]] = []
 
     @property
@@ -138,37 +132,25 @@ class FurtherGroups(Generic[E]):
         """Return the tensors of all groups, for a checkpoint."""
         return {name: tensor.data for group in self.groups for name, tensor in group.placeholders.items()}
 
-    def load_by_name(self, values: dict[str, Tensor]) -> None:
-        """Restore `values_by_name` of any worker, also in tensors that this worker's script has not unfrozen yet."""
-        present = {further.name: further.find() for further in self.tensors.search(compare_values=False)}
-        for name, tensor in (present | self.values_by_name()).items():
-            if tensor is not None and name in values:
-                tensor.data.copy_(values[name])
-
     def after_step(self, steps_made: int) -> None:
         """Search for further tensors if it is due, and make a step in the exchange of each group."""
-        early = steps_made in (1, 2, 4, 8, 16)
-        if early or steps_made % _SEARCHED_EVERY == 0:
-            self.update(compare_values=early or steps_made % _COMPARED_EVERY == 0)
+        super().after_step(steps_made)
         for group in self.groups:
             group.restore_views()
             group.exchange.step()
 
     def follow(self) -> None:
         """Join the groups that other workers have announced since the last call."""
-        if self.open_group is not None and self._announcement().exists():
+        if self._announcement().exists():
             self.update(compare_values=False)
 
-    def update(self, compare_values: bool) -> None:
+    def _handle(self, present: dict[str, Further]) -> None:
         """Join the groups of others, and announce the tensors that training changes and no group contains."""
-        if self._job.directory.capacity == 1:
-            return
-        present = {further.name: further for further in self.tensors.search(compare_values)}
         for group in self.groups:
             group.bind(present)
         while True:
-            if self.open_group is not None and self._announcement().exists():
-                self._join(self.open_group, present)
+            if self._announcement().exists():
+                self._join(present)
                 continue
             covered = {name for group in self.groups for name in group.placeholders}
             missing = [further for name, further in present.items() if further.reason and name not in covered]
@@ -183,7 +165,7 @@ class FurtherGroups(Generic[E]):
         layout = []
         for further in missing:
             tensor = further.find()
-            if tensor is not None and self.open_group is not None and self._can_average(tensor):
+            if tensor is not None and self._can_average(tensor):
                 layout.append((further.name, list(tensor.shape), str(tensor.dtype).removeprefix("torch.")))
             else:
                 self._warn(further)
@@ -196,28 +178,16 @@ class FurtherGroups(Generic[E]):
     def _can_average(self, tensor: Tensor) -> bool:
         return tensor.device == self._device and tensor.element_size() > 1
 
-    def _join(self, open_group: OpenGroup[E], present: dict[str, Further]) -> None:
+    def _join(self, present: dict[str, Further]) -> None:
         announcement = json.loads(self._announcement().read_text())
         directory = self._job.directory.of_shard(_FIRST_DIRECTORY + len(self.groups))
         group: Group[E] = Group(announcement["layout"], present, self._device)
         # The exchange of the vector removes the directory.
         job = replace(self._job, directory=directory, supervised=True)
-        group.open(open_group, job, Member(*announcement["announcer"]) == self._me)
+        group.open(self._open_group, job, Member(*announcement["announcer"]) == self._me)
         self.groups.append(group)
         first, *others = group.placeholders
         _log.info("worker %d: also exchanges %r and %d further tensors", self._me.rank, first, len(others))
-
-    def _warn(self, further: Further) -> None:
-        if further.reason not in self._reported and further.reason not in self.harmless:
-            self._reported.add(further.reason)
-            _log.warning(
-                "worker %d: %r %s. It is not exchanged, so each worker keeps its own; such tensors are exchanged only"
-                " by the method gosgd on one host, on the device of the weights, with 16 bits or more, without sharding"
-                " and without a trace",
-                self._me.rank,
-                further.name,
-                further.reason,
-            )
 
     def warn_about_unbound(self) -> None:
         """Warn if other workers have trained tensors that this worker's script has never created."""

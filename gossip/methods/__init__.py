@@ -3,7 +3,6 @@
 from importlib import import_module
 from pkgutil import iter_modules
 
-from gosgd.gossip.methods import group_gossip as group_gossip
 from gosgd.gossip.methods.base import METHODS, Exchange
 from gosgd.gossip.methods.downpour import Downpour
 from gosgd.gossip.methods.easgd import EASGD

@@ -25,12 +25,12 @@ from gosgd.gossip.consensus import Consensus
 from gosgd.gossip.consensus_reader import ConsensusReader
 from gosgd.gossip.coordination import Coordination, GossipCoordination, RejoiningCoordination
 from gosgd.gossip.flat_parameters import FlatParameters
-from gosgd.gossip.further_groups import FurtherGroups
+from gosgd.gossip.further_search import FurtherSearch
 from gosgd.gossip.further_tensors import FurtherTensors
 from gosgd.gossip.job import Job
 from gosgd.gossip.listener import Listener, listener_of
 from gosgd.gossip.membership.job_view import JobView
-from gosgd.gossip.membership.member import Finish, JobPhase, Member, State
+from gosgd.gossip.membership.member import Finish, JobPhase, Member
 from gosgd.gossip.membership.published_weights import Published, Publisher
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.publishing import Publishing
@@ -151,8 +151,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         replace = self._replace_weights if self.rejoins else None
         self._guard = WeightGuard(self.job, self.flat, replace, self._trains, self.abandon)
         self._consensus = ConsensusReader(self, self._guard)
-        tensors = FurtherTensors(self.flat, models)
-        self._further: FurtherGroups[Exchange] = FurtherGroups(self.job, self.me, tensors, self.flat.vector.device)
+        self._further = FurtherSearch(self.job, FurtherTensors(self.flat, models))
         self._checks = WeightChecks(self.flat, self.me.rank)
 
         self.initial = self._initial_mass()
@@ -283,7 +282,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
     @property
     def exchanges_further_tensors(self) -> bool:
         """Whether tensors outside the vector are exchanged too, such as parameters that are unfrozen later."""
-        return self._further.open_group is not None
+        return self._further.exchanges_them
 
     def step_after(self, optimizer: Optimizer) -> None:
         """Call `step()` after every step of `optimizer`, until this worker leaves the job."""
@@ -303,7 +302,6 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         if self.status.started:
             raise UserError(f"got a trace to write from step {self.steps} on, expected `record` before the first step")
         self.tracer.begin(folder, updates, job_step)
-        self._further.open_group = None
 
     def report_to(self, show: Callable[[str], None]) -> None:
         """Pass the lines that this method has for the user to `show`, instead of printing them to stderr."""
@@ -428,18 +426,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         Raises:
             DivergedError: no good weights exist, or this worker has diverged too often. It has left the job.
         """
-        good = [
-            self._consensus.in_model or self._guard.check(self.steps),
-            *(group.check_weights() for group in self._groups_with_weights()),
-        ]
-        return all(good)
-
-    @property
-    def _has_weights(self) -> bool:
-        return self.status.state != State.JOINING
-
-    def _groups_with_weights(self) -> list[Exchange]:
-        return [group for group in self._further.exchanges if group._has_weights or group._guard.recovery.pending]
+        return self._consensus.in_model or self._guard.check(self.steps)
 
     def _trains(self) -> bool:
         return self.status.started and not (self._left or self._closed)
@@ -453,8 +440,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
 
     def stats(self) -> dict[str, float | None]:
         """Return values for the metrics. Counts begin at the start."""
-        counts = [exchange._guard.recovery.count for exchange in (self, *self._further.exchanges)]
-        return {"recoveries": max(counts)} if self.rejoins else {}
+        return {"recoveries": self._guard.recovery.count} if self.rejoins else {}
 
     def _record_move(self, do: str, **fields: Any) -> None:
         """Record a move of the stacked state that has changed this worker's weights."""
@@ -485,9 +471,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         Raises:
             UserError: the block makes a step or closes the exchange, or the consensus is not available to this worker.
         """
-        with self._consensus.weights(self._left or self._closed) as ranks, contextlib.ExitStack() as stack:
-            for group in self._groups_with_weights() if self._consensus.averaged else ():
-                stack.enter_context(group.consensus_weights())
+        with self._consensus.weights(has_left=self._left or self._closed) as ranks:
             yield ranks
 
     def publish_regularly(self, on: bool = True) -> None:
@@ -499,19 +483,19 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         self._consensus.schedule.choose(on)
 
     @property
-    def further_groups(self) -> FurtherGroups[Exchange]:
+    def further_groups(self) -> FurtherSearch:
         """The exchanged tensors that are not in `flat`."""
         return self._further
 
     def copy_weights(self) -> list[Tensor]:
         """Return a copy of all exchanged weights as vectors, which have the same layout on all workers."""
         self.flat.check()
-        return [self.flat.vector.clone(), *(group.copy_weights()[0] for group in self._further.exchanges)]
+        return [self.flat.vector.clone()]
 
     def load_weights(self, vectors: Sequence[Tensor]) -> None:
         """Give the model the weights from `copy_weights` of any worker. This also works after `close`."""
-        for exchange, vector in zip((self, *self._further.exchanges), vectors, strict=True):
-            exchange.flat.load(vector)
+        (vector,) = vectors
+        self.flat.load(vector)
 
     # ---- end
 
@@ -559,17 +543,10 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
             self._stay(timeout_s)
         else:
             self.status.set_finish(Finish.WITHDRAWN)
-        self._further.follow()
         self.holds_consensus = self._leave(timeout_s)
-        for group in self._further.exchanges:
-            group._leave_with(self.holds_consensus, timeout_s)
-        self._further.warn_about_unbound()
         self._left = True
         self.flat.forget_gathered()
         return self.holds_consensus
-
-    def _leave_with(self, last: bool, timeout_s: float) -> None:
-        """Leave as the exchange of a group of further tensors, after that of the vector."""
 
     def _stay(self, timeout_s: float) -> None:
         """Keep exchanging while others train."""
@@ -585,8 +562,6 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         if self._left:
             self.listener.ends(last)
         self._closed = True
-        for group in self._further.exchanges:
-            group.release(last=False)
         for hook in self._hooks:
             hook.remove()
         self.tracer.end()
@@ -605,8 +580,6 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         if self._closed:
             return
         self._interrupted = lambda: True
-        for group in self._further.exchanges:
-            group.abandon()
         if self.flat.vector.device.type != "cpu":
             with contextlib.suppress(RuntimeError):  # the device itself may have failed
                 torch.accelerator.synchronize(self.flat.vector.device)
@@ -685,8 +658,6 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
 
     def publish(self) -> None:
         """Publish a copy of the weights for the worker that evaluates."""
-        for group in self._further.exchanges:
-            group.publish()
         self._consensus.schedule.leave_to_script()
         self._consensus.publish()
 
@@ -696,10 +667,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
 
     def all_published(self, job_step: int) -> bool:
         """Return whether all workers that train and are reachable have published since this step of the job."""
-        complete = self._consensus.all_published(job_step)
-        for group in self._further.exchanges if complete else ():
-            group._consensus.confirm(job_step)
-        return complete
+        return self._consensus.all_published(job_step)
 
     def consensus(self) -> Consensus | None:
         """Return w~ and the consensus error, or None if there are no published weights that can be read."""

@@ -6,267 +6,66 @@ before the push. Equation (2.11) of the thesis differs, but does not conserve su
 
 from __future__ import annotations
 
-import math
-import random
+import contextlib
 import time
-from collections.abc import Callable
-from dataclasses import replace
-from typing import Any, ClassVar, Literal
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Any
 
-from torch import Event, Tensor, nn
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from gosgd.configs.errors import UserError
-from gosgd.gossip.divergence import Magnitude
+from gosgd.gossip.further_groups import FurtherGroups
+from gosgd.gossip.further_search import FurtherSearch
 from gosgd.gossip.job import Job
 from gosgd.gossip.learning_rate_scaling import LearningRateScaling, closure_in
-from gosgd.gossip.membership.member import Finish, JobPhase, Member, State
-from gosgd.gossip.methods.base import METHODS, Exchange, log
-from gosgd.gossip.methods.gosgd_options import WIRES, GoSGDConfig
-from gosgd.gossip.queue import joining_and_leaving, weight_request
-from gosgd.gossip.queue.automatic_rate import AUTO, AutomaticRate
-from gosgd.gossip.queue.compensation import Compensation
-from gosgd.gossip.queue.copy_backends import TRANSIT_STEPS
-from gosgd.gossip.queue.copying import WeightCopier
-from gosgd.gossip.queue.device_timer import DeviceTimer
-from gosgd.gossip.queue.link_pacer import LinkPacer
-from gosgd.gossip.queue.mass import TOTAL
-from gosgd.gossip.queue.message import Copies, MessageId
-from gosgd.gossip.queue.peer_selection import ADAPTIVE, UNIFORM, chooser
-from gosgd.gossip.queue.protocol import MessageQueue
-from gosgd.gossip.queue.push_policy import AdaptivePushes, ByteBudget, ProportionalPushes, PushPolicy, RandomPushes
-from gosgd.gossip.recovery import Replacement
-from gosgd.gossip.sharded_replicas import Shard
-from gosgd.gossip.startup import agree_on_weights, wait_for_founders
-from gosgd.gossip.trace import message
+from gosgd.gossip.membership.member import State
+from gosgd.gossip.methods.base import METHODS, log
+from gosgd.gossip.methods.gosgd_options import GoSGDConfig
+from gosgd.gossip.methods.group_gossip import GroupGossip
+from gosgd.gossip.methods.vector_gossip import VectorGossip
 from gosgd.gossip.transports.base import Transport
 from gosgd.gossip.transports.cuda_ipc import ipc_of
 from gosgd.gossip.transports.remote.multi_host import MultiHost
 from gosgd.gossip.transports.shared_memory import SharedMemory
 
-_STAY_PERIOD_S = 0.002
 _NOTICEABLE = 0.1
 _STEPS_TO_WARN = 100
 """A loop without an optimizer is warned after this many steps whose learning rate was off by `_NOTICEABLE`."""
-_WAIT_TO_BEGIN_S = 5.0
-"""If no worker has weights, a joining worker waits this long for the worker that should begin."""
 
 
 @METHODS.register(GoSGDConfig)
-class GoSGD(Exchange):
+class GoSGD(VectorGossip):
     """Asynchronous gossip with sum-weight message queues; `step()` never waits for another worker."""
 
-    Options = GoSGDConfig
-    options: GoSGDConfig
-    rejoins = True
-    shards = True
-    gossips = True
-    _group_class: ClassVar[type[GoSGD]]
-    """The subclass for groups of further tensors. group_gossip.py sets it, because it imports this module."""
-
-    def _open_transport(self) -> Transport:
-        job = self.job
-        memory = self.options.memory
-        if job.hosts is None:
-            slots = self.options.message_slots(self.flat.dimension)
-        else:
-            slots = self.options.slots_between_hosts(self.flat.dimension)
-        spec = self._vector_spec(slots, WIRES[self.options.wire_dtype])
-        spec = replace(spec, buffers=self.flat.dimension - self.flat.parameter_size)
-        gpu_memory = memory == "device" or (memory == "auto" and job.hosts is None)
-        ipc = ipc_of(self.flat.vector) if gpu_memory else None
-        if job.hosts is None:
-            return SharedMemory(job.directory, job.rank, spec, ipc=ipc)
-        buffers = self.options.receive_buffers(self.flat.dimension, job.workers)
-        return MultiHost(job.directory, job.rank, spec, job.hosts, ipc, buffers)
+    # `VectorGossip` exchanges the vector. This class adds the optimizers, and the tensors that a script adds later.
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
-        spec = self.transport.spec
-        parts = [spec.part(block) for block in range(spec.blocks)]
-        self._copier = WeightCopier(self.flat, self.seed, parts=parts, worker=self.me)
-        slot_limit = spec.slots if self.options.saves_memory(self.flat.dimension) else 0
-        self.queue = MessageQueue(
-            self.transport,
-            self.initial,
-            self._write,
-            self._merge,
-            self.options.patience,
-            slot_limit=slot_limit,
-            transit_steps=TRANSIT_STEPS if self._copier.backend.asynchronous else 0,
-            approve=self._approve,
-        )
-        self._consensus.masses = self.queue.masses
-        self._generator = random.Random(repr((self.seed, *self.me)))
-        self._bytes = spec.message_bytes()
-        self._optimizers = self._guard.recovery.optimizers
-        self._request = weight_request.WeightRequest(self.queue, self.flat)
-        self._parameter_blocks = [self.flat.vector[: self.flat.parameter_size][part] for part in parts]
-        self._newest_magnitudes: dict[int, Magnitude] = {}  # by block
-        self._magnitudes: dict[MessageId, Magnitude] = {}  # of messages that are not announced yet
-        self._pushes = self._policy(ByteBudget(self.options.max_bandwidth, self._bytes))
-        self._compensation = Compensation(self.queue, self.options.compensate)
         self._scaling = LearningRateScaling(lambda: self._compensation.lr_factor)
         self._unscaled_steps = 0
-        self._search_optimizers()
-        self.tracer.lr_factor = lambda: self._scaling.applied
-        self._automatic: AutomaticRate | None = None
-        self._rate_shown = False
-        self._apply_rho()
-        if self.job.hosts is None and self.job.shard is None:
-            self._further.open_group = self._open_group
-
-    def _search_optimizers(self) -> None:
-        """Find the optimizers of a loop that does not name them, so that their learning rates can be scaled."""
+        # A loop that calls `step` itself may never name its optimizer.
         modules = [self._model, *self._other_modules]
         self._scaling.search(parameter for module in modules for parameter in module.parameters())
+        self.tracer.lr_factor = lambda: self._scaling.applied
+        self._groups = FurtherGroups(
+            self.job, self.me, self._further.tensors, self.flat.vector.device, self._open_group
+        )
+        if self.job.hosts is None and self.job.shard is None:
+            self._further = self._groups
 
-    def _open_group(self, module: nn.Module, job: Job, announced: bool) -> Exchange:
-        options = self.options.model_dump() | {"rho": self._pushes.rho}
-        return self._group_class(module, job=job, seed=self.seed, leader=self, announced=announced, **options)
-
-    def _policy(self, budget: ByteBudget) -> PushPolicy:
+    def _open_transport(self) -> Transport:
+        job = self.job
         options = self.options
-        if options.peers == ADAPTIVE:
-            return AdaptivePushes(self.queue, options.first_rho, self._generator, budget)
-        choose = chooser(options.peers, options.leave_host, self._on_this_host)
-        policy = RandomPushes if options.peers == UNIFORM else ProportionalPushes
-        return policy(self.queue, options.first_rho, self._generator, budget, choose)
+        dimension = self.flat.dimension
+        if job.hosts is None:
+            ipc = None if options.memory == "host" else ipc_of(self.flat.vector)
+            return SharedMemory(job.directory, job.rank, self._message_spec(options.message_slots(dimension)), ipc=ipc)
+        ipc = ipc_of(self.flat.vector) if options.memory == "device" else None
+        spec = self._message_spec(options.slots_between_hosts(dimension))
+        return MultiHost(job.directory, job.rank, spec, job.hosts, ipc, options.receive_buffers(dimension, job.workers))
 
-    def _on_this_host(self, rank: int) -> bool:
-        """Return whether the worker with this rank runs on this host."""
-        return self.transport.same_host(self.me, Member(rank, self.transport.generations()[rank] - 1))
-
-    @property
-    def rho(self) -> float:
-        """Messages per local step, on average. With `rho="auto"` it is the rate that is in effect now.
-
-        It may be set to a number or to `"auto"` during training.
-
-        The memory for messages is that for the initial rho. On one host it grows if it does not suffice. Between hosts
-        it stays, and with a much larger rho messages are skipped.
-        """
-        if self._automatic is not None and self._automatic.rate is not None:
-            return self._automatic.rate.rho
-        return self._pushes.rho
-
-    @rho.setter
-    def rho(self, rho: float | Literal["auto"]) -> None:
-        options = self.Options.of(**{**self.options.model_dump(), "rho": rho})
-        options.check(self.job.workers)
-        self.options = options
-        self._apply_rho()
-
-    def _apply_rho(self) -> None:
-        """Let the push policy follow the option `rho`."""
-        if self.options.rho != AUTO:
-            self._automatic = None
-            self._copier.timer = None
-            self._pushes.rho = self.options.first_rho
-            self._pushes.pace_with(None)
-        elif self._automatic is None:
-            pacer = LinkPacer(self.queue, self._bytes, (self.job.shard or Shard()).count, self._generator)
-            if self._copier.backend.asynchronous:
-                self._copier.timer = DeviceTimer(self._copier.backend, self.transport.blocks)
-            highest = self.options.highest_rate(self.transport.capacity)
-            self._automatic = AutomaticRate(self.queue, pacer, highest, self._copier.timer)
-            self._pushes.rho = self._automatic.rho
-            self._pushes.pace_with(pacer)
-
-    @property
-    def mass(self) -> int:
-        """Mass of this worker in shares; the job has `gosgd.gossip.queue.mass.TOTAL`."""
-        return self.queue.mass
-
-    def start(self, steps: int = 0, interrupted: Callable[[], bool] = lambda: False) -> bool:
-        """Join the job.
-
-        The first workers of a job agree on initial weights and wait until all of them are ready. A later worker waits
-        for its first message, which sets its weights and its step count.
-
-        Args:
-            steps: local steps that the weights already contain, after a resume.
-            interrupted: ends the wait when it returns True. A later worker has no weights then: it publishes nothing,
-                and `close` lets it leave at once.
-        """
-        self._resume(steps)
-        self._interrupted = interrupted
-        if self.status.state == State.ACTIVE:  # the first forward pass has started it
-            return False
-        deadline = time.monotonic() + self.options.start_timeout_s
-        founder = self.initial > 0 and not self.view.has_begun()
-        if founder:
-            self.transport.appear()
-            agree_on_weights(self.transport, self.flat.vector, steps > 0, deadline, interrupted)
-            if not self.transport.slots():  # all first workers decide together whether slots are in GPU memory
-                wait_for_founders(self.transport, deadline, interrupted, ready=False)
-        self.transport.reserve()
-        self._weights_ready()
-        if founder:
-            self.status.become_active()
-        else:
-            self.status.become_joining()
-            self.transport.appear()
-        wait_for_founders(self.transport, deadline, interrupted)
-        received = not founder and self._join(interrupted)
-        if self.status.state == State.JOINING:
-            return False  # it was interrupted, and has no weights
-        self.status.set_job_phase(JobPhase.BEGUN)
-        joining_and_leaving.maintain(self.queue, self.steps)
-        if received and self.job.hosts is not None:
-            joining_and_leaving.pass_weights_on(self.queue, self.steps)
-        self.flat.forget_gathered()
-        return received
-
-    def _join(self, interrupted: Callable[[], bool]) -> bool:
-        """Wait for the first message, or begin if no worker has weights. Return whether a message arrived."""
-        began = time.monotonic()
-        warned = began
-        others_had_weights = began
-        while not interrupted():
-            joining_and_leaving.maintain(self.queue, self.steps)
-            if self.status.state == State.ACTIVE:
-                return True
-            now = time.monotonic()
-            if not joining_and_leaving.weights_are_lost(self.queue):
-                others_had_weights = now
-            elif self.view.phase() == JobPhase.OVER:
-                raise joining_and_leaving.JobOverError(f"worker {self.me.rank} started after all others had left")
-            elif now - others_had_weights > _WAIT_TO_BEGIN_S or self._is_first_to_begin():
-                if self.transport.may_begin_with_own_weights() or self.publishing.newest_weights() is not None:
-                    self._continue_from_published()
-                    break
-                if now - others_had_weights > 2 * _WAIT_TO_BEGIN_S:
-                    raise UserError(
-                        "got no worker that has weights and can be reached, expected a running job; if all its hosts"
-                        " are lost, resume it from the run directory of one of them"
-                    )
-            if now - warned > 10:
-                warned = now
-                log.warning("worker %d: has waited %.0f s for its first message", self.me.rank, now - began)
-            time.sleep(0.001)
-        return False
-
-    def _is_first_to_begin(self) -> bool:
-        """Return whether this worker is the one that begins if no worker has weights."""
-        # Founders on other hosts appear only after a while, and one of them may come first.
-        all_known = all(self.view.has_joined(rank) for rank in range(self.job.directory.founders))
-        return all_known and joining_and_leaving.must_begin(self.queue)
-
-    def _continue_from_published(self) -> None:
-        """Begin with the newest weights that any worker has published, or with this worker's own if there are none."""
-        # A restarted worker has read a checkpoint if it knew of no worker that had begun.
-        contained = self._steps_in_checkpoint()
-        self.status.set_earlier_steps(contained)
-        newest = self.publishing.newest_weights()
-        if newest is not None:
-            self.flat.vector.copy_(newest.vector)
-            self.steps = newest.step
-            contained = self.view.status(newest.member).published_at * self.job.workers
-            self._weights_ready()
-        lost = max(0, self.total_steps(earlier=True) - contained)  # steps of other hosts may be unknown here
-        self.status.set_lost_steps(lost + self.view.lost_steps())
-        self.status.begin_again()
+    # ---- optimizers
 
     def overlap(self, optimizer: Optimizer) -> None:
         """Copy messages during the next gradient computation; then only `optimizer` may change the weights.
@@ -274,7 +73,7 @@ class GoSGD(Exchange):
         Without this, the next step on a GPU waits for the copy. With a single optimizer, messages that arrive during
         the computation are also merged before the update, not after it, so that they are a step less old.
         """
-        if optimizer not in self._optimizers:
+        if optimizer not in self._guard.recovery.optimizers:
             super().overlap(optimizer)
             self._hooks.append(self._copier.overlap(optimizer))  # first: merges wait for the copies
             self._hooks.append(optimizer.register_step_pre_hook(self._merge_before_update))
@@ -285,7 +84,7 @@ class GoSGD(Exchange):
         self._consensus.refuse_in_block("a step")
         # The step of one of several optimizers may lie between a forward and a backward pass through others' weights.
         # A replay computes gradients at the weights after the recorded merges.
-        alone = len(self._optimizers) == 1 and not self.tracer.on
+        alone = len(self._guard.recovery.optimizers) == 1 and not self.tracer.on
         if alone and self.status.state == State.ACTIVE:
             self.flat.check()
             if closure_in(args, kwargs) is None:  # otherwise the GPU has no further work yet
@@ -297,20 +96,8 @@ class GoSGD(Exchange):
 
     def step(self) -> None:
         """Push if it is time for it, then merge the received messages."""
-        self.count_step()
-        if self._guard.recovery.pending:
-            return
-        self._copier.backend.wait_for_last_step()
-        began = time.perf_counter()
-        self._compensation.count_update()
-        self._pushes.mass_factor = self._compensation.mass_factor
+        super().step()
         self._check_scaling()
-        self._pushes.push_next(self.steps)
-        self._pushes.after_step(self.steps)
-        joining_and_leaving.maintain(self.queue, self.steps)
-        self._copier.backend.end_step()
-        if self._automatic is not None:
-            self._adapt_rate(self._automatic, began)
 
     def _check_scaling(self) -> None:
         """Warn once if the loop has no optimizer although its learning rate should have been scaled for a while."""
@@ -326,205 +113,89 @@ class GoSGD(Exchange):
                     1 / factor,
                 )
 
-    def _replace_weights(self) -> Replacement:
-        """Wait for the weights of a peer, like a worker that joins."""
-        # The processes of a sharded worker cannot make a step while some of them have bad weights.
-        patience_s = weight_request.PATIENCE_S if self.job.shard is None else math.inf
-        result = self._request.wait(self.steps, patience_s, self._interrupted)
-        if result is Replacement.IMPOSSIBLE and self.flat.nonfinite() is None:
-            self.status.begin_again()
-        self.flat.forget_gathered()
-        return result
+    # ---- groups of further tensors, each of which has an exchange of its own
 
-    def _adapt_rate(self, automatic: AutomaticRate, exchange_began: float) -> None:
-        """Measure this step, and follow the rate if it has been chosen anew. The first worker shows it once."""
-        now = time.perf_counter()
-        automatic.meter.add_exchange(now - exchange_began)
-        if not automatic.end_step(now):
-            return
-        self._pushes.rho = automatic.rho
-        if not self._rate_shown and automatic.rate is not None and automatic.settled:
-            self._rate_shown = True
-            first_process = self.me.generation == 0 and (self.job.shard or Shard()).index == 0
-            if first_process and self.queue.peers and self.evaluates():
-                self._show(automatic.rate.describe())
+    def _open_group(self, module: nn.Module, job: Job, announced: bool) -> GroupGossip:
+        options = self.options.model_dump() | {"rho": self._pushes.rho}
+        return GroupGossip(module, job=job, seed=self.seed, leader=self, announced=announced, **options)
 
-    def answer(self) -> None:
-        """Merge messages and pass their mass on, so that a pause neither holds mass nor lets the weights become old."""
-        if self._consensus.in_model or self._guard.recovery.pending:
-            return
-        if self._guard.watch.suspects and not self.check_weights():
-            return
-        self.flat.synchronize()
-        self._further.follow()
-        for group in self._further.exchanges:
+    def _follow_groups(self) -> None:
+        if self.exchanges_further_tensors:
+            self._groups.follow()
+
+    def _groups_with_weights(self) -> list[GroupGossip]:
+        return [group for group in self._groups.exchanges if group.has_had_weights]
+
+    def record(self, folder: Path, updates: bool, job_step: Callable[[], int] | None = None) -> None:
+        """Record this worker's moves for `gosgd replay`. A trace has only the vector, so no group is exchanged."""
+        super().record(folder, updates, job_step)
+        self._further = FurtherSearch(self.job, self._further.tensors)
+
+    def check_weights(self) -> bool:
+        """Make sure that no exchanged weights have diverged; see `Exchange.check_weights`."""
+        good = [super().check_weights(), *(group.check_weights() for group in self._groups_with_weights())]
+        return all(good)
+
+    def _answer(self) -> None:
+        self._follow_groups()
+        for group in self._groups.exchanges:
             group.answer()
-        self._pushes.push_next(self.steps)
-        joining_and_leaving.maintain(self.queue, self.steps)
-        # After deaths the living hold less than `TOTAL`. A third is added for what is in messages, which nobody holds:
-        # otherwise each message between others would make this worker send one, too.
-        held = [self.queue.masses[0], *(peer.status.held_mass for peer in self.queue.reachable())]
-        whole = min(TOTAL // self.transport.blocks, 4 * sum(held) // 3)
-        average = whole // len(held) + 1  # initial masses are rounded
-        peers = [peer for peer in self._pushes.receivers(self.steps) if not peer.status.finished]
-        copies: Copies = {}
-        for peer in self._generator.sample(peers, len(peers)):
-            if self.queue.masses[0] > average:  # the other blocks follow a push by some steps
-                self._pushes.push(peer, self.steps, copies=copies)
-        self._consensus.publish_if_due()
-
-    def _record_message(self, do: str, message_id: MessageId, **fields: float) -> None:
-        """Record a push or a merge. Without a trace, its name is not computed."""
-        if self.tracer.on:
-            part = self.transport.spec.part(message_id.block)
-            self._record_move(do, message=message(message_id), part=[part.start, part.stop], **fields)
-
-    def _write(self, slot: Tensor | None, message_id: MessageId) -> Event | None:
-        block = message_id.block
-        event = None
-        if slot is not None:
-            # The measurement comes first, so that a GPU has completed it when it has completed the copy.
-            self._newest_magnitudes[block] = self._guard.watch.measure(self._parameter_blocks[block])
-            event = self._copier.write(slot, block)
-        self._magnitudes[message_id] = self._newest_magnitudes[block]
-        self._record_message("push", message_id)
-        return event
-
-    def _approve(self, message_id: MessageId) -> bool:
-        magnitude = self._magnitudes.pop(message_id)
-        # The weights were examined before the worker began to leave, and it has to hand over its mass.
-        return self.status.state == State.LEAVING or self._guard.watch.approves(magnitude)
-
-    def _merge(self, slot: Tensor, weight: float, step: int, message_id: MessageId) -> Event | None:
-        event = self._copier.merge(slot, weight, self.steps, message_id.block)
-        self.flat.write_back(self.transport.spec.part(message_id.block))
-        if message_id.block == 0:
-            self._pushes.merged(weight, message_id.sender)
-        self._record_message("merge", message_id, weight=weight)
-        if self.status.state == State.JOINING and not self._done:
-            self.steps = step
-        self._copier.record_staleness(self.view.status(message_id.sender).step - step)
-        return event
+        super()._answer()
 
     def stats(self) -> dict[str, float | None]:
         """Return counts since the start, and the steps between messages and their merges since the last call."""
-        counters = self.queue.counters
-        mean, most = self._copier.staleness()
-        return {
-            "mass": self.queue.mass / TOTAL,
-            "sent": counters.sent,
-            "received": counters.received,
-            "returned": counters.returned,
-            "skipped": counters.skipped_unread + counters.skipped_no_slot,
-            "skipped_bandwidth": counters.skipped_bandwidth,
-            "merged_bytes": counters.received * self._bytes,
-            "peers": len(self.queue.peers),
-            "staleness_mean": mean,
-            "staleness_max": most,
-            "consensus_estimate": self._copier.consensus_error(len(self.queue.peers) + 1),
-            "mass_reissued": self.status.minted_mass / TOTAL,
-            "lr_factor": self._scaling.applied,
-            **self._rate_stats(),
-            **super().stats(),
-        }
+        recoveries = max(exchange._guard.recovery.count for exchange in (self, *self._groups.exchanges))
+        return super().stats() | {"recoveries": recoveries, "lr_factor": self._scaling.applied}
 
-    def _rate_stats(self) -> dict[str, float | None]:
-        if self._automatic is None:
-            return {}
-        rate = self._automatic.rate
-        return {"rho": self.rho, "rho_between_hosts": None if rate is None else rate.between_hosts}
+    @contextlib.contextmanager
+    def consensus_weights(self) -> Iterator[list[int]]:
+        """Give the model the consensus weights inside a `with` block; see `Exchange.consensus_weights`."""
+        with super().consensus_weights() as ranks, contextlib.ExitStack() as stack:
+            if self._consensus.averaged:
+                for group in self._groups_with_weights():
+                    stack.enter_context(group.consensus_weights())
+            yield ranks
 
-    def state_dict(self) -> dict[str, Any]:
-        """Return the progress of the job, and the state of the random generator that chooses times and receivers."""
-        return {"generator": self._generator.getstate(), **super().state_dict()}
+    def publish(self) -> None:
+        """Publish a copy of the weights for the worker that evaluates."""
+        for group in self._groups.exchanges:
+            group.publish()
+        super().publish()
 
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the result of `state_dict`. Call it before `start`."""
-        self._check_state(state, "generator")
-        self._loaded_job_step = state.get("job_step", 0)
-        version, internal, gauss = state["generator"]
-        self._generator.setstate((version, tuple(internal), gauss))
+    def all_published(self, job_step: int) -> bool:
+        """Return whether all workers that train and are reachable have published since this step of the job."""
+        complete = super().all_published(job_step)
+        if complete:
+            for group in self._groups.exchanges:
+                group._consensus.confirm(job_step)
+        return complete
 
-    def leave(self, timeout_s: float = 60.0, stay: bool = True) -> bool:
-        """Leave the job. A worker that has no weights, or has not started and must not stay, leaves at once."""
-        if not self.status.started and not stay and self.transport.capacity > 1:
-            self._weights_ready()
-        elif self.status.state != State.JOINING or self._guard.recovery.pending:
-            return super().leave(timeout_s, stay)
-        self.abandon()
-        return False
+    def copy_weights(self) -> list[Tensor]:
+        """Return a copy of all exchanged weights as vectors, which have the same layout on all workers."""
+        return [*super().copy_weights(), *(group.copy_weights()[0] for group in self._groups.exchanges)]
+
+    def load_weights(self, vectors: Sequence[Tensor]) -> None:
+        """Give the model the weights from `copy_weights` of any worker. This also works after `close`."""
+        for exchange, vector in zip((self, *self._groups.exchanges), vectors, strict=True):
+            exchange.flat.load(vector)
+
+    def _leave(self, timeout_s: float) -> bool:
+        self._follow_groups()
+        last = super()._leave(timeout_s)
+        for group in self._groups.exchanges:
+            group.leave_after_leader(last, timeout_s)
+        self._groups.warn_about_unbound()
+        return last
 
     def release(self, last: bool) -> None:
         """Do the second half of `close`, after which the optimizers are as they were before."""
         self._scaling.close()
+        for group in self._groups.exchanges:
+            group.release(last=False)
         super().release(last)
 
-    def _stay(self, timeout_s: float) -> None:
-        """Answer messages until all workers have made their local steps, or no worker has made one for `timeout_s`.
-
-        If finished workers left immediately, the slowest one would train alone, and w~ would not be an average.
-        """
-        progress = -1
-        deadline = 0.0
-        while not self._interrupted():
-            self.answer()
-            training = [
-                peer for peer in self.queue.expected() if not peer.status.finished and peer.state() < State.LEAVING
-            ]
-            if not training:
-                break
-            done = sum(peer.status.steps_made for peer in training)
-            if done != progress:
-                progress = done
-                deadline = time.monotonic() + timeout_s
-            elif time.monotonic() > deadline:
-                log.warning("worker %d: leaves; %d workers have stopped making steps", self.me.rank, len(training))
-                break
-            time.sleep(_STAY_PERIOD_S)
-        if self.publishing.allocated:
-            self.publish()
-
-    def _leave(self, timeout_s: float) -> bool:
-        if self.status.finish == Finish.ALL_STEPS_DONE:
-            self.transport.want_final_model()
-        is_last = self._hand_over(timeout_s)
-        return self.transport.share_final_model(self.flat.vector, is_last, timeout_s, lambda: self._interrupted())
-
-    def _hand_over(self, timeout_s: float) -> bool:
-        """Leave the queue, and return whether this worker has ended with the whole mass."""
-        shard = self.job.shard
-        if shard is None:
-            return self._leave_queue(timeout_s)
-        # The shards of a replica must all be the last ones of their jobs, or none of them: the first one decides.
-        if shard.index == 0:
-            is_last = self._leave_queue(timeout_s)
-            shard.from_first(is_last, self.flat.vector.device)[1].wait()
-            return is_last
-        flag, decision = shard.from_first(False, self.flat.vector.device)
-        self._answer_while(lambda: not decision.is_completed(), math.inf)
-        if bool(flag):
-            self._answer_while(lambda: bool(self.queue.expected()), timeout_s)
-        self._leave_queue(timeout_s)
-        return bool(flag)
-
-    def _answer_while(self, condition: Callable[[], bool], timeout_s: float) -> None:
-        """Merge messages while a condition holds, for `timeout_s` at most."""
-        deadline = time.monotonic() + timeout_s
-        while condition() and time.monotonic() < deadline:
-            joining_and_leaving.maintain(self.queue, self.steps)
-            time.sleep(0.001)
-
-    def _leave_queue(self, timeout_s: float) -> bool:
-        deadline = time.monotonic() + timeout_s
-        progress = None
-        while (is_last := joining_and_leaving.leave(self.queue, self.steps)) is None:
-            present = self.queue.mass, sum(len(peer.pending) for peer in self.queue.peers)
-            if present != progress and self.status.finish == Finish.ALL_STEPS_DONE:
-                progress = present  # a slow link may need longer than `timeout_s` for all blocks
-                deadline = time.monotonic() + timeout_s
-            if time.monotonic() > deadline:
-                log.warning("worker %d: left after %.0f s, although its messages were unread", self.me.rank, timeout_s)
-                break
-            time.sleep(0.001)
-        self.queue.finish()
-        return bool(is_last)
+    def abandon(self) -> None:
+        """Leave immediately after an error, like a killed process: transfer no mass and wait for no worker."""
+        for group in self._groups.exchanges:
+            group.abandon()
+        super().abandon()

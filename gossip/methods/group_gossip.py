@@ -6,16 +6,19 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from gosgd.gossip.membership.member import JobPhase
-from gosgd.gossip.methods.gosgd import GoSGD
+from gosgd.gossip.membership.member import JobPhase, State
+from gosgd.gossip.methods.vector_gossip import VectorGossip
 from gosgd.gossip.queue import joining_and_leaving
 from gosgd.gossip.queue.mass import TOTAL
+from gosgd.gossip.transports.base import Transport
+from gosgd.gossip.transports.cuda_ipc import ipc_of
+from gosgd.gossip.transports.shared_memory import SharedMemory
 
 _WAIT_FOR_ANNOUNCER_S = 5.0
 """Time for which no worker may have the weights of a group before this one continues with its own."""
 
 
-class GroupGossip(GoSGD):
+class GroupGossip(VectorGossip):
     """Gossip that workers enter at any step, without waiting. Until a worker has received weights, it sends none.
 
     Args:
@@ -23,20 +26,27 @@ class GroupGossip(GoSGD):
         announced: whether this worker has announced the group. It then has all mass.
     """
 
-    def __init__(self, *arguments: Any, leader: GoSGD, announced: bool, **options: Any) -> None:
+    def __init__(self, *arguments: Any, leader: VectorGossip, announced: bool, **options: Any) -> None:
         self._leader = leader
         self._announced = announced
         super().__init__(*arguments, **options)
-        self._further.open_group = None
         self._guard.recovery.optimizers = leader._guard.recovery.optimizers
         self._interrupted = leader._interrupted
         self._others_had_weights = time.monotonic()
 
-    def _search_optimizers(self) -> None:
-        """Leave the optimizers to the leader, whose factor also holds for the tensors of this group."""
+    def _open_transport(self) -> Transport:
+        spec = self._message_spec(self.options.message_slots(self.flat.dimension))
+        ipc = None if self.options.memory == "host" else ipc_of(self.flat.vector)
+        return SharedMemory(self.job.directory, self.job.rank, spec, ipc=ipc)
 
-    def _check_scaling(self) -> None:
-        """Leave the warning to the leader."""
+    @property
+    def _has_weights(self) -> bool:
+        return self.status.state != State.JOINING
+
+    @property
+    def has_had_weights(self) -> bool:
+        """Whether this worker has received the weights of the group. It may be replacing them after a divergence."""
+        return self._has_weights or self._guard.recovery.pending
 
     def _initial_mass(self) -> int:
         return TOTAL if self._announced else 0
@@ -57,7 +67,7 @@ class GroupGossip(GoSGD):
     def step(self) -> None:
         """Exchange after a local step, or look for the first weights."""
         self.steps = self._leader.steps - 1
-        if self._has_weights or self._guard.recovery.pending:
+        if self.has_had_weights:
             self._pushes.rho = self._leader._pushes.rho
             super().step()
         else:
@@ -84,13 +94,10 @@ class GroupGossip(GoSGD):
         """Position of the whole job, which began before this group."""
         return self._leader.job_step
 
-    def _leave_with(self, last: bool, timeout_s: float) -> None:
+    def leave_after_leader(self, last: bool, timeout_s: float) -> None:
         """Leave after the exchange of the vector, so that its last worker gets the consensus of this group too."""
         if last:
             self.queue.discover()
             self._answer_while(lambda: bool(self.queue.expected()), timeout_s)
         self.holds_consensus = self._leave_queue(timeout_s)
         self._left = True
-
-
-GoSGD._group_class = GroupGossip

@@ -1,0 +1,71 @@
+"""Regular search for tensors that training changes although they are not in the exchanged vector."""
+
+from __future__ import annotations
+
+import logging
+
+from torch import Tensor
+
+from gosgd.gossip.further_tensors import Further, FurtherTensors
+from gosgd.gossip.job import Job
+
+_log = logging.getLogger("gosgd")
+_SEARCHED_EVERY = 20
+_COMPARED_EVERY = 100
+"""Steps between two searches, and between two that compare frozen values. Both also follow steps 1, 2, 4, 8 and 16."""
+
+
+class FurtherSearch:
+    """Warns about such tensors, for methods that cannot exchange them. `FurtherGroups` exchanges them instead.
+
+    Attributes:
+        exchanges_them: whether the tensors are exchanged.
+        harmless: reasons for which tensors stay equal on all workers without an exchange.
+    """
+
+    exchanges_them = False
+
+    def __init__(self, job: Job, tensors: FurtherTensors) -> None:
+        self._job = job
+        self._reported: set[str] = set()
+        self.tensors = tensors
+        self.harmless: set[str] = set()
+
+    def values_by_name(self) -> dict[str, Tensor]:
+        """Return the exchanged tensors, for a checkpoint."""
+        return {}
+
+    def load_by_name(self, values: dict[str, Tensor]) -> None:
+        """Restore `values_by_name` of any worker, also in tensors that this worker's script has not unfrozen yet."""
+        present = {further.name: further.find() for further in self.tensors.search(compare_values=False)}
+        for name, tensor in (present | self.values_by_name()).items():
+            if tensor is not None and name in values:
+                tensor.data.copy_(values[name])
+
+    def after_step(self, steps_made: int) -> None:
+        """Search if it is due."""
+        early = steps_made in (1, 2, 4, 8, 16)
+        if early or steps_made % _SEARCHED_EVERY == 0:
+            self.update(compare_values=early or steps_made % _COMPARED_EVERY == 0)
+
+    def update(self, compare_values: bool) -> None:
+        """Search now, unless this worker is the only one that the job can have."""
+        if self._job.directory.capacity > 1:
+            self._handle({further.name: further for further in self.tensors.search(compare_values)})
+
+    def _handle(self, present: dict[str, Further]) -> None:
+        for further in present.values():
+            if further.reason:
+                self._warn(further)
+
+    def _warn(self, further: Further) -> None:
+        if further.reason not in self._reported and further.reason not in self.harmless:
+            self._reported.add(further.reason)
+            _log.warning(
+                "worker %d: %r %s. It is not exchanged, so each worker keeps its own; such tensors are exchanged only"
+                " by the method gosgd on one host, on the device of the weights, with 16 bits or more, without sharding"
+                " and without a trace",
+                self._job.rank,
+                further.name,
+                further.reason,
+            )
