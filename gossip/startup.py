@@ -16,13 +16,19 @@ from gosgd.configs.atomic_files import publish_once
 from gosgd.gossip.membership.job_view import JobView
 from gosgd.gossip.membership.member import Member, State
 from gosgd.gossip.transports.base import Transport
+from gosgd.gossip.transports.join_policy import JoinPolicy
 from gosgd.gossip.transports.slot_storage import map_tensor
 
 _log = logging.getLogger("gosgd")
 
 
 def agree_on_weights(
-    transport: Transport, vector: Tensor, keep: bool, deadline: float, interrupted: Callable[[], bool]
+    transport: Transport,
+    joining: JoinPolicy,
+    vector: Tensor,
+    keep: bool,
+    deadline: float,
+    interrupted: Callable[[], bool],
 ) -> None:
     """Give all founders the initial weights of the lowest one.
 
@@ -52,13 +58,13 @@ def agree_on_weights(
             map_tensor(draft, spec.dimension, spec.dtype, create=True).copy_(vector)
             publish_once(draft, initial)
         else:
-            transport.fetch_initial(lambda: map_tensor(copy, spec.dimension, spec.dtype, create=True), arrived)
+            joining.fetch_initial(lambda: map_tensor(copy, spec.dimension, spec.dtype, create=True), arrived)
             time.sleep(0.001)
     copy.unlink(missing_ok=True)
     if initial.exists():
         check_models(transport)
         agreed = map_tensor(initial, spec.dimension, spec.dtype)
-        transport.offer_initial(agreed)
+        joining.offer_initial(agreed)
         if not keep:
             vector.copy_(agreed)
 
@@ -75,7 +81,7 @@ def _is_lowest_founder(transport: Transport, wait: bool) -> bool:
 
 
 def wait_for_founders(
-    transport: Transport, deadline: float, interrupted: Callable[[], bool], ready: bool = True
+    transport: Transport, joining: JoinPolicy, deadline: float, interrupted: Callable[[], bool], ready: bool = True
 ) -> None:
     """Wait until every founder has appeared or is given up. When all are ready, the initial weights are removed.
 
@@ -89,7 +95,7 @@ def wait_for_founders(
     """
     view = JobView(transport, transport.directory)
     while not interrupted():
-        transport.check_membership()
+        joining.check_membership()
         check_models(transport)
         late = view.awaited_founders()
         if ready:

@@ -569,11 +569,14 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
             self.status.set_job_phase(JobPhase.OVER)
         self.status.become_gone()
         all_joined = all(self.view.has_joined(rank) for rank in self.job.local_ranks)
-        self.transport.close()
+        self._close_transport()
         if last and not self.job.supervised:
             self.job.directory.remove()
         elif self.job.hosts is not None or (all_joined and not self.job.supervised):
             self.job.directory.release()  # the last worker may be on another host, or dead
+
+    def _close_transport(self) -> None:
+        self.transport.close()
 
     def abandon(self) -> None:
         """Leave immediately after an error, like a killed process: transfer no mass and wait for no worker."""

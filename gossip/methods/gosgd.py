@@ -19,13 +19,15 @@ from gosgd.gossip.further_groups import FurtherGroups
 from gosgd.gossip.further_search import FurtherSearch
 from gosgd.gossip.job import Job
 from gosgd.gossip.learning_rate_scaling import LearningRateScaling, closure_in
-from gosgd.gossip.membership.member import State
+from gosgd.gossip.membership.member import Finish, State
 from gosgd.gossip.methods.base import METHODS, log
 from gosgd.gossip.methods.gosgd_options import GoSGDConfig
 from gosgd.gossip.methods.group_gossip import GroupGossip
 from gosgd.gossip.methods.vector_gossip import VectorGossip
 from gosgd.gossip.transports.base import Transport
 from gosgd.gossip.transports.cuda_ipc import ipc_of
+from gosgd.gossip.transports.remote.final_model import FinalModelSharing
+from gosgd.gossip.transports.remote.host_joining import HostJoining
 from gosgd.gossip.transports.remote.multi_host import MultiHost
 from gosgd.gossip.transports.shared_memory import SharedMemory
 
@@ -38,7 +40,7 @@ _STEPS_TO_WARN = 100
 class GoSGD(VectorGossip):
     """Asynchronous gossip with sum-weight message queues; `step()` never waits for another worker."""
 
-    # `VectorGossip` exchanges the vector. This class adds the optimizers, and the tensors that a script adds later.
+    # `VectorGossip` exchanges the vector. This class adds optimizers, other hosts, and tensors that are added later.
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
@@ -48,6 +50,11 @@ class GoSGD(VectorGossip):
         modules = [self._model, *self._other_modules]
         self._scaling.search(parameter for module in modules for parameter in module.parameters())
         self.tracer.lr_factor = lambda: self._scaling.applied
+        self._final_model: FinalModelSharing | None = None
+        if isinstance(self.transport, MultiHost):
+            self.queue.joining = HostJoining(self.transport)
+            if self.job.elastic:
+                self._final_model = FinalModelSharing(self.transport, self.flat.vector, lambda: self._interrupted())
         self._groups = FurtherGroups(
             self.job, self.me, self._further.tensors, self.flat.vector.device, self._open_group
         )
@@ -179,9 +186,15 @@ class GoSGD(VectorGossip):
         for exchange, vector in zip((self, *self._groups.exchanges), vectors, strict=True):
             exchange.flat.load(vector)
 
+    # ---- end
+
     def _leave(self, timeout_s: float) -> bool:
         self._follow_groups()
+        if self._final_model is not None and self.status.finish == Finish.ALL_STEPS_DONE:
+            self._final_model.request()
         last = super()._leave(timeout_s)
+        if self._final_model is not None:  # every host of an elastic job ends with the consensus
+            last = self._final_model.share(last, timeout_s)
         for group in self._groups.exchanges:
             group.leave_after_leader(last, timeout_s)
         self._groups.warn_about_unbound()
@@ -193,6 +206,11 @@ class GoSGD(VectorGossip):
         for group in self._groups.exchanges:
             group.release(last=False)
         super().release(last)
+
+    def _close_transport(self) -> None:
+        if self._final_model is not None:
+            self._final_model.serve()
+        super()._close_transport()
 
     def abandon(self) -> None:
         """Leave immediately after an error, like a killed process: transfer no mass and wait for no worker."""

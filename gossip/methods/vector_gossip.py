@@ -153,9 +153,9 @@ class VectorGossip(Exchange):
         founder = self.initial > 0 and not self.view.has_begun()
         if founder:
             self.transport.appear()
-            agree_on_weights(self.transport, self.flat.vector, steps > 0, deadline, interrupted)
+            agree_on_weights(self.transport, self.queue.joining, self.flat.vector, steps > 0, deadline, interrupted)
             if not self.transport.slots():  # all first workers decide together whether slots are in GPU memory
-                wait_for_founders(self.transport, deadline, interrupted, ready=False)
+                wait_for_founders(self.transport, self.queue.joining, deadline, interrupted, ready=False)
         self.transport.reserve()
         self._weights_ready()
         if founder:
@@ -163,7 +163,7 @@ class VectorGossip(Exchange):
         else:
             self.status.become_joining()
             self.transport.appear()
-        wait_for_founders(self.transport, deadline, interrupted)
+        wait_for_founders(self.transport, self.queue.joining, deadline, interrupted)
         received = not founder and self._join(interrupted)
         if self.status.state == State.JOINING:
             return False  # it was interrupted, and has no weights
@@ -189,7 +189,7 @@ class VectorGossip(Exchange):
             elif self.view.phase() == JobPhase.OVER:
                 raise joining_and_leaving.JobOverError(f"worker {self.me.rank} started after all others had left")
             elif now - others_had_weights > _WAIT_TO_BEGIN_S or self._is_first_to_begin():
-                if self.transport.may_begin_with_own_weights() or self.publishing.newest_weights() is not None:
+                if self.queue.joining.may_begin_with_own_weights() or self.publishing.newest_weights() is not None:
                     self._continue_from_published()
                     break
                 if now - others_had_weights > 2 * _WAIT_TO_BEGIN_S:
@@ -393,12 +393,6 @@ class VectorGossip(Exchange):
             self.publish()
 
     def _leave(self, timeout_s: float) -> bool:
-        if self.status.finish == Finish.ALL_STEPS_DONE:
-            self.transport.want_final_model()
-        is_last = self._hand_over(timeout_s)
-        return self.transport.share_final_model(self.flat.vector, is_last, timeout_s, lambda: self._interrupted())
-
-    def _hand_over(self, timeout_s: float) -> bool:
         """Leave the queue, and return whether this worker has ended with the whole mass."""
         shard = self.job.shard
         if shard is None:

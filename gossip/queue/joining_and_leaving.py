@@ -34,7 +34,7 @@ def maintain(queue: MessageQueue, step: int) -> None:
     now = time.monotonic()
     if now - queue.checked_at > _CHECK_S:
         queue.checked_at = now
-        queue.transport.check_membership()
+        queue.joining.check_membership()
         queue.remove_dead()
 
 
@@ -51,7 +51,7 @@ def bootstrap(queue: MessageQueue, step: int) -> None:
 
 def _wants_weights(queue: MessageQueue, peer: Peer) -> bool:
     joining = peer.state() == State.JOINING and peer in queue.reachable()
-    return joining and queue.transport.may_send_first_weights(peer.member)
+    return joining and queue.joining.may_send_first_weights(peer.member)
 
 
 def pass_weights_on(queue: MessageQueue, step: int) -> None:
@@ -73,7 +73,7 @@ def weights_are_lost(queue: MessageQueue) -> bool:
 
     Workers that have been out of reach for long are ignored, because their host may never return.
     """
-    if queue.transport.awaits_members():
+    if queue.joining.awaits_members():
         return False
     return all(queue.transport.reachable(peer.member) and peer.state() == State.JOINING for peer in queue.expected())
 

@@ -31,6 +31,7 @@ from gosgd.gossip.queue.completion_queue import CompletionQueue
 from gosgd.gossip.queue.mass import LIMIT, SCANT, merge_weight, shares_to_mint
 from gosgd.gossip.queue.message import Copies, Counters, Merge, MessageId, Peer, PendingSend, Write
 from gosgd.gossip.transports.base import Slot, SlotLostError, Transport
+from gosgd.gossip.transports.join_policy import JoinPolicy
 from gosgd.gossip.transports.vector_layout import with_block
 
 _log = logging.getLogger("gosgd")
@@ -67,6 +68,7 @@ class MessageQueue:
             slot is added for such messages.
         approve: returns whether the weights that were written for a message may be sent. It is called once the copy is
             complete. A message that it refuses is never announced, and its mass stays.
+        joining: says from whom a worker gets its first weights.
 
     Attributes:
         status: of this worker.
@@ -88,6 +90,7 @@ class MessageQueue:
     slot_limit: int = 0
     transit_steps: int = 0
     approve: Callable[[MessageId], bool] | None = None
+    joining: JoinPolicy = field(default_factory=JoinPolicy)
 
     def __post_init__(self) -> None:
         transport = self.transport

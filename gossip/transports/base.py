@@ -1,14 +1,13 @@
 """Interface between a worker and the memory that workers share.
 
 A transport provides control words, slots for messages, memory for published weights, and proof that a worker's process
-has ended. It knows nothing of mass or announcements. `SharedMemory` implements it for one host, and `MultiHost` for
-several hosts.
+has ended. It knows nothing of mass, announcements or who gets weights from whom. `SharedMemory` implements it for one
+host, and `MultiHost` for several hosts.
 """
 
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Callable
 from functools import cached_property
 from typing import Any
 
@@ -64,21 +63,6 @@ class Transport(MemberTable):
     def appear(self) -> None:
         """Make this member visible to the others. Its control words must be complete."""
 
-    def check_membership(self) -> None:
-        """Check that this member is a part of the job.
-
-        Raises:
-            ReplacedError: its rank has a newer member.
-            UserError: it joins from a new host, and no member of another host answers.
-        """
-
-    def may_begin_with_own_weights(self) -> bool:
-        """Return whether this member may begin the job again with its own weights if nobody has any.
-
-        A member on a host that has joined later must not: the others may be out of its reach, and still train.
-        """
-        return True
-
     def ended_predecessors(self) -> list[Member]:
         """Return the earlier members of this rank whose slots this member has to free, because no peer may be here."""
         return []
@@ -99,18 +83,6 @@ class Transport(MemberTable):
     def readable(self, member: Member) -> bool:
         """Return whether the messages that a member has announced to this one can be read now."""
         return self.reachable(member)
-
-    def is_present(self, member: Member) -> bool:
-        """Return whether a member is neither dead nor out of reach for long, even if it has left the queue."""
-        return not self.dead(member)
-
-    def may_send_first_weights(self, member: Member) -> bool:
-        """Return whether a joining member accepts this one as the source of its weights."""
-        return True
-
-    def awaits_members(self) -> bool:
-        """Return whether members of other hosts are known to exist, and may still answer for the first time."""
-        return False
 
     def long_unreachable(self, member: Member) -> bool:
         """Return whether a member has been out of reach for so long that leaving members no longer wait for it."""
@@ -188,35 +160,3 @@ class Transport(MemberTable):
             FileNotFoundError: the member has published nothing, or nothing has arrived from its host yet.
         """
         raise NotImplementedError(f"{type(self).__name__} has no memory for published weights")
-
-    def offer_initial(self, weights: Tensor) -> None:
-        """Let other hosts read the initial weights of the founders."""
-
-    def fetch_initial(self, place: Callable[[], Tensor], arrived: Callable[[], None]) -> None:
-        """Begin to read the initial weights of the founders from another host, if there is one.
-
-        Args:
-            place: allocates memory for the weights.
-            arrived: is called by another thread when they are complete.
-        """
-
-    def offer_final(self, weights: Tensor) -> None:
-        """Let other hosts read the final model."""
-
-    def fetch_final(self, weights: Tensor, arrived: Callable[[], None]) -> None:
-        """Read the final model from any host that offers it. Another thread calls `arrived` when it is complete."""
-
-    def want_final_model(self) -> None:
-        """Ask for the consensus model of the job, if every host gets it. Call this before leaving the queue."""
-
-    def share_final_model(
-        self, weights: Tensor, is_last: bool, timeout_s: float, interrupted: Callable[[], bool]
-    ) -> bool:
-        """Return whether `weights` [D] are now the consensus model. In an elastic job one member of each host gets it.
-
-        Args:
-            is_last: whether this member has left the queue with the whole mass.
-            timeout_s: time after which members that make no progress are no longer waited for.
-            interrupted: ends the waits for other hosts, here and in `close`, when it returns True.
-        """
-        return is_last

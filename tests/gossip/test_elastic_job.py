@@ -29,6 +29,7 @@ def prompt_updates(monkeypatch):
     for name in ("_UPDATE_S", "_TRAINING_UPDATE_S", "_DEATHS_S", "_HISTORY_S"):
         monkeypatch.setattr(f"{REMOTE}.network_thread.{name}", 0.05)
     monkeypatch.setattr(f"{REMOTE}.multi_host.ABSENCE_S", 0.5)
+    monkeypatch.setattr(f"{REMOTE}.host_joining.ABSENCE_S", 0.5)
 
 
 def test_a_host_learns_the_position_of_the_job_when_no_founder_is_left():
@@ -125,7 +126,7 @@ def test_a_worker_whose_rank_was_given_to_another_host_ends_when_it_returns(monk
 
 
 def test_a_new_host_never_trains_its_own_initial_weights(monkeypatch):
-    monkeypatch.setattr(f"{REMOTE}.multi_host._JOIN_S", 0.2)
+    monkeypatch.setattr(f"{REMOTE}.host_joining._JOIN_S", 0.2)
     with elastic_job(founders=1, capacity=2) as job:
         job.lose(*job.start("A", 0))
         with pytest.raises(UserError, match=r"got no answer from workers \[0\]"):
@@ -225,8 +226,8 @@ def test_one_copy_of_the_weights_crosses_the_link_for_all_workers_of_a_new_host(
         joining = [job.begin(worker.start, 0, job.ended.is_set) for worker in new]
         until(lambda: all(worker.view.has_joined(rank) for worker in new for rank in range(5)))
         until(lambda: sum(worker.status.sponsor is not None for worker in new) == 1)
-        until(lambda: sum(one.status.sponsor is not None for one in founders[0].transport._remotes()) == 1)
-        until(lambda: sum(one.status.sponsor is not None for one in founders[1].transport._remotes()) == 1)
+        until(lambda: sum(one.status.sponsor is not None for one in founders[0].transport.remotes()) == 1)
+        until(lambda: sum(one.status.sponsor is not None for one in founders[1].transport.remotes()) == 1)
         until(lambda: max(founder.transport.slots() for founder in founders) >= 8)
 
         def all_joined():

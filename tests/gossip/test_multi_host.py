@@ -23,6 +23,7 @@ from gosgd.gossip.membership.published_weights import Publisher
 from gosgd.gossip.startup import agree_on_weights
 from gosgd.gossip.transports.remote import multi_host, network_thread
 from gosgd.gossip.transports.remote.connection import Connection
+from gosgd.gossip.transports.remote.host_joining import HostJoining
 from gosgd.gossip.transports.remote.nixl import LinkError
 from gosgd.gossip.transports.remote.remote_member import RemoteMember, RemoteWords
 from gosgd.gossip.transports.remote.state_updates import StateUpdate, words_for
@@ -274,23 +275,24 @@ def test_the_initial_weights_are_read_from_one_worker_of_another_host(monkeypatc
         for member in offering:
             reader.add_member(member.address())
             member.add_member(reader.address())
-            member.offer_initial(torch.full((D,), 2.0))
+            HostJoining(member).offer_initial(torch.full((D,), 2.0))
         for member in offering:
             until(lambda member=member: reader._remote(member.me) and reader.reachable(member.me))
             until(lambda member=member: reader._remote(member.me).address.initial)
         sizes, weights, arrived = count_reads(reader, monkeypatch), torch.zeros(D), threading.Event()
-        reader.fetch_initial(lambda: weights, arrived.set)
+        joining = HostJoining(reader)
+        joining.fetch_initial(lambda: weights, arrived.set)
         assert arrived.wait(PATIENCE_S)
         assert weights.tolist() == [2.0] * D
         assert len(sizes) == 1
         # The worker keeps asking until the weights have been renamed, which happens just after they have arrived.
-        reader.fetch_initial(lambda: pytest.fail("memory for the initial weights was allocated again"), arrived.set)
+        joining.fetch_initial(lambda: pytest.fail("memory for the initial weights was allocated again"), arrived.set)
 
 
 def test_who_waited_for_the_weights_of_another_host_begins_with_its_own_when_nobody_comes(hosts):
     there, weights = hosts(1), torch.full((D,), 2.0)
     there.appear()
-    agree_on_weights(there, weights, False, time.monotonic() + 0.3, lambda: False)
+    agree_on_weights(there, HostJoining(there), weights, False, time.monotonic() + 0.3, lambda: False)
     assert weights.tolist() == [2.0] * D
     assert there._fetcher.wanted is None
     assert {path.name for path in there.directory.path.glob("*initial*")} == {"initial"}

@@ -28,6 +28,8 @@ from gosgd.gossip.queue.mass import Ledger, share_out
 from gosgd.gossip.queue.mass_audit import audit
 from gosgd.gossip.queue.message import MessageId, Peer
 from gosgd.gossip.queue.protocol import MessageQueue
+from gosgd.gossip.transports.remote.host_joining import HostJoining
+from gosgd.gossip.transports.remote.multi_host import MultiHost
 from gosgd.gossip.transports.shared_memory import SharedMemory
 from gosgd.gossip.transports.vector_layout import VectorSpec
 
@@ -49,6 +51,8 @@ class Actor:
         words[control_words.INITIAL] = mass
         words[control_words.STATE] = State.JOINING if joining else State.ACTIVE
         self.queue = MessageQueue(self.transport, mass, self._write, self._merge, patience)
+        if isinstance(self.transport, MultiHost):
+            self.queue.joining = HostJoining(self.transport)
         self.step = 0
         self.merged: list[tuple[int, int]] = []
         self.torn = 0

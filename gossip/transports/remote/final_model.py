@@ -16,7 +16,7 @@ from torch import Tensor
 
 from gosgd.gossip.membership.member import FinalModel, JobPhase, Member
 from gosgd.gossip.membership.status import MemberStatus
-from gosgd.gossip.transports.base import Transport
+from gosgd.gossip.transports.remote.multi_host import MultiHost
 from gosgd.gossip.transports.remote.nixl import whole_pages
 
 _log = logging.getLogger("gosgd")
@@ -32,18 +32,21 @@ class FinalModelSharing:
     """The part of one worker in sharing the final model. Only its training thread calls the methods.
 
     Args:
-        transport: of this worker.
-        weights: of this worker [D].
+        weights: the vector of this worker [D].
         interrupted: ends every wait when it returns True.
     """
 
-    def __init__(self, transport: Transport, weights: Tensor, interrupted: Callable[[], bool]) -> None:
+    def __init__(self, transport: MultiHost, weights: Tensor, interrupted: Callable[[], bool]) -> None:
         self._transport = transport
         self._status = transport.status
         self._weights = weights
         self._interrupted = interrupted
         self._copy: Tensor | None = None
         self._arrived = threading.Event()
+
+    def request(self) -> None:
+        """Ask for the final model. Call this before leaving the queue."""
+        self._status.set_final_model(FinalModel.WANTED)
 
     def share(self, is_last: bool, timeout_s: float) -> bool:
         """Offer or receive the final model, and return whether this worker has it for its host.
@@ -108,14 +111,14 @@ class FinalModelSharing:
     def _fetch(self) -> None:
         if self._copy is None:
             self._copy = whole_pages(len(self._weights), dtype=self._weights.dtype)
-            self._transport.fetch_final(self._copy, self._arrived.set)
+            self._transport.fetch_vector(self._copy, self._arrived.set, final=True)
 
     def _hold(self, own: bool = False) -> bool:
         """Offer the weights to the hosts that wait, and return whether no other worker here has done so before."""
         if self._wanted_elsewhere():
             if own or self._copy is None:  # a read that has not ended may still write to an earlier copy
                 self._copy = whole_pages(len(self._weights), dtype=self._weights.dtype).copy_(self._weights)
-            self._transport.offer_final(self._copy)
+            self._transport.offer_vector(self._copy, final=True)
         self._status.set_job_phase(JobPhase.OVER)
         self._status.set_final_model(FinalModel.HELD)
         return self._transport.directory.claim(_CLAIM)

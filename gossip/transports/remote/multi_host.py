@@ -6,7 +6,6 @@ A member is on this host if its lock file is in this host's job directory.
 from __future__ import annotations
 
 import logging
-import math
 import time
 from collections.abc import Callable, Sequence
 
@@ -18,17 +17,14 @@ from gosgd.gossip.membership import control_words
 from gosgd.gossip.membership.control_words import ON_GPU, SLOT_INDEX, Lanes, Words
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.membership.job_history import JobHistory
-from gosgd.gossip.membership.member import FinalModel, Member, State
-from gosgd.gossip.transports.base import ReplacedError
+from gosgd.gossip.membership.member import FinalModel, Member
 from gosgd.gossip.transports.cuda_driver import DriverError
 from gosgd.gossip.transports.cuda_ipc import CudaIpc
-from gosgd.gossip.transports.remote.final_model import FinalModelSharing
 from gosgd.gossip.transports.remote.local_host import LocalHost
 from gosgd.gossip.transports.remote.network_thread import ABSENCE_S, NetworkThread
 from gosgd.gossip.transports.remote.nixl import Agent, LinkError, check_installed, use_only, whole_pages
 from gosgd.gossip.transports.remote.registrar import Registrar
 from gosgd.gossip.transports.remote.remote_member import RemoteMember, RemoteWords
-from gosgd.gossip.transports.remote.sponsor import SponsorChoice
 from gosgd.gossip.transports.remote.state_updates import Codec, MemberAddress
 from gosgd.gossip.transports.remote.weight_fetcher import WeightFetcher
 from gosgd.gossip.transports.rendezvous import Hosts
@@ -36,12 +32,6 @@ from gosgd.gossip.transports.shared_memory import SharedMemory
 from gosgd.gossip.transports.vector_layout import VectorSpec
 
 _log = logging.getLogger("gosgd")
-_JOIN_S = 20.0
-"""Time within which a member of another host must answer a member that joins from a new host."""
-_SLOW_STEP_S = 0.25
-"""A sponsor whose step takes longer adds slots, so that it can send all blocks after one step."""
-_FOUNDED = "founded"
-"""File in the job directory of a host that has had a founder."""
 _UNREADABLE = (
     "got memory that other hosts cannot read ({}), expected permission to lock the memory of the slots; raise the"
     " limit (ulimit -l unlimited)"
@@ -53,11 +43,12 @@ class MultiHost(SharedMemory):
 
     Args:
         directory: of this host; its capacity and founders are those of the whole job.
-        rank: of this worker.
-        spec: of the weight vectors.
         hosts: of the job; their store has the addresses of all members.
         ipc: shares GPU memory, which is registered for other hosts as well; None keeps messages in host memory.
         buffers: number of messages from other hosts that there is memory for; by default that of the slots.
+
+    Attributes:
+        regular_tasks: functions that the network thread calls again and again, with the time.
 
     Raises:
         UserError: the rank does not exist or a living process has it, or there is too little memory.
@@ -75,27 +66,22 @@ class MultiHost(SharedMemory):
         check_installed()
         if hosts.interface is not None:
             use_only(hosts.interface)
-        self._sharing: FinalModelSharing | None = None
         self._agent: Agent | None = None
         self._network: NetworkThread | None = None
         self._registrar: Registrar | None = None
         self._local_host: LocalHost | None = None
         super().__init__(directory, rank, spec, hosts.next_generation(rank), ipc)
         self.reaches_all = False
-        self._hosts = hosts
+        self.hosts = hosts
         self._published: Tensor | None = None
         self._initial: Tensor | None = None
-        self._initial_requested = False
         self._registered: dict[str, int] = {}
         self._final: Tensor | None = None
-        self._answered = False
-        self._last_step = 0, 0.0
+        self.regular_tasks: list[Callable[[float], None]] = []
         self._metadata = b""
         codec = Codec(hosts.key)
         words = self._words[self.me]
         self._header = torch.frombuffer(words, dtype=torch.int64)
-        if self.me.generation == 0 and rank < directory.founders:
-            directory.claim(_FOUNDED)
         try:
             self._local_host = LocalHost(directory, self.me, spec.blocks)
             self._history = self._local_host.history
@@ -103,9 +89,7 @@ class MultiHost(SharedMemory):
             self._buffers = self._allocate_buffers(self._agent, max(1, buffers or spec.slots))
             lanes = Lanes(self.capacity, spec.blocks)
             self._fetcher = WeightFetcher(self.me, self._agent, words, lanes, spec, self._buffers)
-            self._network = NetworkThread(codec, self._fetcher, self.address, self._local_host, self._serve_joining)
-            nbytes = spec.dimension * spec.dtype.itemsize
-            self._sponsor = SponsorChoice(self.me, self.status, self._local_host.living, nbytes)
+            self._network = NetworkThread(codec, self._fetcher, self.address, self._local_host, self._run_regular_tasks)
             for address in self._local_host.saved_addresses():
                 self.add_member(address)
         except LinkError as error:
@@ -146,7 +130,7 @@ class MultiHost(SharedMemory):
             raise UserError(_UNREADABLE.format(error)) from error
         super().appear()
         self._network.start()
-        self._registrar = Registrar(self._hosts, self.capacity, address, self.add_member)
+        self._registrar = Registrar(self.hosts, self.capacity, address, self.add_member)
         self._registrar.start()
 
     def add_member(self, address: MemberAddress) -> None:
@@ -192,18 +176,13 @@ class MultiHost(SharedMemory):
             self._metadata = b""
         return self._registered[name]
 
-    def _serve_joining(self, now: float) -> None:
-        """Name this member's sponsor, and prepare to be that of another one. The network thread calls this."""
-        remotes = self._remotes()
-        self._sponsor.update(remotes, now)
-        steps, stepped_at = self._last_step
-        if steps != self.status.steps_made:
-            self._last_step = self.status.steps_made, now
-        elif now - stepped_at > _SLOW_STEP_S and self.blocks > 1:
-            needed = self.blocks + 2  # two slots remain for the messages to other peers
-            named = (one.status.sponsor == self.me.rank for one in remotes if one.reachable and not one.ended)
-            if self.slots() < needed and any(named):
-                self._add_slots(self._storage, needed, "a worker joins on another host", planned=True)
+    def _run_regular_tasks(self, now: float) -> None:
+        for task in self.regular_tasks:
+            task(now)
+
+    def grow_to(self, slots: int, reason: str) -> None:
+        """Add slots in the background until there are this many. Any thread may call this."""
+        self._add_slots(self._storage, slots, reason, planned=True)
 
     def _is_local(self, member: Member) -> bool:
         return member == self.me or self.file(member, "lock").exists()
@@ -211,37 +190,17 @@ class MultiHost(SharedMemory):
     def _remote(self, member: Member) -> RemoteMember | None:
         return None if self._network is None else self._network.members.get(member)
 
-    def _remotes(self) -> list[RemoteMember]:
+    @property
+    def local_host(self) -> LocalHost:
+        """The members of this host, and the history of the job as it is known here."""
+        assert self._local_host is not None
+        return self._local_host
+
+    def remotes(self) -> list[RemoteMember]:
+        """Return the known members of other hosts."""
         return [] if self._network is None else [*self._network.members.values()]
 
     # ---- this member
-
-    def check_membership(self) -> None:
-        """Check that this member is a part of the job.
-
-        Raises:
-            ReplacedError: its rank has a newer member.
-            UserError: it joins from a new host, and no member of another host answers.
-        """
-        if self._history.has_ended(self.me):
-            raise ReplacedError(
-                f"worker {self.me.rank} was out of reach for so long that the job has given its rank to another worker"
-            )
-        if self._answered:
-            return
-        remotes = self._remotes()
-        self._answered = any(one.serial for one in remotes) or self.status.state >= State.ACTIVE
-        waited = time.monotonic() - max((one.heard_at for one in remotes), default=math.inf)
-        if not self._answered and waited > _JOIN_S and not (self._history.steps or self.may_begin_with_own_weights()):
-            ranks = sorted(one.member.rank for one in remotes)
-            raise UserError(
-                f"got no answer from workers {ranks} within {_JOIN_S:.0f} s, expected hosts that can connect to each"
-                " other in both directions; use a tunnel such as WireGuard, or open the ports of UCX_TCP_PORT_RANGE"
-            )
-
-    def may_begin_with_own_weights(self) -> bool:
-        """Return whether this member may begin the job again with its own weights if nobody has any."""
-        return not self._hosts.elastic or (self.directory.path / _FOUNDED).exists()
 
     def ended_predecessors(self) -> list[Member]:
         """Return the earlier members of this rank on this host. No other member may be here to free their slots."""
@@ -256,12 +215,12 @@ class MultiHost(SharedMemory):
 
     def members_of(self, rank: int, count: int) -> list[Member]:
         """Return the newest members of a rank with a generation below `count`, on any host, oldest first."""
-        remote = [one.member for one in self._remotes() if one.member.rank == rank and one.serial and not one.forgotten]
+        remote = [one.member for one in self.remotes() if one.member.rank == rank and one.serial and not one.forgotten]
         return sorted(member for member in {*super().members_of(rank, count), *remote} if member.generation < count)
 
     def all_words(self) -> list[Words]:
         """Return the control words of the newest members, those of other hosts as of their last update."""
-        return [*super().all_words(), *(one.words for one in self._remotes())]
+        return [*super().all_words(), *(one.words for one in self.remotes())]
 
     def _update_history(self) -> JobHistory:
         """Add the present steps of this host to the history. The network thread adds those of other hosts."""
@@ -336,22 +295,12 @@ class MultiHost(SharedMemory):
             return not self.dead(member)
         return not remote.ended and (remote.reachable or time.monotonic() - remote.heard_at <= ABSENCE_S)
 
-    def may_send_first_weights(self, member: Member) -> bool:
-        """Return whether a joining member is on this host, or has named this member as its sponsor."""
-        remote = self._remote(member)
-        return remote is None or remote.status.sponsor == self.me.rank
-
     def evaluated_here(self, member: Member) -> bool:
         """Return whether the evaluations of this host include a member.
 
         In an elastic job they include this host only. Otherwise all weights would cross the network to every host.
         """
-        return not self._hosts.elastic or self._remote(member) is None
-
-    def awaits_members(self) -> bool:
-        """Return whether members of other hosts are known to exist, and may still answer for the first time."""
-        now = time.monotonic()
-        return any(not (one.serial or one.ended) and now - one.heard_at < ABSENCE_S for one in self._remotes())
+        return not self.hosts.elastic or self._remote(member) is None
 
     def long_unreachable(self, member: Member) -> bool:
         """Return whether a member has been out of reach for so long that leaving members no longer wait for it."""
@@ -374,7 +323,7 @@ class MultiHost(SharedMemory):
         """Return whether every member of another host has sent all its control words, or never will."""
         if self.status.final_model == FinalModel.HELD:  # the others have left, and their mass is with the last one
             return True
-        return all(one.complete or not self.is_present(one.member) for one in self._remotes() if one.serial)
+        return all(one.complete or not self.is_present(one.member) for one in self.remotes() if one.serial)
 
     def words_known(self, member: Member) -> bool:
         """Return whether all control words of a member are known here. Those of other hosts send them at the end."""
@@ -401,7 +350,7 @@ class MultiHost(SharedMemory):
 
     def _forget_before(self, member: Member) -> None:
         """Drop the members that had a rank before an ended one, and the files that they have left on this host."""
-        for remote in self._remotes():
+        for remote in self.remotes():
             if remote.member.rank == member.rank and remote.member < member:
                 remote.forgotten = True
         self._update_history()
@@ -432,52 +381,24 @@ class MultiHost(SharedMemory):
             raise FileNotFoundError(f"no snapshot of worker {member.rank} has arrived yet")
         return remote.snapshots
 
-    def offer_initial(self, weights: Tensor) -> None:
-        """Let other hosts read the initial weights of the founders."""
-        if not set(range(self.directory.founders)) <= set(self._hosts.local_ranks):  # the offer keeps their memory
+    def offer_vector(self, weights: Tensor, final: bool = False) -> None:
+        """Let other hosts read a whole vector: the initial weights of the job, or its final ones."""
+        if final:
+            self._final = weights
+        else:
             self._initial = weights
-        self._fetcher.wanted = None
 
-    def fetch_initial(self, place: Callable[[], Tensor], arrived: Callable[[], None]) -> None:
-        """Read the initial weights of the founders from another host, if this is the lowest member here.
-
-        Args:
-            place: allocates memory for them.
-            arrived: called by another thread when they are complete.
-        """
-        lower = (member for member in self.members() if member < self.me and self.same_host(member, self.me))
-        if not self._initial_requested and all(map(self.dead, lower)):
-            self._initial_requested = True
-            self._fetcher.wanted = place(), arrived
-
-    def want_final_model(self) -> None:
-        """Ask for the consensus model, if the job is elastic. Call this before leaving the queue."""
-        if self._hosts.elastic:
-            self.status.set_final_model(FinalModel.WANTED)
-
-    def share_final_model(
-        self, weights: Tensor, is_last: bool, timeout_s: float, interrupted: Callable[[], bool]
-    ) -> bool:
-        """Return whether `weights` [D] are now the consensus model; see `Transport.share_final_model`."""
-        if not self._hosts.elastic:
-            return is_last
-        self._sharing = FinalModelSharing(self, weights, interrupted)
-        return self._sharing.share(is_last, timeout_s)
-
-    def offer_final(self, weights: Tensor) -> None:
-        """Let other hosts read the final model."""
-        self._final = weights
-
-    def fetch_final(self, weights: Tensor, arrived: Callable[[], None]) -> None:
-        """Read the final model from any host that offers it. Another thread calls `arrived` when it is complete."""
-        self._fetcher.wants_final = True
+    def fetch_vector(self, weights: Tensor, arrived: Callable[[], None], final: bool = False) -> None:
+        """Read such a vector from any host that offers it. Another thread calls `arrived` when it is complete."""
+        self._fetcher.wants_final = final
         self._fetcher.wanted = weights, arrived
 
+    def cancel_fetch(self) -> None:
+        """Stop looking for the vector of `fetch_vector`."""
+        self._fetcher.wanted = None
+
     def close(self) -> None:
-        """Let other hosts finish reading the final model, send them the last control words, and release everything."""
-        if self._sharing is not None:
-            self._sharing.serve()
-            self._sharing = None
+        """Send other hosts the last control words, and release everything."""
         if self._registrar is not None:
             self._registrar.ended.set()
         if self._network is not None and self._network.is_alive():
