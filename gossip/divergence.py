@@ -10,8 +10,8 @@ from typing import NamedTuple
 import torch
 from torch import Event, Tensor
 
+from gosgd.gossip.devices.sharded_replicas import Shard
 from gosgd.gossip.flat_parameters import FlatParameters
-from gosgd.gossip.sharded_replicas import Shard
 
 MEASURED_EVERY = 10
 """Local steps between two measurements of all parameters."""

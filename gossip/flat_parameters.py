@@ -21,8 +21,8 @@ from torch.nn.parameter import is_lazy
 from torch.utils.dlpack import from_dlpack, to_dlpack  # type: ignore[attr-defined]
 
 from gosgd.configs.errors import UserError
-from gosgd.gossip import sharded_replicas
-from gosgd.gossip.sharded_replicas import Part, Scattered
+from gosgd.gossip.devices import sharded_replicas
+from gosgd.gossip.devices.sharded_replicas import Part, Scattered
 from gosgd.gossip.tensor_pieces import all_finite, checksum, largest_magnitude, pieces
 
 _log = logging.getLogger("gosgd")

@@ -22,10 +22,10 @@ from torch._C._distributed_c10d import FileStore, PrefixStore, Store
 from torch.distributed.rendezvous import rendezvous
 
 from gosgd.configs.errors import UserError
-from gosgd.gossip.device_assignment import find_accelerators, own_device
+from gosgd.gossip.devices.device_assignment import find_accelerators, own_device
+from gosgd.gossip.devices.sharded_replicas import Shard
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.membership.signed_records import SECRET, job_key
-from gosgd.gossip.sharded_replicas import Shard
 from gosgd.gossip.transports.relayed_store import supervised_hosts
 from gosgd.gossip.transports.rendezvous import Hosts, group_by_host, interface
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
-from gosgd.gossip.sharded_replicas import Shard
+from gosgd.gossip.devices.sharded_replicas import Shard
 from gosgd.gossip.stop_barrier import StopBarrier
 
 _log = logging.getLogger("gosgd")

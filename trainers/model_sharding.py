@@ -12,8 +12,8 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.nn.modules.batchnorm import _BatchNorm
 
+from gosgd.gossip.devices.sharded_replicas import Shard, own_subgroup
 from gosgd.gossip.job import Job
-from gosgd.gossip.sharded_replicas import Shard, own_subgroup
 from gosgd.gossip.supervision import Supervision
 from gosgd.trainers import tasks
 from gosgd.trainers.config import Run

@@ -17,8 +17,8 @@ from torch.nn.parameter import is_lazy
 from gosgd.configs.component_registry import Custom
 from gosgd.configs.errors import UserError
 from gosgd.configs.user_components import import_object
+from gosgd.gossip.devices.sharded_replicas import Shard
 from gosgd.gossip.membership.member import Member
-from gosgd.gossip.sharded_replicas import Shard
 from gosgd.regularizers import Regularizer
 from gosgd.regularizers.compile_with_fallback import check_compiler_cache
 from gosgd.trainers import models, tasks

@@ -24,6 +24,7 @@ from gosgd.configs.errors import UserError
 from gosgd.gossip.consensus import Consensus
 from gosgd.gossip.consensus_reader import ConsensusReader
 from gosgd.gossip.coordination import Coordination, GossipCoordination, RejoiningCoordination
+from gosgd.gossip.devices.sharded_replicas import Shard, find_shard
 from gosgd.gossip.flat_parameters import FlatParameters
 from gosgd.gossip.further_search import FurtherSearch
 from gosgd.gossip.further_tensors import FurtherTensors
@@ -36,7 +37,6 @@ from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.publishing import Publishing
 from gosgd.gossip.queue.mass import share_out
 from gosgd.gossip.recovery import Replacement
-from gosgd.gossip.sharded_replicas import Shard, find_shard
 from gosgd.gossip.shared_memory_space import make_room, shared_memory
 from gosgd.gossip.startup import check_models
 from gosgd.gossip.supervision import (

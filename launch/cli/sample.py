@@ -45,7 +45,7 @@ def run(given: Namespace) -> int:
     """
     import torch
 
-    from gosgd.gossip.device_assignment import own_device
+    from gosgd.gossip.devices.device_assignment import own_device
     from gosgd.trainers.completed_run import load_completed_run, load_config
     from gosgd.trainers.data.batch import targets_of
     from gosgd.trainers.data.text.conversations import ConversationData

@@ -20,9 +20,9 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from gosgd.configs import load
+from gosgd.gossip.devices.sharded_replicas import Shard
 from gosgd.gossip.job import JOB, REPLICA, Job
 from gosgd.gossip.membership.job_directory import remove_stale
-from gosgd.gossip.sharded_replicas import Shard
 from gosgd.launch.errors import DONE, FAILED
 from gosgd.launch.process_setup import (
     PR_SET_PDEATHSIG,

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from gosgd.configs.errors import UserError
-from gosgd.gossip.device_assignment import find_accelerators
+from gosgd.gossip.devices.device_assignment import find_accelerators
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.launch.argument_parser import NOT_RESUMED

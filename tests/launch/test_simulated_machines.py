@@ -14,7 +14,7 @@ from support.run_files import lines
 from support.simulated_gpus import H200, OLD_DRIVER, RTX, simulate
 
 from gosgd.configs import load
-from gosgd.gossip.device_assignment import find_accelerators
+from gosgd.gossip.devices.device_assignment import find_accelerators
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.launch.job.memory_check import _optimizer_state, check_gpu_memory

@@ -7,8 +7,8 @@ import torch
 import torch.distributed as dist
 
 from gosgd.configs import load
+from gosgd.gossip.devices.sharded_replicas import Shard
 from gosgd.gossip.job import Job
-from gosgd.gossip.sharded_replicas import Shard
 from gosgd.gossip.supervision import CollectiveSupervision, Supervision
 from gosgd.trainers import data as datasets
 from gosgd.trainers.config import Run

@@ -9,7 +9,7 @@ from typing import NamedTuple
 import pytest
 import torch
 
-from gosgd.gossip.device_assignment import find_accelerators
+from gosgd.gossip.devices.device_assignment import find_accelerators
 
 
 class Gpu(NamedTuple):

@@ -15,7 +15,7 @@ from torch.nn import functional
 from torch.utils.data import Dataset, TensorDataset
 
 from gosgd.configs import load
-from gosgd.gossip import device_assignment
+from gosgd.gossip.devices import device_assignment
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.member import JobPhase
 from gosgd.launch.cli import main

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from gosgd.configs.errors import UserError
-from gosgd.gossip.sharded_replicas import Scattered
+from gosgd.gossip.devices.sharded_replicas import Scattered
 
 _DEEPEST = 100
 _LARGEST = 1 << 63

@@ -14,7 +14,7 @@ from torch.optim.adamw import adamw
 
 from gosgd.configs.errors import UserError
 from gosgd.configs.schema_base import Field
-from gosgd.gossip.sharded_replicas import is_sharded, like, local_part
+from gosgd.gossip.devices.sharded_replicas import is_sharded, like, local_part
 from gosgd.trainers.optim.hidden_matrices import hidden_matrices
 from gosgd.trainers.optim.optimizers import OPTIMIZERS, AdamWConfig, Group, fusable, parameter_groups
 from gosgd.trainers.optim.orthogonalization import batches_of, iteration_dtype, orthogonalize

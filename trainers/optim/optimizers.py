@@ -21,7 +21,7 @@ from gosgd.configs.errors import UserError
 from gosgd.configs.patches import patch
 from gosgd.configs.schema_base import Config, Field
 from gosgd.configs.user_components import signature
-from gosgd.gossip.sharded_replicas import is_sharded, like
+from gosgd.gossip.devices.sharded_replicas import is_sharded, like
 from gosgd.trainers.optim.learning_rate_schedule import AnySchedule, ConstantConfig
 
 Group = dict[str, Any]
