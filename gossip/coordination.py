@@ -13,7 +13,6 @@ from typing import Any, Protocol, TypeVar
 from torch import Tensor
 
 from gosgd.gossip.devices.sharded_replicas import Shard
-from gosgd.gossip.flat_parameters import FlatParameters
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_view import JobView
 from gosgd.gossip.membership.member import Member
@@ -21,6 +20,7 @@ from gosgd.gossip.membership.published_weights import Published
 from gosgd.gossip.membership.status import OwnStatus
 from gosgd.gossip.stop_barrier import StopBarrier
 from gosgd.gossip.stopping import Stopping, StoppingTogether
+from gosgd.gossip.weights.flat_parameters import FlatParameters
 
 _PAUSE = 10
 """Time between two answers to messages during an evaluation, as a multiple of the duration of an answer."""

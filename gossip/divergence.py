@@ -11,7 +11,7 @@ import torch
 from torch import Event, Tensor
 
 from gosgd.gossip.devices.sharded_replicas import Shard
-from gosgd.gossip.flat_parameters import FlatParameters
+from gosgd.gossip.weights.flat_parameters import FlatParameters
 
 MEASURED_EVERY = 10
 """Local steps between two measurements of all parameters."""

@@ -8,7 +8,6 @@ import torch
 from torch import Tensor
 
 from gosgd.gossip.consensus import Consensus, consensus_error
-from gosgd.gossip.flat_parameters import FlatParameters
 from gosgd.gossip.membership.job_view import JobView
 from gosgd.gossip.membership.published_weights import (
     PublicationReader,
@@ -18,6 +17,7 @@ from gosgd.gossip.membership.published_weights import (
     publisher_if_room,
 )
 from gosgd.gossip.transports.base import Transport
+from gosgd.gossip.weights.flat_parameters import FlatParameters
 
 _ATTEMPTS = 3
 """Number of times that a block is read if its owner overwrites it meanwhile."""

@@ -10,9 +10,9 @@ import torch
 from torch import Tensor
 
 from gosgd.configs.errors import UserError
-from gosgd.gossip.flat_parameters import FlatParameters
 from gosgd.gossip.membership.member import Member
 from gosgd.gossip.trace import Recorder
+from gosgd.gossip.weights.flat_parameters import FlatParameters
 
 
 class Tracer:

@@ -6,9 +6,9 @@ from collections.abc import Callable
 
 from gosgd.gossip.devices.sharded_replicas import Shard
 from gosgd.gossip.divergence import DivergenceWatch
-from gosgd.gossip.flat_parameters import FlatParameters
 from gosgd.gossip.job import Job
 from gosgd.gossip.recovery import DivergedError, Recovery, Replacement
+from gosgd.gossip.weights.flat_parameters import FlatParameters
 
 
 class WeightGuard:

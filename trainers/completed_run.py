@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from gosgd.configs import load
 from gosgd.configs.errors import UserError
 from gosgd.configs.format_versions import NewerFormatError
-from gosgd.gossip.flat_parameters import FlatParameters
+from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.trainers import data as datasets
 from gosgd.trainers import regularizer_setup, tasks
 from gosgd.trainers.checkpoints.file_format import read

@@ -22,9 +22,9 @@ from benchmarks.common.training_loops import NETWORKS, Loop
 from gosgd.configs import load
 from gosgd.gossip.devices.sharded_replicas import Shard
 from gosgd.gossip.divergence import MEASURED_EVERY, DivergenceWatch
-from gosgd.gossip.flat_parameters import FlatParameters
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.launch.worker_pool import WorkerPool
 from gosgd.trainers import data as datasets
 from gosgd.trainers.config import Run

@@ -21,9 +21,9 @@ from benchmarks.common import command_line, report
 from benchmarks.common.report import Spread, spread
 from benchmarks.common.shared_memory import SharedCounters, job_directories
 from benchmarks.common.training_loops import NETWORKS, Loop, Timing, timed
-from gosgd.gossip.flat_parameters import FlatParameters
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_directory import JobDirectory, map_file
+from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.launch.worker_pool import WorkerPool
 
 PERIOD = 10

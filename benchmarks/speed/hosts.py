@@ -27,10 +27,10 @@ from benchmarks.common.shared_memory import SharedCounters, job_directories
 from benchmarks.common.training_loops import BATCH_SIZE, NETWORKS, Loop, timed
 from benchmarks.speed.exchange import Round, flattened, ratios
 from benchmarks.speed.socket_baseline import SocketExchange, connect
-from gosgd.gossip.flat_parameters import FlatParameters
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.transports.rendezvous import Hosts
+from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.launch.worker_pool import WorkerPool
 
 WORKERS = 2

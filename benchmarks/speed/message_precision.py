@@ -16,10 +16,10 @@ from torch import Tensor
 from benchmarks.common import command_line, report
 from benchmarks.common.report import spread
 from benchmarks.common.training_loops import NETWORKS
-from gosgd.gossip.flat_parameters import FlatParameters
 from gosgd.gossip.methods.gosgd_options import WIRES
 from gosgd.gossip.queue.copying import WeightCopier
 from gosgd.gossip.transports.vector_layout import VectorSpec, default_blocks, with_block
+from gosgd.gossip.weights.flat_parameters import FlatParameters
 
 COPY = "plain copy"
 _MERGE_WEIGHT = 1 / 3

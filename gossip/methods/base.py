@@ -25,9 +25,6 @@ from gosgd.gossip.consensus import Consensus
 from gosgd.gossip.consensus_reader import ConsensusReader
 from gosgd.gossip.coordination import Coordination, GossipCoordination, RejoiningCoordination
 from gosgd.gossip.devices.sharded_replicas import Shard, find_shard
-from gosgd.gossip.flat_parameters import FlatParameters
-from gosgd.gossip.further_search import FurtherSearch
-from gosgd.gossip.further_tensors import FurtherTensors
 from gosgd.gossip.job import Job
 from gosgd.gossip.listener import Listener, listener_of
 from gosgd.gossip.membership.job_view import JobView
@@ -50,8 +47,11 @@ from gosgd.gossip.tracer import Tracer
 from gosgd.gossip.transports.base import Transport
 from gosgd.gossip.transports.shared_memory import SharedMemory
 from gosgd.gossip.transports.vector_layout import VectorSpec
-from gosgd.gossip.weight_checks import CHECKED_EVERY, WeightChecks
 from gosgd.gossip.weight_guard import WeightGuard
+from gosgd.gossip.weights.flat_parameters import FlatParameters
+from gosgd.gossip.weights.further_search import FurtherSearch
+from gosgd.gossip.weights.further_tensors import FurtherTensors
+from gosgd.gossip.weights.weight_checks import CHECKED_EVERY, WeightChecks
 
 log = logging.getLogger("gosgd")
 

@@ -17,10 +17,10 @@ from gosgd.configs.errors import UserError
 from gosgd.gossip.communication_matrices import CENTER, Average, Schedule, Together, all_workers
 from gosgd.gossip.coordination import CollectiveCoordination, Coordination
 from gosgd.gossip.devices.sharded_replicas import average_gradients
-from gosgd.gossip.further_tensors import CHANGED, KEPT
 from gosgd.gossip.methods.base import METHODS
 from gosgd.gossip.methods.collective import Collective
 from gosgd.gossip.methods.method_config import MethodConfig
+from gosgd.gossip.weights.further_tensors import CHANGED, KEPT
 
 # `step` averages buffers; DDP would broadcast those of rank 0 in every forward pass. torch 2.13 renamed the option.
 _DDP_OPTIONS = inspect.signature(DistributedDataParallel).parameters

@@ -15,8 +15,6 @@ from typing import Any
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from gosgd.gossip.further_groups import FurtherGroups
-from gosgd.gossip.further_search import FurtherSearch
 from gosgd.gossip.job import Job
 from gosgd.gossip.learning_rate_scaling import LearningRateScaling, closure_in
 from gosgd.gossip.membership.member import Finish, State
@@ -30,6 +28,8 @@ from gosgd.gossip.transports.remote.final_model import FinalModelSharing
 from gosgd.gossip.transports.remote.host_joining import HostJoining
 from gosgd.gossip.transports.remote.multi_host import MultiHost
 from gosgd.gossip.transports.shared_memory import SharedMemory
+from gosgd.gossip.weights.further_groups import FurtherGroups
+from gosgd.gossip.weights.further_search import FurtherSearch
 
 _NOTICEABLE = 0.1
 _STEPS_TO_WARN = 100

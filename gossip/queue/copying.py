@@ -11,11 +11,11 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from gosgd.gossip.consensus import OnlineEstimate
-from gosgd.gossip.flat_parameters import FlatParameters
 from gosgd.gossip.queue.copy_backends import CopyBackend, backend_for, piece_size
 from gosgd.gossip.queue.device_timer import DeviceTimer, Operation
 from gosgd.gossip.queue.int8_rounding import Int8Rounding
 from gosgd.gossip.transports.int8_format import Int8Layout
+from gosgd.gossip.weights.flat_parameters import FlatParameters
 
 _OBSERVATION_STEPS = 10
 """Steps between two measurements of the distance to a message, which cost as much as the merge in a small model."""

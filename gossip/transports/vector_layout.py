@@ -37,7 +37,7 @@ class VectorSpec:
         dimension: D, elements of a vector.
         dtype: of the weights.
         slots: number of messages of a worker that can be unread at once; each takes one block.
-        fingerprint: of the model, see `gosgd.gossip.flat_parameters.FlatParameters`.
+        fingerprint: of the model, see `gosgd.gossip.weights.flat_parameters.FlatParameters`.
         wire_dtype: dtype of the weights in messages; None for `dtype`.
         blocks: number of blocks that the vector is exchanged in.
         buffers: number of elements at the end of the vector that are buffers, which int8 messages do not round.

@@ -18,8 +18,8 @@ from gosgd.launch.argument_parser import add_config
 from gosgd.launch.errors import DONE
 
 if TYPE_CHECKING:
-    from gosgd.gossip.flat_parameters import FlatParameters
     from gosgd.gossip.methods.method_config import MethodConfig
+    from gosgd.gossip.weights.flat_parameters import FlatParameters
     from gosgd.trainers.config import Run
 
 _WHOLE = 9

@@ -12,8 +12,8 @@ from gosgd.configs.byte_sizes import size
 from gosgd.configs.errors import UserError
 from gosgd.configs.patches import patch
 from gosgd.configs.usable_memory import available_memory
-from gosgd.gossip.flat_parameters import FlatParameters
 from gosgd.gossip.methods.method_config import MethodConfig
+from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.trainers.config import Run
 from gosgd.trainers.optim import optimizers
 

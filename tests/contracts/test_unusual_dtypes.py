@@ -8,8 +8,8 @@ from torch import nn
 
 import gosgd
 from gosgd.configs.errors import UserError
-from gosgd.gossip.flat_parameters import FlatParameters
-from gosgd.gossip.further_tensors import FurtherTensors
+from gosgd.gossip.weights.flat_parameters import FlatParameters
+from gosgd.gossip.weights.further_tensors import FurtherTensors
 from gosgd.trainers.checkpoints.model_state import load_local_state, local_state
 
 NAMES = ["float8_e4m3fn", "float8_e5m2", "float8_e4m3fnuz", "float8_e8m0fnu", "float4_e2m1fn_x2"]

@@ -13,7 +13,6 @@ from torch import nn
 from benchmarks.common.simulated_clock import in_simulated_time
 from benchmarks.common.simulated_gpu import BUSES, SimulatedGpu
 from gosgd.gossip.consensus import OnlineEstimate
-from gosgd.gossip.flat_parameters import FlatParameters
 from gosgd.gossip.membership import control_words
 from gosgd.gossip.membership.control_words import FLAG, Member, State
 from gosgd.gossip.queue.copy_backends import CopyBackend, GpuBackend, PageLocks, backend_for
@@ -23,6 +22,7 @@ from gosgd.gossip.queue.mass_audit import audit
 from gosgd.gossip.queue.protocol import MessageQueue
 from gosgd.gossip.transports.cuda_driver import DriverError
 from gosgd.gossip.transports.int8_format import Int8Layout
+from gosgd.gossip.weights.flat_parameters import FlatParameters
 
 D = 16  # elements of a weight matrix of 4 x 4, 64 bytes
 

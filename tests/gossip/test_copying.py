@@ -4,8 +4,8 @@ import pytest
 import torch
 from torch import nn
 
-from gosgd.gossip.flat_parameters import FlatParameters
 from gosgd.gossip.queue.copying import WeightCopier
+from gosgd.gossip.weights.flat_parameters import FlatParameters
 
 
 def passed_on(model: nn.Module, dtype: torch.dtype, weight: float) -> None:

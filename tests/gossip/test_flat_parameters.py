@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import nn
 
-from gosgd.gossip.flat_parameters import FlatParameters
+from gosgd.gossip.weights.flat_parameters import FlatParameters
 
 
 def convolutional() -> nn.Module:

@@ -9,7 +9,7 @@ from torch import nn
 from torch.distributed.fsdp import FullyShardedDataParallel
 from torch.nn.parallel import DataParallel
 
-from gosgd.gossip.flat_parameters import FlatParameters
+from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.trainers.checkpoints.model_state import split_state
 
 

@@ -11,7 +11,7 @@ from support.commands import main
 from torch import nn
 
 from gosgd.configs import dump, load
-from gosgd.gossip.flat_parameters import FlatParameters
+from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.launch.layer_analysis import binary_accuracies
 from gosgd.trainers import data as datasets
 from gosgd.trainers import regularizer_setup

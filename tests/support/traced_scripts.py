@@ -10,8 +10,8 @@ import numpy as np
 import torch
 from torch.utils.data import DistributedSampler
 
-from gosgd.gossip.flat_parameters import FlatParameters
 from gosgd.gossip.methods.gosgd import GoSGD
+from gosgd.gossip.weights.flat_parameters import FlatParameters
 
 start, leave, order = GoSGD.start, GoSGD.leave, DistributedSampler.__iter__
 seeds, orders = [], []

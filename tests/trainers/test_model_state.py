@@ -13,7 +13,7 @@ from support.small_disk import disk
 from support.train_workers import train
 from torch import nn
 
-from gosgd.gossip.flat_parameters import FlatParameters
+from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.trainers.checkpoints.model_state import load_local_state, local_state
 from gosgd.trainers.completed_run import load_completed_run
 from gosgd.trainers.final_model import load_model, save_model

@@ -12,9 +12,9 @@ from support.train_workers import train
 from torch import nn
 
 from gosgd.configs import load
-from gosgd.gossip.flat_parameters import FlatParameters
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.trainers import rng_state
 from gosgd.trainers.config import Run
 from gosgd.trainers.device_and_threads import choose_device

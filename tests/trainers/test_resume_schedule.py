@@ -10,11 +10,11 @@ import torch
 from support.in_process import InProcess, Meeting
 
 from gosgd.configs import load
-from gosgd.gossip.flat_parameters import FlatParameters
 from gosgd.gossip.membership import control_words
 from gosgd.gossip.membership.control_words import Member, State
 from gosgd.gossip.queue.mass import share_out, split
 from gosgd.gossip.queue.protocol import MessageQueue
+from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.trainers import data as datasets
 from gosgd.trainers.checkpoints.file_format import About
 from gosgd.trainers.checkpoints.selection import Checkpoints

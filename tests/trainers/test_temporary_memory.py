@@ -10,9 +10,9 @@ from support.remote_objects import in_new_process, reaped
 from torch import nn
 
 from gosgd.configs import load
-from gosgd.gossip.flat_parameters import FlatParameters
-from gosgd.gossip.further_tensors import FurtherTensors
 from gosgd.gossip.job import Job
+from gosgd.gossip.weights.flat_parameters import FlatParameters
+from gosgd.gossip.weights.further_tensors import FurtherTensors
 from gosgd.trainers.checkpoints.model_state import load_local_state, local_state
 from gosgd.trainers.config import Run
 from gosgd.trainers.final_model import save_model

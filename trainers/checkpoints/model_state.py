@@ -21,7 +21,7 @@ from torch.serialization import get_unsafe_globals_in_checkpoint, safe_globals, 
 
 from gosgd.configs.errors import UserError
 from gosgd.gossip.devices.sharded_replicas import like, local_part
-from gosgd.gossip.flat_parameters import FlatParameters
+from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.trainers.checkpoints.tensor_file import DTYPE_CODES
 
 _log = logging.getLogger("gosgd")

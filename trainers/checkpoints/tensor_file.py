@@ -20,7 +20,7 @@ from torch._C._distributed_c10d import Store
 from gosgd.configs.atomic_files import write_atomically
 from gosgd.configs.errors import UserError
 from gosgd.gossip.devices.sharded_replicas import Scattered, Shard, is_sharded, scattered
-from gosgd.gossip.tensor_pieces import as_integers, pieces
+from gosgd.gossip.weights.tensor_pieces import as_integers, pieces
 
 START = b'{"__metadata__":{"sha256":"'
 DIGITS = slice(len(START), len(START) + 64)

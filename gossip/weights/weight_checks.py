@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 
 from gosgd.configs.errors import UserError
-from gosgd.gossip.flat_parameters import FlatParameters
+from gosgd.gossip.weights.flat_parameters import FlatParameters
 
 _log = logging.getLogger("gosgd")
 

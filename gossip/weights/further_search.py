@@ -6,8 +6,8 @@ import logging
 
 from torch import Tensor
 
-from gosgd.gossip.further_tensors import Further, FurtherTensors
 from gosgd.gossip.job import Job
+from gosgd.gossip.weights.further_tensors import Further, FurtherTensors
 
 _log = logging.getLogger("gosgd")
 _SEARCHED_EVERY = 20

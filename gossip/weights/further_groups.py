@@ -18,11 +18,11 @@ import torch
 from torch import Tensor, nn
 
 from gosgd.configs.atomic_files import publish_once
-from gosgd.gossip.further_search import FurtherSearch
-from gosgd.gossip.further_tensors import Further, FurtherTensors
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.member import Member, State
 from gosgd.gossip.membership.status import OwnStatus
+from gosgd.gossip.weights.further_search import FurtherSearch
+from gosgd.gossip.weights.further_tensors import Further, FurtherTensors
 
 _log = logging.getLogger("gosgd")
 _FIRST_DIRECTORY = 1000

@@ -10,8 +10,8 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from gosgd.gossip.flat_parameters import FlatParameters
-from gosgd.gossip.tensor_pieces import as_integers, pieces
+from gosgd.gossip.weights.flat_parameters import FlatParameters
+from gosgd.gossip.weights.tensor_pieces import as_integers, pieces
 
 UNFROZEN = "was frozen or did not exist at the start"
 CHANGED = "is frozen, but the script changes it"

@@ -23,7 +23,7 @@ from torch.utils.dlpack import from_dlpack, to_dlpack  # type: ignore[attr-defin
 from gosgd.configs.errors import UserError
 from gosgd.gossip.devices import sharded_replicas
 from gosgd.gossip.devices.sharded_replicas import Part, Scattered
-from gosgd.gossip.tensor_pieces import all_finite, checksum, largest_magnitude, pieces
+from gosgd.gossip.weights.tensor_pieces import all_finite, checksum, largest_magnitude, pieces
 
 _log = logging.getLogger("gosgd")
 _ALIGNMENT = 64  # bytes; every view begins at a cache line, so that vectorised kernels read aligned data
