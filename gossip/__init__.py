@@ -13,6 +13,7 @@ from torch.optim import Optimizer
 from gosgd.configs.errors import UserError
 from gosgd.gossip.consensus import consensus_error
 from gosgd.gossip.devices.sharded_replicas import forget_gathered
+from gosgd.gossip.health.recovery import DivergedError
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.published_weights import consensus_of
 from gosgd.gossip.methods import (
@@ -26,7 +27,6 @@ from gosgd.gossip.methods import (
     NoExchange,
     PerSyn,
 )
-from gosgd.gossip.recovery import DivergedError
 
 __all__ = [
     "EASGD",

@@ -17,10 +17,10 @@ from torch import nn
 from gosgd import gossip
 from gosgd.configs.stop_signals import handle_stop_signals
 from gosgd.gossip.devices.sharded_replicas import Shard
+from gosgd.gossip.health.recovery import DivergedError
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.member import Member
 from gosgd.gossip.methods import METHODS
-from gosgd.gossip.recovery import DivergedError
 from gosgd.trainers import data as datasets
 from gosgd.trainers import loggers, regularizer_setup, tasks
 from gosgd.trainers.checkpoints.save_restore import WorkerCheckpoints

@@ -16,7 +16,7 @@ from unittest import mock
 import torch
 from torch import Tensor
 
-from gosgd.gossip import divergence
+from gosgd.gossip.health import divergence
 from gosgd.gossip.queue import copying
 from gosgd.gossip.queue.copy_backends import GpuBackend, Streams
 

@@ -21,7 +21,7 @@ from benchmarks.common.shared_memory import job_directories
 from benchmarks.common.training_loops import NETWORKS, Loop
 from gosgd.configs import load
 from gosgd.gossip.devices.sharded_replicas import Shard
-from gosgd.gossip.divergence import MEASURED_EVERY, DivergenceWatch
+from gosgd.gossip.health.divergence import MEASURED_EVERY, DivergenceWatch
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.weights.flat_parameters import FlatParameters

@@ -25,6 +25,8 @@ from gosgd.gossip.consensus import Consensus
 from gosgd.gossip.consensus_reader import ConsensusReader
 from gosgd.gossip.coordination import Coordination, GossipCoordination, RejoiningCoordination
 from gosgd.gossip.devices.sharded_replicas import Shard, find_shard
+from gosgd.gossip.health.recovery import Replacement
+from gosgd.gossip.health.weight_guard import WeightGuard
 from gosgd.gossip.job import Job
 from gosgd.gossip.listener import Listener, listener_of
 from gosgd.gossip.membership.job_view import JobView
@@ -33,7 +35,6 @@ from gosgd.gossip.membership.published_weights import Published, Publisher
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.publishing import Publishing
 from gosgd.gossip.queue.mass import share_out
-from gosgd.gossip.recovery import Replacement
 from gosgd.gossip.shared_memory_space import make_room, shared_memory
 from gosgd.gossip.startup import check_models
 from gosgd.gossip.supervision import (
@@ -47,7 +48,6 @@ from gosgd.gossip.tracer import Tracer
 from gosgd.gossip.transports.base import Transport
 from gosgd.gossip.transports.shared_memory import SharedMemory
 from gosgd.gossip.transports.vector_layout import VectorSpec
-from gosgd.gossip.weight_guard import WeightGuard
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.gossip.weights.further_search import FurtherSearch
 from gosgd.gossip.weights.further_tensors import FurtherTensors

@@ -7,10 +7,10 @@ from collections.abc import Callable
 
 from torch import Tensor
 
+from gosgd.gossip.health.recovery import Replacement
 from gosgd.gossip.membership.member import State
 from gosgd.gossip.queue import joining_and_leaving
 from gosgd.gossip.queue.protocol import MessageQueue
-from gosgd.gossip.recovery import Replacement
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 
 PATIENCE_S = 10.0

@@ -18,10 +18,10 @@ import torch
 
 from gosgd.configs.atomic_files import append_line
 from gosgd.configs.errors import UserError
+from gosgd.gossip.health.recovery import reported_divergence
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.membership.job_view import JobView
 from gosgd.gossip.membership.member import Member
-from gosgd.gossip.recovery import reported_divergence
 from gosgd.gossip.shared_memory_space import make_room
 from gosgd.gossip.supervision import Failure, JobCannotContinueError, Reaction
 from gosgd.launch.errors import DONE, INVALID_INPUT, UNSAVED, RunFailedError, last_message

@@ -12,10 +12,10 @@ from pathlib import Path
 from gosgd.configs import load
 from gosgd.configs.errors import UserError
 from gosgd.configs.user_code_location import is_mistake, message
+from gosgd.gossip.health.recovery import DivergedError
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_view import JobView
 from gosgd.gossip.queue.joining_and_leaving import JobOverError
-from gosgd.gossip.recovery import DivergedError
 from gosgd.launch.errors import DONE, FAILED, INVALID_INPUT, UNSAVED, convert_path_errors, report, say
 from gosgd.launch.job.job_spec import JobSpec
 from gosgd.launch.job.progress import Progress, format_summary

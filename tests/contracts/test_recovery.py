@@ -11,8 +11,8 @@ from support.workers import Worker, batch, make_model
 from torch import nn
 
 import gosgd
+from gosgd.gossip.health.recovery import reported_divergence
 from gosgd.gossip.queue import weight_request
-from gosgd.gossip.recovery import reported_divergence
 
 
 class Unstable(Worker):

@@ -15,8 +15,8 @@ from support.train_workers import train as train_workers
 from torch import nn
 
 from gosgd.configs import load
+from gosgd.gossip.health.recovery import DivergedError
 from gosgd.gossip.job import Job
-from gosgd.gossip.recovery import DivergedError
 from gosgd.trainers.config import Run
 from gosgd.trainers.data.base import Batches
 from gosgd.trainers.data.sampling.sample_order import Reader

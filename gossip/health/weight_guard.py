@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from gosgd.gossip.devices.sharded_replicas import Shard
-from gosgd.gossip.divergence import DivergenceWatch
+from gosgd.gossip.health.divergence import DivergenceWatch
+from gosgd.gossip.health.recovery import DivergedError, Recovery, Replacement
 from gosgd.gossip.job import Job
-from gosgd.gossip.recovery import DivergedError, Recovery, Replacement
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 
 

@@ -1,0 +1,1 @@
+"""Weights that diverge: detection and recovery."""
