@@ -7,7 +7,7 @@ from typing import Any
 
 from torch import Tensor
 
-from gosgd.gossip.consensus import Consensus
+from gosgd.gossip.consensus.consensus_error import Consensus
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.queue.mass import TOTAL
 from gosgd.gossip.queue.mass_audit import audit

@@ -21,8 +21,9 @@ from torch.utils.hooks import RemovableHandle
 
 from gosgd.configs.component_registry import Registry
 from gosgd.configs.errors import UserError
-from gosgd.gossip.consensus import Consensus
-from gosgd.gossip.consensus_reader import ConsensusReader
+from gosgd.gossip.consensus.consensus_error import Consensus
+from gosgd.gossip.consensus.consensus_reader import ConsensusReader
+from gosgd.gossip.consensus.publishing import Publishing
 from gosgd.gossip.coordination import Coordination, GossipCoordination, RejoiningCoordination
 from gosgd.gossip.devices.sharded_replicas import Shard, find_shard
 from gosgd.gossip.health.recovery import Replacement
@@ -33,7 +34,6 @@ from gosgd.gossip.membership.job_view import JobView
 from gosgd.gossip.membership.member import Finish, JobPhase, Member
 from gosgd.gossip.membership.published_weights import Published, Publisher
 from gosgd.gossip.methods.method_config import MethodConfig
-from gosgd.gossip.publishing import Publishing
 from gosgd.gossip.queue.mass import share_out
 from gosgd.gossip.shared_memory_space import make_room, shared_memory
 from gosgd.gossip.startup import check_models

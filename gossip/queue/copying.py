@@ -10,7 +10,7 @@ from torch import Event, Tensor
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
-from gosgd.gossip.consensus import OnlineEstimate
+from gosgd.gossip.consensus.consensus_error import OnlineEstimate
 from gosgd.gossip.queue.copy_backends import CopyBackend, backend_for, piece_size
 from gosgd.gossip.queue.device_timer import DeviceTimer, Operation
 from gosgd.gossip.queue.int8_rounding import Int8Rounding

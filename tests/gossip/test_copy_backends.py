@@ -12,7 +12,7 @@ from torch import nn
 
 from benchmarks.common.simulated_clock import in_simulated_time
 from benchmarks.common.simulated_gpu import BUSES, SimulatedGpu
-from gosgd.gossip.consensus import OnlineEstimate
+from gosgd.gossip.consensus.consensus_error import OnlineEstimate
 from gosgd.gossip.membership import control_words
 from gosgd.gossip.membership.control_words import FLAG, Member, State
 from gosgd.gossip.queue.copy_backends import CopyBackend, GpuBackend, PageLocks, backend_for

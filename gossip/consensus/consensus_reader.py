@@ -9,14 +9,14 @@ from typing import ClassVar, Protocol
 from torch import Tensor
 
 from gosgd.configs.errors import UserError
-from gosgd.gossip.consensus_model import PublicationSchedule, RecentConsensus
+from gosgd.gossip.consensus.publishing import Publishing
+from gosgd.gossip.consensus.recent_consensus import PublicationSchedule, RecentConsensus
 from gosgd.gossip.health.weight_guard import WeightGuard
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_view import JobView
 from gosgd.gossip.membership.member import State
 from gosgd.gossip.membership.published_weights import Published
 from gosgd.gossip.membership.status import OwnStatus
-from gosgd.gossip.publishing import Publishing
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 
 

@@ -11,11 +11,11 @@ from collections.abc import Callable
 
 from torch import Tensor
 
+from gosgd.gossip.consensus.publishing import Publishing
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_view import JobView
 from gosgd.gossip.membership.member import State
 from gosgd.gossip.membership.published_weights import Published
-from gosgd.gossip.publishing import Publishing
 
 _log = logging.getLogger("gosgd")
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 import torch
 from torch import Tensor
 
-from gosgd.gossip.consensus import Consensus, consensus_error
+from gosgd.gossip.consensus.consensus_error import Consensus, consensus_error
 from gosgd.gossip.membership.job_view import JobView
 from gosgd.gossip.membership.published_weights import (
     PublicationReader,

@@ -1,0 +1,1 @@
+"""The consensus model during training: published weights, their mean, and the consensus error."""
