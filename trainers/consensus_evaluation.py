@@ -8,10 +8,10 @@ from typing import Any
 from torch import Tensor
 
 from gosgd.gossip.consensus.consensus_error import Consensus
+from gosgd.gossip.lifecycle.stopping import Stopping
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.queue.mass import TOTAL
 from gosgd.gossip.queue.mass_audit import audit
-from gosgd.gossip.stopping import Stopping
 from gosgd.trainers import loggers
 from gosgd.trainers.checkpoints.tensor_file import Writers
 from gosgd.trainers.config import Run

@@ -14,7 +14,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 
 from gosgd.gossip.devices.sharded_replicas import Shard, own_subgroup
 from gosgd.gossip.job import Job
-from gosgd.gossip.supervision import Supervision
+from gosgd.gossip.lifecycle.supervision import Supervision
 from gosgd.trainers import tasks
 from gosgd.trainers.config import Run
 from gosgd.trainers.data.base import Data

@@ -24,26 +24,26 @@ from gosgd.configs.errors import UserError
 from gosgd.gossip.consensus.consensus_error import Consensus
 from gosgd.gossip.consensus.consensus_reader import ConsensusReader
 from gosgd.gossip.consensus.publishing import Publishing
-from gosgd.gossip.coordination import Coordination, GossipCoordination, RejoiningCoordination
 from gosgd.gossip.devices.sharded_replicas import Shard, find_shard
 from gosgd.gossip.health.recovery import Replacement
 from gosgd.gossip.health.weight_guard import WeightGuard
 from gosgd.gossip.job import Job
-from gosgd.gossip.listener import Listener, listener_of
-from gosgd.gossip.membership.job_view import JobView
-from gosgd.gossip.membership.member import Finish, JobPhase, Member
-from gosgd.gossip.membership.published_weights import Published, Publisher
-from gosgd.gossip.methods.method_config import MethodConfig
-from gosgd.gossip.queue.mass import share_out
-from gosgd.gossip.shared_memory_space import make_room, shared_memory
-from gosgd.gossip.startup import check_models
-from gosgd.gossip.supervision import (
+from gosgd.gossip.lifecycle.coordination import Coordination, GossipCoordination, RejoiningCoordination
+from gosgd.gossip.lifecycle.listener import Listener, listener_of
+from gosgd.gossip.lifecycle.shared_memory_space import make_room, shared_memory
+from gosgd.gossip.lifecycle.startup import check_models
+from gosgd.gossip.lifecycle.supervision import (
     CollectiveSupervision,
     GossipSupervision,
     RejoiningSupervision,
     ServerSupervision,
     Supervision,
 )
+from gosgd.gossip.membership.job_view import JobView
+from gosgd.gossip.membership.member import Finish, JobPhase, Member
+from gosgd.gossip.membership.published_weights import Published, Publisher
+from gosgd.gossip.methods.method_config import MethodConfig
+from gosgd.gossip.queue.mass import share_out
 from gosgd.gossip.tracer import Tracer
 from gosgd.gossip.transports.base import Transport
 from gosgd.gossip.transports.shared_memory import SharedMemory

@@ -11,7 +11,7 @@ import torch.distributed as dist
 
 from gosgd.configs.errors import UserError
 from gosgd.gossip.consensus.consensus_error import Consensus, consensus_error
-from gosgd.gossip.coordination import CollectiveCoordination, Coordination
+from gosgd.gossip.lifecycle.coordination import CollectiveCoordination, Coordination
 from gosgd.gossip.membership.published_weights import Published
 from gosgd.gossip.methods.base import Exchange
 

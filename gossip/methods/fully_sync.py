@@ -15,8 +15,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 from gosgd.configs.errors import UserError
 from gosgd.gossip.communication_matrices import CENTER, Average, Schedule, Together, all_workers
-from gosgd.gossip.coordination import CollectiveCoordination, Coordination
 from gosgd.gossip.devices.sharded_replicas import average_gradients
+from gosgd.gossip.lifecycle.coordination import CollectiveCoordination, Coordination
 from gosgd.gossip.methods.base import METHODS
 from gosgd.gossip.methods.collective import Collective
 from gosgd.gossip.methods.method_config import MethodConfig

@@ -19,9 +19,9 @@ from gosgd.gossip.central.protocol import check_socket_path
 from gosgd.gossip.central.server import Server
 from gosgd.gossip.central.server_process import RESTARTS, ServerProcess
 from gosgd.gossip.health.recovery import Replacement
+from gosgd.gossip.lifecycle.supervision import ServerSupervision, Supervision
 from gosgd.gossip.methods.base import Exchange
 from gosgd.gossip.methods.method_config import MethodConfig
-from gosgd.gossip.supervision import ServerSupervision, Supervision
 from gosgd.gossip.transports.base import Transport
 from gosgd.gossip.transports.shared_memory import SharedMemory
 

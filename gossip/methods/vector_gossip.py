@@ -15,6 +15,7 @@ from gosgd.configs.errors import UserError
 from gosgd.gossip.devices.sharded_replicas import Shard
 from gosgd.gossip.health.divergence import Magnitude
 from gosgd.gossip.health.recovery import Replacement
+from gosgd.gossip.lifecycle.startup import agree_on_weights, wait_for_founders
 from gosgd.gossip.membership.member import Finish, JobPhase, Member, State
 from gosgd.gossip.methods.base import Exchange, log
 from gosgd.gossip.methods.gosgd_options import WIRES, GoSGDConfig
@@ -30,7 +31,6 @@ from gosgd.gossip.queue.message import Copies, MessageId
 from gosgd.gossip.queue.peer_selection import ADAPTIVE, UNIFORM, chooser
 from gosgd.gossip.queue.protocol import MessageQueue
 from gosgd.gossip.queue.push_policy import AdaptivePushes, ByteBudget, ProportionalPushes, PushPolicy, RandomPushes
-from gosgd.gossip.startup import agree_on_weights, wait_for_founders
 from gosgd.gossip.trace import message
 from gosgd.gossip.transports.vector_layout import VectorSpec
 

@@ -12,7 +12,7 @@ import yaml
 
 from gosgd.configs.atomic_files import write_atomically
 from gosgd.configs.errors import UserError
-from gosgd.gossip.shared_memory_space import shared_memory
+from gosgd.gossip.lifecycle.shared_memory_space import shared_memory
 from gosgd.launch.cluster.elastic import ElasticCommands, explain_length
 from gosgd.launch.cluster.job_of_command import job_of_command
 from gosgd.launch.cluster.node_job import NodeJob

@@ -13,7 +13,7 @@ from typing import ClassVar
 from gosgd.configs import dump
 from gosgd.configs.atomic_files import private_folder
 from gosgd.configs.errors import UserError
-from gosgd.gossip.supervision import Supervision
+from gosgd.gossip.lifecycle.supervision import Supervision
 from gosgd.launch.cluster.control_characters import refuse_control_characters
 from gosgd.launch.errors import say
 from gosgd.launch.job.job_spec import Limits

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from gosgd.gossip.supervision import GossipSupervision, Supervision
+from gosgd.gossip.lifecycle.supervision import GossipSupervision, Supervision
 from gosgd.launch.cluster.control_characters import refuse_control_characters
 from gosgd.launch.cluster.node_job import NodeJob, check_count
 from gosgd.launch.job.job_spec import Limits, limits_of

@@ -8,9 +8,9 @@ from pathlib import Path
 
 from gosgd.configs import Loaded, load
 from gosgd.configs.errors import UserError
+from gosgd.gossip.lifecycle.supervision import Supervision
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.methods.method_config import MethodConfig
-from gosgd.gossip.supervision import Supervision
 from gosgd.launch.cluster.node_job import NodeJob, check_count
 from gosgd.launch.job.job_spec import Limits, limits_of
 from gosgd.launch.load_config import exchange_options, read, run_folder

@@ -11,11 +11,11 @@ from pydantic import Field
 
 from gosgd.configs.errors import UserError, suggestion
 from gosgd.gossip.communication_matrices import Average, Schedule, WithPeer, messages
+from gosgd.gossip.lifecycle.supervision import Supervision
 from gosgd.gossip.methods import METHODS
 from gosgd.gossip.methods.method_comparison import Variant, variants
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.queue.automatic_rate import AUTO, FIRST_RHO
-from gosgd.gossip.supervision import Supervision
 
 
 class PairwiseConfig(MethodConfig):

@@ -10,7 +10,7 @@ from typing import NamedTuple, Protocol
 
 from typing_extensions import Self
 
-from gosgd.gossip.supervision import Supervision
+from gosgd.gossip.lifecycle.supervision import Supervision
 from gosgd.trainers.run_directory import RunDirectory
 
 

@@ -15,13 +15,13 @@ from typing_extensions import Self
 
 from gosgd.configs import Loaded, dump
 from gosgd.configs.errors import UserError, one_line
+from gosgd.gossip.lifecycle.shared_memory_space import check_room, shared_memory
+from gosgd.gossip.lifecycle.supervision import Supervision
 from gosgd.gossip.membership import open_file_limit
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.membership.memory_fence import load as load_fence
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.methods.method_config import MethodConfig
-from gosgd.gossip.shared_memory_space import check_room, shared_memory
-from gosgd.gossip.supervision import Supervision
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.launch.argument_parser import NOT_RESUMED
 from gosgd.launch.errors import say

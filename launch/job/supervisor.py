@@ -19,11 +19,11 @@ import torch
 from gosgd.configs.atomic_files import append_line
 from gosgd.configs.errors import UserError
 from gosgd.gossip.health.recovery import reported_divergence
+from gosgd.gossip.lifecycle.shared_memory_space import make_room
+from gosgd.gossip.lifecycle.supervision import Failure, JobCannotContinueError, Reaction
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.membership.job_view import JobView
 from gosgd.gossip.membership.member import Member
-from gosgd.gossip.shared_memory_space import make_room
-from gosgd.gossip.supervision import Failure, JobCannotContinueError, Reaction
 from gosgd.launch.errors import DONE, INVALID_INPUT, UNSAVED, RunFailedError, last_message
 from gosgd.launch.job.exit_message import describe_exit, report_end, report_interrupted_start
 from gosgd.launch.job.fork_server import ForkServer

@@ -7,8 +7,8 @@ from dataclasses import dataclass, replace
 
 from gosgd.configs import Loaded, load
 from gosgd.gossip.job import Job
+from gosgd.gossip.lifecycle.shared_memory_space import make_room
 from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.shared_memory_space import make_room
 from gosgd.launch.argument_parser import NOT_RESUMED
 from gosgd.launch.job.fork_server import ForkServer
 from gosgd.launch.job.host_settings import plan_with_host_settings

@@ -15,7 +15,7 @@ from typing_extensions import Self
 from gosgd.configs import Loaded, dump, load
 from gosgd.configs.errors import UserError
 from gosgd.configs.usable_processors import usable_processors
-from gosgd.gossip.supervision import GossipSupervision, Supervision
+from gosgd.gossip.lifecycle.supervision import GossipSupervision, Supervision
 from gosgd.launch.job.job_spec import Command, Fallback, Limits, limits_of
 from gosgd.trainers.run_directory import RunDirectory
 from gosgd.trainers.scripts.config import Script, ScriptRun

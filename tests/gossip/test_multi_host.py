@@ -16,11 +16,11 @@ from torch.distributed import HashStore
 
 import gosgd
 from gosgd.gossip.job import Job
+from gosgd.gossip.lifecycle.startup import agree_on_weights
 from gosgd.gossip.membership import control_words
 from gosgd.gossip.membership.control_words import Lanes, Member, State
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.membership.published_weights import Publisher
-from gosgd.gossip.startup import agree_on_weights
 from gosgd.gossip.transports.remote import multi_host, network_thread
 from gosgd.gossip.transports.remote.connection import Connection
 from gosgd.gossip.transports.remote.host_joining import HostJoining

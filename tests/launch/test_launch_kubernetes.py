@@ -16,7 +16,7 @@ from kubeflow_trainer_api import models
 
 from gosgd import configs
 from gosgd.configs.atomic_files import write_atomically
-from gosgd.gossip.shared_memory_space import shared_memory
+from gosgd.gossip.lifecycle.shared_memory_space import shared_memory
 from gosgd.launch.cli.main import main
 from gosgd.launch.cluster.kubernetes import name_of, size
 from gosgd.launch.job.plan import make_plan

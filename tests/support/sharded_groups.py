@@ -9,7 +9,7 @@ import torch.distributed as dist
 from gosgd.configs import load
 from gosgd.gossip.devices.sharded_replicas import Shard
 from gosgd.gossip.job import Job
-from gosgd.gossip.supervision import CollectiveSupervision, Supervision
+from gosgd.gossip.lifecycle.supervision import CollectiveSupervision, Supervision
 from gosgd.trainers import data as datasets
 from gosgd.trainers.config import Run
 from gosgd.trainers.model_sharding import sharded_model

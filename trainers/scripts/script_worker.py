@@ -15,7 +15,7 @@ from torch import nn
 
 from gosgd.configs.errors import UserError
 from gosgd.configs.stop_signals import handle_stop_signals
-from gosgd.gossip.listener import Listener, follow_exchanges
+from gosgd.gossip.lifecycle.listener import Listener, follow_exchanges
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.membership.job_view import JobView
 from gosgd.gossip.membership.liveness_locks import is_held, try_lock

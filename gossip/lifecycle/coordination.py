@@ -14,12 +14,12 @@ from torch import Tensor
 
 from gosgd.gossip.devices.sharded_replicas import Shard
 from gosgd.gossip.job import Job
+from gosgd.gossip.lifecycle.stop_barrier import StopBarrier
+from gosgd.gossip.lifecycle.stopping import Stopping, StoppingTogether
 from gosgd.gossip.membership.job_view import JobView
 from gosgd.gossip.membership.member import Member
 from gosgd.gossip.membership.published_weights import Published
 from gosgd.gossip.membership.status import OwnStatus
-from gosgd.gossip.stop_barrier import StopBarrier
-from gosgd.gossip.stopping import Stopping, StoppingTogether
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 
 _PAUSE = 10

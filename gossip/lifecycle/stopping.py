@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable
 
 from gosgd.gossip.devices.sharded_replicas import Shard
-from gosgd.gossip.stop_barrier import StopBarrier
+from gosgd.gossip.lifecycle.stop_barrier import StopBarrier
 
 _log = logging.getLogger("gosgd")
 
