@@ -25,9 +25,9 @@ from gosgd.configs.errors import UserError
 from gosgd.gossip.devices.device_assignment import find_accelerators, own_device
 from gosgd.gossip.devices.sharded_replicas import Shard
 from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.membership.signed_records import SECRET, job_key
-from gosgd.gossip.transports.relayed_store import supervised_hosts
-from gosgd.gossip.transports.rendezvous import Hosts, group_by_host, interface
+from gosgd.gossip.store.relayed_store import supervised_hosts
+from gosgd.gossip.store.rendezvous import Hosts, group_by_host, interface
+from gosgd.gossip.store.signed_records import SECRET, job_key
 
 JOB = "GOSGD_JOB"
 """Environment variable with the job directory's path, set by the launcher for its workers."""

@@ -23,7 +23,7 @@ from benchmarks.common.simulated_gpu import BUSES, SimulatedGpu
 from benchmarks.progress.timings import CPU, TIMINGS, CudaGpu, Gpu
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.transports.rendezvous import Hosts
+from gosgd.gossip.store.rendezvous import Hosts
 from gosgd.launch.worker_pool import WorkerPool
 
 _JITTER = 0.03

@@ -29,7 +29,7 @@ from benchmarks.speed.exchange import Round, flattened, ratios
 from benchmarks.speed.socket_baseline import SocketExchange, connect
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.transports.rendezvous import Hosts
+from gosgd.gossip.store.rendezvous import Hosts
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.launch.worker_pool import WorkerPool
 

@@ -23,7 +23,7 @@ from benchmarks.time_to_loss.engines import OWN_ADDRESS
 from benchmarks.time_to_loss.killed_workers import train_with_kills
 from benchmarks.time_to_loss.trial import LINK_STEPS, SCENARIOS, WORKERS, Outcome, Trial
 from gosgd.gossip.membership import job_directory
-from gosgd.gossip.membership.signed_records import SECRET
+from gosgd.gossip.store.signed_records import SECRET
 from gosgd.launch.process_setup import PR_SET_PDEATHSIG, prctl
 
 QUEUE_MS = 50.0

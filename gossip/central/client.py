@@ -17,8 +17,8 @@ from gosgd.configs.errors import UserError
 from gosgd.gossip.central import protocol
 from gosgd.gossip.central.central_variable import CentralVariable, map_vector
 from gosgd.gossip.central.protocol import Channel, ServerLostError
+from gosgd.gossip.store.rendezvous import PATIENCE_S, Hosts
 from gosgd.gossip.transports.base import Transport
-from gosgd.gossip.transports.rendezvous import PATIENCE_S, Hosts
 
 _log = logging.getLogger("gosgd")
 _POLL_S = 0.1

@@ -24,8 +24,8 @@ from gosgd.gossip.central import protocol
 from gosgd.gossip.central.server import Server
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.membership.liveness_locks import is_held, try_lock
-from gosgd.gossip.membership.signed_records import job_key
-from gosgd.gossip.transports.rendezvous import Hosts
+from gosgd.gossip.store.rendezvous import Hosts
+from gosgd.gossip.store.signed_records import job_key
 
 _log = logging.getLogger("gosgd")
 RESTARTS = 3

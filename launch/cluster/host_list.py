@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from typing import NoReturn
 
 from gosgd.configs.errors import UserError
-from gosgd.gossip.membership.signed_records import SECRET, secret_file
+from gosgd.gossip.store.signed_records import SECRET, secret_file
 from gosgd.launch.argument_parser import NOT_RESUMED
 from gosgd.launch.cluster.control_characters import refuse_control_characters
 from gosgd.launch.cluster.torchrun import PORT, check_job

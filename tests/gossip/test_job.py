@@ -16,7 +16,7 @@ from torch.distributed import TCPStore
 from gosgd.gossip import job
 from gosgd.gossip.job import JOB, Job
 from gosgd.gossip.membership.job_directory import PREFIX, JobDirectory, root
-from gosgd.gossip.transports.rendezvous import Hosts, group_by_host, interface
+from gosgd.gossip.store.rendezvous import Hosts, group_by_host, interface
 
 
 @pytest.fixture

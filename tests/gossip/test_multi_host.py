@@ -21,13 +21,13 @@ from gosgd.gossip.membership import control_words
 from gosgd.gossip.membership.control_words import Lanes, Member, State
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.membership.published_weights import Publisher
+from gosgd.gossip.store.rendezvous import Hosts
 from gosgd.gossip.transports.remote import multi_host, network_thread
 from gosgd.gossip.transports.remote.connection import Connection
 from gosgd.gossip.transports.remote.host_joining import HostJoining
 from gosgd.gossip.transports.remote.nixl import LinkError
 from gosgd.gossip.transports.remote.remote_member import RemoteMember, RemoteWords
 from gosgd.gossip.transports.remote.state_updates import StateUpdate, words_for
-from gosgd.gossip.transports.rendezvous import Hosts
 from gosgd.gossip.transports.vector_layout import VectorSpec
 
 pytestmark = pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())

@@ -10,10 +10,10 @@ from support.remote_objects import until
 from support.two_hosts import D, await_each_other, carry, meet, two_hosts
 
 from gosgd.gossip.membership.control_words import ON_GPU, Member
+from gosgd.gossip.store.rendezvous import Hosts
 from gosgd.gossip.transports.cuda_driver import DriverError
 from gosgd.gossip.transports.remote.nixl import Agent, LinkError, rdma
 from gosgd.gossip.transports.remote.state_updates import Codec, MemberAddress, StateUpdate
-from gosgd.gossip.transports.rendezvous import Hosts
 
 pytestmark = pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())
 

@@ -13,8 +13,8 @@ import gosgd
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.queue import joining_and_leaving
+from gosgd.gossip.store.rendezvous import Hosts
 from gosgd.gossip.transports.remote.nixl import Agent
-from gosgd.gossip.transports.rendezvous import Hosts
 
 INT8 = {"wire_dtype": "int8"}
 ROUNDED = ["float16", "bfloat16", "int8"]

@@ -28,7 +28,7 @@ from gosgd.gossip.central.server_process import listen
 from gosgd.gossip.membership import control_words
 from gosgd.gossip.membership.control_words import State
 from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.transports.rendezvous import Hosts
+from gosgd.gossip.store.rendezvous import Hosts
 from gosgd.gossip.transports.shared_memory import SharedMemory
 from gosgd.gossip.transports.vector_layout import VectorSpec
 

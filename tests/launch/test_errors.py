@@ -11,7 +11,7 @@ from torch.distributed import HashStore
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership import control_words
 from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.transports.rendezvous import Hosts
+from gosgd.gossip.store.rendezvous import Hosts
 from gosgd.gossip.transports.shared_memory import SharedMemory
 from gosgd.gossip.transports.vector_layout import VectorSpec
 from gosgd.launch.cli import recipes

@@ -18,7 +18,7 @@ import gosgd
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.methods.gosgd import GoSGD
-from gosgd.gossip.transports.rendezvous import Hosts
+from gosgd.gossip.store.rendezvous import Hosts
 
 
 class _LaunchersDirectory(JobDirectory):

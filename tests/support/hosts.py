@@ -23,9 +23,9 @@ from gosgd.gossip.membership.control_words import Member
 from gosgd.gossip.membership.job_directory import JobDirectory, root
 from gosgd.gossip.membership.member_table import MemberTable
 from gosgd.gossip.membership.members import JobMembers
+from gosgd.gossip.store.rendezvous import Hosts as JobHosts
 from gosgd.gossip.transports.remote.multi_host import MultiHost
 from gosgd.gossip.transports.remote.state_updates import MemberAddress
-from gosgd.gossip.transports.rendezvous import Hosts as JobHosts
 from gosgd.gossip.transports.vector_layout import VectorSpec
 
 KEY = b"of these tests"

@@ -19,7 +19,7 @@ from torch.distributed import TCPStore
 from gosgd.gossip.central.server_process import listen
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.transports.rendezvous import Hosts
+from gosgd.gossip.store.rendezvous import Hosts
 
 KEY = b"of these tests"
 

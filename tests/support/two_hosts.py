@@ -13,9 +13,9 @@ from torch import Tensor
 
 from gosgd.gossip.membership import control_words
 from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.store.rendezvous import Hosts
 from gosgd.gossip.transports.cuda_ipc import CudaIpc
 from gosgd.gossip.transports.remote.multi_host import MultiHost
-from gosgd.gossip.transports.rendezvous import Hosts
 from gosgd.gossip.transports.vector_layout import VectorSpec
 
 D = 64

@@ -18,6 +18,7 @@ from gosgd.gossip.membership.control_words import ON_GPU, SLOT_INDEX, Lanes, Wor
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.membership.job_history import JobHistory
 from gosgd.gossip.membership.member import FinalModel, Member
+from gosgd.gossip.store.rendezvous import Hosts
 from gosgd.gossip.transports.cuda_driver import DriverError
 from gosgd.gossip.transports.cuda_ipc import CudaIpc
 from gosgd.gossip.transports.remote.local_host import LocalHost
@@ -27,7 +28,6 @@ from gosgd.gossip.transports.remote.registrar import Registrar
 from gosgd.gossip.transports.remote.remote_member import RemoteMember, RemoteWords
 from gosgd.gossip.transports.remote.state_updates import Codec, MemberAddress
 from gosgd.gossip.transports.remote.weight_fetcher import WeightFetcher
-from gosgd.gossip.transports.rendezvous import Hosts
 from gosgd.gossip.transports.shared_memory import SharedMemory
 from gosgd.gossip.transports.vector_layout import VectorSpec
 

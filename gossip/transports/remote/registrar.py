@@ -11,8 +11,8 @@ from datetime import timedelta
 from torch._C._distributed_c10d import Store
 from torch.distributed import DistError
 
+from gosgd.gossip.store.rendezvous import Hosts
 from gosgd.gossip.transports.remote.state_updates import MemberAddress
-from gosgd.gossip.transports.rendezvous import Hosts
 
 _log = logging.getLogger("gosgd")
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S, _IDLE_PAUSE_S = 0.05, 1.0, 5.0

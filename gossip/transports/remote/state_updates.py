@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from gosgd.gossip.membership import control_words
 from gosgd.gossip.membership.control_words import Lanes, Member, Words
-from gosgd.gossip.membership.signed_records import sign, verify
+from gosgd.gossip.store.signed_records import sign, verify
 from gosgd.gossip.transports.remote.nixl import IN_HOST
 
 _TAG_BYTES = 8
@@ -116,7 +116,7 @@ class Codec:
     """Encodes and decodes the messages of one job.
 
     Args:
-        key: of the job, see `gosgd.gossip.membership.signed_records`.
+        key: of the job, see `gosgd.gossip.store.signed_records`.
     """
 
     def __init__(self, key: bytes) -> None:

@@ -11,7 +11,7 @@ from typing import Any
 from torch._C._distributed_c10d import Store
 
 from gosgd.configs.errors import UserError
-from gosgd.gossip.membership.signed_records import Records
+from gosgd.gossip.store.signed_records import Records
 
 _NONCE_BYTES = 12
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.transports.relayed_store import HostFile
+from gosgd.gossip.store.relayed_store import HostFile
 from gosgd.launch.errors import RunFailedError
 from gosgd.launch.job.hosts.relay import Relay
 from gosgd.launch.job.job_membership import JobMembership

@@ -10,9 +10,9 @@ from functools import partial
 
 from gosgd.configs.errors import UserError
 from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.membership.signed_records import SECRET, secret_file
+from gosgd.gossip.store.rendezvous import interface
+from gosgd.gossip.store.signed_records import SECRET, secret_file
 from gosgd.gossip.transports.remote.nixl import check_installed
-from gosgd.gossip.transports.rendezvous import interface
 from gosgd.launch.errors import DONE, say
 from gosgd.launch.job.exit_message import describe_ranks
 from gosgd.launch.job.fork_server import ForkServer

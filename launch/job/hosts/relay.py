@@ -21,8 +21,8 @@ from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.membership.job_history import JobHistory
 from gosgd.gossip.membership.job_view import JobView
 from gosgd.gossip.membership.members import JobMembers
-from gosgd.gossip.membership.signed_records import Records
-from gosgd.gossip.transports.relayed_store import RelayedStore
+from gosgd.gossip.store.relayed_store import RelayedStore
+from gosgd.gossip.store.signed_records import Records
 from gosgd.launch.job.exit_message import describe_ranks
 from gosgd.launch.job.hosts.host_status import HostStatus, WorkerWatch
 from gosgd.launch.job.hosts.roster import Roster

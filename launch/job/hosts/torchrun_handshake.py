@@ -20,7 +20,7 @@ from gosgd.configs import dump
 from gosgd.configs.atomic_files import write_atomically
 from gosgd.configs.errors import UserError
 from gosgd.gossip.job import Job
-from gosgd.gossip.transports.rendezvous import PATIENCE_S, Hosts
+from gosgd.gossip.store.rendezvous import PATIENCE_S, Hosts
 from gosgd.launch.argument_parser import NOT_RESUMED
 from gosgd.launch.errors import FAILED, INVALID_INPUT, convert_path_errors, report, say
 from gosgd.launch.job.fork_server import ForkServer

@@ -21,7 +21,7 @@ from types import FrameType
 from gosgd.configs.atomic_files import write_atomically
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.membership.signed_records import Records
+from gosgd.gossip.store.signed_records import Records
 from gosgd.launch.errors import FAILED, RunFailedError, report
 from gosgd.launch.job.hosts.address import Address
 from gosgd.launch.job.hosts.host_membership import HostMembership

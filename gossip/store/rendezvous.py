@@ -20,7 +20,7 @@ from typing import Any
 from torch._C._distributed_c10d import Store
 
 from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.membership.signed_records import Records
+from gosgd.gossip.store.signed_records import Records
 
 _RUNNING = "gosgd/open"
 """Store key, followed by the number of the exchange in the program, that holds the key prefix of the running job: a
@@ -38,7 +38,7 @@ class Hosts:
 
     Attributes:
         store: shared by all workers.
-        key: of the job, see `gosgd.gossip.membership.signed_records`.
+        key: of the job, see `gosgd.gossip.store.signed_records`.
         prefix: of the job's keys in the store.
         ranks: of the workers that started on each host.
         local_ranks: ranks of the workers that started on this host.

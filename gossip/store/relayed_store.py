@@ -20,7 +20,7 @@ from torch._C._distributed_c10d import Store
 from torch.distributed import DistStoreError
 
 from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.transports.rendezvous import Hosts
+from gosgd.gossip.store.rendezvous import Hosts
 
 _OWN = "own-records"
 _OTHERS = "others-records"
