@@ -15,8 +15,8 @@ import tempfile
 from collections.abc import Sequence
 from typing import IO
 
+from gosgd.gossip.membership.host_members import JobMembers
 from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.membership.members import JobMembers
 from gosgd.launch.errors import DONE
 from gosgd.launch.job.job_spec import JobSpec
 from gosgd.launch.job.supervised_process import WorkerProcess

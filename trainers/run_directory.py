@@ -44,7 +44,7 @@ from gosgd.configs.errors import UserError
 from gosgd.configs.format_versions import RUN_DIRECTORY, SUMMARY
 from gosgd.configs.installed_packages import installed_version
 from gosgd.configs.loader import Loaded, dump
-from gosgd.gossip import trace
+from gosgd.gossip.analysis import trace
 from gosgd.gossip.central import snapshots
 from gosgd.gossip.membership.job_directory import JobDirectory, in_use
 from gosgd.gossip.membership.liveness_locks import is_held

@@ -12,9 +12,9 @@ import torch
 
 from gosgd.configs.errors import UserError
 from gosgd.gossip.analysis.replay import Array, Replay, State, Trace, read
-from gosgd.gossip.learning_rate_scaling import LearningRateScaling
 from gosgd.gossip.membership.member import Member
 from gosgd.gossip.methods import METHODS
+from gosgd.gossip.queue.learning_rate_scaling import LearningRateScaling
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.trainers import data as datasets
 from gosgd.trainers import regularizer_setup, tasks

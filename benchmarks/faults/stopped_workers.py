@@ -22,8 +22,8 @@ from benchmarks.common.training_loops import NETWORKS
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership import control_words
 from gosgd.gossip.membership.control_words import Member
+from gosgd.gossip.membership.host_members import JobMembers
 from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.membership.members import JobMembers
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.queue.mass import TOTAL
 from gosgd.gossip.queue.mass_audit import audit

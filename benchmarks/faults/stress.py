@@ -20,7 +20,7 @@ from benchmarks.common.shared_memory import job_directories
 from benchmarks.faults.stress_workers import DIMENSION, GO, LEAVE, LEAVE_S, StressJob, came_back, decoded, flags_of
 from gosgd.gossip.membership import control_words
 from gosgd.gossip.membership.control_words import FLAG, Member
-from gosgd.gossip.membership.members import JobMembers
+from gosgd.gossip.membership.host_members import JobMembers
 from gosgd.gossip.queue.mass import TOTAL
 from gosgd.gossip.queue.mass_audit import audit
 from gosgd.gossip.queue.message import MessageId

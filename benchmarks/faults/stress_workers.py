@@ -23,8 +23,8 @@ from torch import Tensor
 from benchmarks.common.shared_memory import SharedCounters
 from gosgd.gossip.membership import control_words
 from gosgd.gossip.membership.control_words import Member, State
+from gosgd.gossip.membership.host_members import JobMembers
 from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.membership.members import JobMembers
 from gosgd.gossip.queue import joining_and_leaving
 from gosgd.gossip.queue.mass import share_out, split
 from gosgd.gossip.queue.mass_audit import audit

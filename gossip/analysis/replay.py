@@ -21,8 +21,8 @@ from numpy.typing import NDArray
 
 from gosgd.configs import format_versions
 from gosgd.configs.errors import UserError
+from gosgd.gossip.analysis.trace import check_versions
 from gosgd.gossip.communication_matrices import Average, Copy, Elastic, Flush, Merge, Mix, Move, Row
-from gosgd.gossip.trace import check_versions
 
 Array = NDArray[Any]
 State = dict[Row, Array]

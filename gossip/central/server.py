@@ -22,13 +22,14 @@ from torch import Tensor
 
 from gosgd.configs.atomic_files import write_atomically
 from gosgd.configs.errors import UserError
-from gosgd.gossip.central import protocol, snapshots
+from gosgd.gossip.central import server_protocol as protocol
+from gosgd.gossip.central import snapshots
 from gosgd.gossip.central.central_variable import CentralVariable, Snapshot, map_vector
-from gosgd.gossip.central.protocol import Channel
 from gosgd.gossip.central.remote_workers import RemoteWorker
+from gosgd.gossip.central.server_protocol import Channel
+from gosgd.gossip.membership.host_members import JobMembers
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.membership.member import Member
-from gosgd.gossip.membership.members import JobMembers
 
 _log = logging.getLogger("gosgd")
 START_S = 120.0

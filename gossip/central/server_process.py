@@ -20,7 +20,7 @@ import torch
 
 from gosgd.configs.stop_signals import handle_stop_signals
 from gosgd.configs.usable_processors import usable_processors
-from gosgd.gossip.central import protocol
+from gosgd.gossip.central import server_protocol as protocol
 from gosgd.gossip.central.server import Server
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.membership.liveness_locks import is_held, try_lock

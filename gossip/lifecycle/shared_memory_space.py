@@ -14,6 +14,7 @@ from pathlib import Path
 from gosgd.configs.byte_sizes import size
 from gosgd.configs.errors import UserError
 from gosgd.gossip.central import central_variable
+from gosgd.gossip.membership.host_members import words_bytes
 from gosgd.gossip.membership.job_directory import (
     SECOND_PREFIX,
     SHM_DIR,
@@ -23,7 +24,6 @@ from gosgd.gossip.membership.job_directory import (
     no_room,
     remove_stale,
 )
-from gosgd.gossip.membership.members import words_bytes
 
 _PAGE = 4096
 

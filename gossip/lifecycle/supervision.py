@@ -14,8 +14,8 @@ from typing import ClassVar, Literal
 import torch
 
 from gosgd.configs.errors import UserError
-from gosgd.gossip.central.protocol import check_socket_path
 from gosgd.gossip.central.server import Server
+from gosgd.gossip.central.server_protocol import check_socket_path
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_directory import JobDirectory, root
 from gosgd.gossip.membership.job_view import JobView

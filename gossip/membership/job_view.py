@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Container
 
+from gosgd.gossip.membership.host_members import JobMembers
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.membership.member import Finish, JobPhase, Member, State
 from gosgd.gossip.membership.member_table import MemberTable
-from gosgd.gossip.membership.members import JobMembers
 from gosgd.gossip.membership.status import MemberStatus
 
 

@@ -21,6 +21,7 @@ from torch.utils.hooks import RemovableHandle
 
 from gosgd.configs.component_registry import Registry
 from gosgd.configs.errors import UserError
+from gosgd.gossip.analysis.tracer import Tracer
 from gosgd.gossip.consensus.consensus_error import Consensus
 from gosgd.gossip.consensus.consensus_reader import ConsensusReader
 from gosgd.gossip.consensus.publishing import Publishing
@@ -44,7 +45,6 @@ from gosgd.gossip.membership.member import Finish, JobPhase, Member
 from gosgd.gossip.membership.published_weights import Published, Publisher
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.queue.mass import share_out
-from gosgd.gossip.tracer import Tracer
 from gosgd.gossip.transports.base import Transport
 from gosgd.gossip.transports.shared_memory import SharedMemory
 from gosgd.gossip.transports.vector_layout import VectorSpec

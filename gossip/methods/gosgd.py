@@ -16,15 +16,15 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from gosgd.gossip.job import Job
-from gosgd.gossip.learning_rate_scaling import LearningRateScaling, closure_in
 from gosgd.gossip.membership.member import Finish, State
 from gosgd.gossip.methods.base import METHODS, log
 from gosgd.gossip.methods.gosgd_options import GoSGDConfig
 from gosgd.gossip.methods.group_gossip import GroupGossip
 from gosgd.gossip.methods.vector_gossip import VectorGossip
+from gosgd.gossip.queue.learning_rate_scaling import LearningRateScaling, closure_in
 from gosgd.gossip.transports.base import Transport
 from gosgd.gossip.transports.cuda_ipc import ipc_of
-from gosgd.gossip.transports.remote.final_model import FinalModelSharing
+from gosgd.gossip.transports.remote.final_model_sharing import FinalModelSharing
 from gosgd.gossip.transports.remote.host_joining import HostJoining
 from gosgd.gossip.transports.remote.multi_host import MultiHost
 from gosgd.gossip.transports.shared_memory import SharedMemory

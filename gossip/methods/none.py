@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import Literal
 
 from gosgd.configs.errors import UserError
+from gosgd.gossip.analysis.trace import row
 from gosgd.gossip.communication_matrices import Schedule
 from gosgd.gossip.membership.published_weights import consensus_of
 from gosgd.gossip.methods.base import METHODS, Exchange
 from gosgd.gossip.methods.method_config import MethodConfig
-from gosgd.gossip.trace import row
 from gosgd.gossip.transports.base import Transport
 
 

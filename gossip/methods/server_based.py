@@ -15,9 +15,9 @@ from torch import Tensor
 
 from gosgd.configs.deprecation import warn_deprecated
 from gosgd.gossip.central.client import CentralClient, LocalAddress, RemoteAddress
-from gosgd.gossip.central.protocol import check_socket_path
 from gosgd.gossip.central.server import Server
 from gosgd.gossip.central.server_process import RESTARTS, ServerProcess
+from gosgd.gossip.central.server_protocol import check_socket_path
 from gosgd.gossip.health.recovery import Replacement
 from gosgd.gossip.lifecycle.supervision import ServerSupervision, Supervision
 from gosgd.gossip.methods.base import Exchange

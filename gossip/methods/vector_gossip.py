@@ -12,6 +12,7 @@ from typing import Any, Literal
 from torch import Event, Tensor
 
 from gosgd.configs.errors import UserError
+from gosgd.gossip.analysis.trace import message
 from gosgd.gossip.devices.sharded_replicas import Shard
 from gosgd.gossip.health.divergence import Magnitude
 from gosgd.gossip.health.recovery import Replacement
@@ -31,7 +32,6 @@ from gosgd.gossip.queue.message import Copies, MessageId
 from gosgd.gossip.queue.peer_selection import ADAPTIVE, UNIFORM, chooser
 from gosgd.gossip.queue.protocol import MessageQueue
 from gosgd.gossip.queue.push_policy import AdaptivePushes, ByteBudget, ProportionalPushes, PushPolicy, RandomPushes
-from gosgd.gossip.trace import message
 from gosgd.gossip.transports.vector_layout import VectorSpec
 
 _STAY_PERIOD_S = 0.002

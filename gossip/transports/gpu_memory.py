@@ -14,9 +14,9 @@ import torch
 from torch import Tensor
 
 from gosgd.configs.atomic_files import write_atomically
+from gosgd.gossip.membership.host_members import JobMembers
 from gosgd.gossip.membership.liveness_locks import is_held
 from gosgd.gossip.membership.member import Member
-from gosgd.gossip.membership.members import JobMembers
 from gosgd.gossip.transports.cuda_driver import DriverError
 from gosgd.gossip.transports.cuda_ipc import CudaIpc
 from gosgd.gossip.transports.slot_storage import SlotStorage

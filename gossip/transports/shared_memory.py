@@ -11,10 +11,10 @@ from torch import Tensor
 from gosgd.configs.errors import UserError
 from gosgd.gossip.membership import control_words
 from gosgd.gossip.membership.control_words import ON_GPU, SLOT_INDEX, Words
+from gosgd.gossip.membership.host_members import JobMembers, map_words
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.membership.liveness_locks import lock, unlock
 from gosgd.gossip.membership.member import Member, State
-from gosgd.gossip.membership.members import JobMembers, map_words
 from gosgd.gossip.membership.status import ModelIdentity
 from gosgd.gossip.transports.base import SlotLostError, Transport
 from gosgd.gossip.transports.cuda_ipc import CudaIpc

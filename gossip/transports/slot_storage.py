@@ -9,9 +9,9 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
+from gosgd.gossip.membership.host_members import JobMembers
 from gosgd.gossip.membership.job_directory import map_file
 from gosgd.gossip.membership.member import Member
-from gosgd.gossip.membership.members import JobMembers
 from gosgd.gossip.transports.vector_layout import VectorSpec
 
 

@@ -14,9 +14,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+from gosgd.gossip.membership.host_members import make_partition
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.membership.job_view import JobView
-from gosgd.gossip.membership.members import make_partition
 from gosgd.launch.chaos.fault_schedule import Fault
 from gosgd.launch.job.supervised_process import WorkerProcess
 from gosgd.launch.job.supervisor import SupervisorCallback

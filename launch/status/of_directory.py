@@ -7,10 +7,10 @@ import socket
 import time
 
 from gosgd.configs.errors import UserError
+from gosgd.gossip.membership.host_members import JobMembers
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.membership.job_history import JobHistory
 from gosgd.gossip.membership.job_view import JobView
-from gosgd.gossip.membership.members import JobMembers
 from gosgd.launch.job.hosts.address import Address
 from gosgd.launch.job.hosts.host_status import HostStatus, WorkerWatch
 from gosgd.launch.job.hosts.tcp_store import StoreLostError

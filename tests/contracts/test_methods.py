@@ -13,7 +13,7 @@ from torch import nn
 import gosgd
 from gosgd.gossip.membership import control_words
 from gosgd.gossip.membership.control_words import Member, State
-from gosgd.gossip.membership.members import JobMembers
+from gosgd.gossip.membership.host_members import JobMembers
 from gosgd.gossip.queue.mass import MINT, TOTAL
 
 

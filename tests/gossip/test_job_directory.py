@@ -12,9 +12,9 @@ from support.remote_objects import answers, in_new_process, process_state, reape
 
 from gosgd.gossip.membership import job_directory
 from gosgd.gossip.membership.control_words import Member
+from gosgd.gossip.membership.host_members import JobMembers
 from gosgd.gossip.membership.job_directory import JobDirectory, map_file, remove_stale, root
 from gosgd.gossip.membership.liveness_locks import Probe, lock, unlock
-from gosgd.gossip.membership.members import JobMembers
 from gosgd.gossip.transports.shared_memory import SharedMemory
 from gosgd.gossip.transports.vector_layout import VectorSpec
 

@@ -11,8 +11,8 @@ from support.remote_objects import RemoteError, in_new_process
 
 from gosgd.gossip.membership import control_words
 from gosgd.gossip.membership.control_words import Member, State
+from gosgd.gossip.membership.host_members import JobMembers
 from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.membership.members import JobMembers
 from gosgd.gossip.membership.open_file_limit import check
 from gosgd.gossip.queue.mass import TOTAL
 from gosgd.gossip.queue.protocol import MessageQueue
@@ -161,7 +161,7 @@ def test_that_no_more_files_can_be_opened_is_no_sign_of_a_death(directory, monke
 
     there, view = enter(directory, 1), JobMembers(directory)
     with monkeypatch.context() as patch, pytest.raises(OSError, match="Too many"):
-        patch.setattr("gosgd.gossip.membership.members.map_file", full)
+        patch.setattr("gosgd.gossip.membership.host_members.map_file", full)
         view.open(there.me)
     assert view.open(there.me)[control_words.STATE] == State.STARTING
     there.close()

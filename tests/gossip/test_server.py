@@ -16,10 +16,11 @@ import torch
 from support.remote_objects import in_new_process, reaped, until
 from support.servers import D, ServerInProcess, ServerThread, client_of, push
 
-from gosgd.gossip.central import protocol, snapshots
+from gosgd.gossip.central import server_protocol as protocol
+from gosgd.gossip.central import snapshots
 from gosgd.gossip.central.central_variable import CentralVariable, Snapshot
-from gosgd.gossip.central.protocol import ServerLostError
 from gosgd.gossip.central.server_process import serve
+from gosgd.gossip.central.server_protocol import ServerLostError
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.membership.liveness_locks import unlock
 

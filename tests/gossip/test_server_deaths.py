@@ -13,7 +13,7 @@ import torch
 from support.remote_objects import answers, in_new_process, reaped, until
 from support.servers import D, Mute, Pusher, ServerInProcess, ServerThread, check_moves, client_of, pull, push
 
-from gosgd.gossip.central import protocol
+from gosgd.gossip.central import server_protocol as protocol
 from gosgd.gossip.central.central_variable import CentralVariable
 from gosgd.gossip.central.client import CentralClient, LocalAddress
 from gosgd.gossip.central.server_process import ServerProcess

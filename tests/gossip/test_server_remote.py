@@ -20,11 +20,12 @@ from support.servers import Mute, ServerInProcess, check_moves, pull, push
 from torch.distributed import HashStore, TCPStore
 
 from gosgd.gossip.central import client as client_module
-from gosgd.gossip.central import protocol, server
+from gosgd.gossip.central import server
+from gosgd.gossip.central import server_protocol as protocol
 from gosgd.gossip.central.client import CentralClient, RemoteAddress
-from gosgd.gossip.central.protocol import Channel, ServerLostError
 from gosgd.gossip.central.server import Server
 from gosgd.gossip.central.server_process import listen
+from gosgd.gossip.central.server_protocol import Channel, ServerLostError
 from gosgd.gossip.membership import control_words
 from gosgd.gossip.membership.control_words import State
 from gosgd.gossip.membership.job_directory import JobDirectory

@@ -14,8 +14,8 @@ from support.interpreters import torchrun
 from support.remote_objects import process_state, until
 
 from gosgd.gossip.membership import control_words
+from gosgd.gossip.membership.host_members import JobMembers
 from gosgd.gossip.membership.job_directory import PREFIX, JobDirectory, root
-from gosgd.gossip.membership.members import JobMembers
 
 ROOT = Path(__file__).parent.parent.parent
 

@@ -20,9 +20,9 @@ from torch.distributed import HashStore
 from benchmarks.common import network_namespaces
 from benchmarks.common.network_namespaces import Network
 from gosgd.gossip.membership.control_words import Member
+from gosgd.gossip.membership.host_members import JobMembers
 from gosgd.gossip.membership.job_directory import JobDirectory, root
 from gosgd.gossip.membership.member_table import MemberTable
-from gosgd.gossip.membership.members import JobMembers
 from gosgd.gossip.store.rendezvous import Hosts as JobHosts
 from gosgd.gossip.transports.remote.multi_host import MultiHost
 from gosgd.gossip.transports.remote.state_updates import MemberAddress

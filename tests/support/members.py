@@ -21,8 +21,8 @@ from torch import Tensor
 
 from gosgd.gossip.membership import control_words
 from gosgd.gossip.membership.control_words import Member, State
+from gosgd.gossip.membership.host_members import JobMembers, make_partition
 from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.membership.members import JobMembers, make_partition
 from gosgd.gossip.queue import joining_and_leaving
 from gosgd.gossip.queue.mass import Ledger, share_out
 from gosgd.gossip.queue.mass_audit import audit

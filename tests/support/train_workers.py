@@ -14,8 +14,8 @@ from gosgd.configs import load
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership import control_words
 from gosgd.gossip.membership.control_words import Member
+from gosgd.gossip.membership.host_members import JobMembers
 from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.membership.members import JobMembers
 from gosgd.trainers.config import Run
 from gosgd.trainers.run_directory import RunDirectory
 from gosgd.trainers.train_step import LocalTrainer

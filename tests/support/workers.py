@@ -17,8 +17,8 @@ from torch import nn
 import gosgd
 from gosgd.gossip.analysis.replay import Replay, read
 from gosgd.gossip.central.server import Server
+from gosgd.gossip.membership.host_members import JobMembers
 from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.membership.members import JobMembers
 from gosgd.gossip.methods import gosgd as gossip
 from gosgd.gossip.queue import joining_and_leaving
 from gosgd.gossip.queue.mass import Ledger

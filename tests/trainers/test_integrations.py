@@ -19,8 +19,8 @@ from torch import nn
 from gosgd.configs.errors import UserError
 from gosgd.gossip.membership import control_words
 from gosgd.gossip.membership.control_words import Member
+from gosgd.gossip.membership.host_members import JobMembers
 from gosgd.gossip.membership.job_directory import root
-from gosgd.gossip.membership.members import JobMembers
 from gosgd.trainers.integrations.callback_base import IndependentTraining, require
 
 ROOT = Path(__file__).parent.parent.parent

@@ -6,10 +6,10 @@ import contextlib
 import json
 
 from gosgd.gossip.membership.control_words import Words
+from gosgd.gossip.membership.host_members import JobMembers
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.membership.job_history import JobHistory
 from gosgd.gossip.membership.member import Member
-from gosgd.gossip.membership.members import JobMembers
 from gosgd.gossip.membership.status import MemberStatus
 from gosgd.gossip.transports.remote.state_updates import MemberAddress
 

@@ -6,10 +6,10 @@ import time
 
 from pydantic import BaseModel
 
+from gosgd.gossip.membership.host_members import JobMembers
 from gosgd.gossip.membership.job_view import JobView
 from gosgd.gossip.membership.lanes import sent_messages
 from gosgd.gossip.membership.member import Member, State
-from gosgd.gossip.membership.members import JobMembers
 from gosgd.gossip.queue.mass import TOTAL
 
 

@@ -17,10 +17,10 @@ from typing import Any
 
 from torch._C._distributed_c10d import Store
 
+from gosgd.gossip.membership.host_members import JobMembers
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.membership.job_history import JobHistory
 from gosgd.gossip.membership.job_view import JobView
-from gosgd.gossip.membership.members import JobMembers
 from gosgd.gossip.store.relayed_store import RelayedStore
 from gosgd.gossip.store.signed_records import Records
 from gosgd.launch.job.exit_message import describe_ranks

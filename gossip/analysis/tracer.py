@@ -10,8 +10,8 @@ import torch
 from torch import Tensor
 
 from gosgd.configs.errors import UserError
+from gosgd.gossip.analysis.trace import Recorder
 from gosgd.gossip.membership.member import Member
-from gosgd.gossip.trace import Recorder
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 
 
