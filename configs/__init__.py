@@ -1,9 +1,9 @@
 """Configuration: schema base class, component registries, YAML loader and recipes."""
 
 from gosgd.configs.component_registry import Custom, Registry
-from gosgd.configs.errors import ConfigError, suggestion
 from gosgd.configs.loader import Loaded, dump, load, recipe_path, recipes
 from gosgd.configs.schema_base import Config
+from gosgd.configs.support.errors import ConfigError, suggestion
 from gosgd.configs.user_components import import_object
 
 __all__ = [

@@ -9,7 +9,7 @@ from typing import Annotated, Any, NamedTuple, TypeGuard, Union, get_args, get_o
 from pydantic import BaseModel, ValidationError
 
 from gosgd.configs.component_registry import Registry
-from gosgd.configs.errors import KeyPath, describe, dotted, one_line, suggestion
+from gosgd.configs.support.errors import KeyPath, describe, dotted, one_line, suggestion
 from gosgd.configs.user_code_location import is_mistake
 
 MISSING = "got nothing"

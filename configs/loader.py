@@ -12,9 +12,9 @@ import yaml
 from pydantic import ValidationError
 
 from gosgd.configs.error_messages import components, problems
-from gosgd.configs.errors import ConfigError, clip, describe, suggestion
 from gosgd.configs.overrides import override
 from gosgd.configs.schema_base import Config
+from gosgd.configs.support.errors import ConfigError, clip, describe, suggestion
 from gosgd.configs.yaml_document import CORE_SCALARS, MAX_BYTES, TAG, parse
 
 Schema = TypeVar("Schema", bound=Config)

@@ -8,7 +8,7 @@ from pydantic import BaseModel
 
 from gosgd.configs.component_registry import Registry
 from gosgd.configs.error_messages import member
-from gosgd.configs.errors import ConfigError, KeyPath, clip, describe, dotted
+from gosgd.configs.support.errors import ConfigError, KeyPath, clip, describe, dotted
 from gosgd.configs.yaml_document import Document, parse
 
 

@@ -7,7 +7,7 @@ import sysconfig
 import traceback
 from pathlib import Path
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 
 _ROOT = Path(__file__).resolve().parent.parent
 _OURS = {_ROOT / name for name in ("configs", "gossip", "regularizers", "trainers", "launch", "benchmarks")}

@@ -10,7 +10,7 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.gossip.consensus.consensus_error import consensus_error
 from gosgd.gossip.devices.sharded_replicas import forget_gathered
 from gosgd.gossip.health.recovery import DivergedError

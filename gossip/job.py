@@ -21,7 +21,7 @@ import torch.distributed as dist
 from torch._C._distributed_c10d import FileStore, PrefixStore, Store
 from torch.distributed.rendezvous import rendezvous
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.gossip.devices.device_assignment import find_accelerators, own_device
 from gosgd.gossip.devices.sharded_replicas import Shard
 from gosgd.gossip.membership.job_directory import JobDirectory

@@ -13,8 +13,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from gosgd.configs.atomic_files import to_json, write_atomically
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.atomic_files import to_json, write_atomically
+from gosgd.configs.support.errors import UserError
 from gosgd.launch.errors import DONE, say
 from gosgd.launch.output import load_pyplot, number, table, write_here
 from gosgd.launch.process_setup import add_working_directory_to_path

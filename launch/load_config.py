@@ -14,8 +14,8 @@ from pydantic import BaseModel
 from torch import nn
 
 from gosgd.configs import ConfigError, Custom, Loaded, import_object, load
-from gosgd.configs.errors import UserError
 from gosgd.configs.loader import recipes
+from gosgd.configs.support.errors import UserError
 from gosgd.configs.user_code_location import is_mistake, message
 from gosgd.gossip.lifecycle.supervision import Supervision
 from gosgd.gossip.methods import METHODS, Exchange

@@ -12,8 +12,8 @@ from pydantic import BaseModel, ValidationError
 
 from gosgd.configs import ConfigError, Custom, Loaded
 from gosgd.configs.error_messages import problems
-from gosgd.configs.errors import KeyPath, dotted
 from gosgd.configs.loader import flatten
+from gosgd.configs.support.errors import KeyPath, dotted
 from gosgd.gossip.methods import METHODS
 from gosgd.trainers.config import Run
 

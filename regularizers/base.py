@@ -16,8 +16,8 @@ from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
 from gosgd.configs.component_registry import Registry
-from gosgd.configs.errors import UserError
 from gosgd.configs.schema_base import Config
+from gosgd.configs.support.errors import UserError
 from gosgd.regularizers.layer_selection import Layers, factors, named_layers, preactivation_layers
 
 REGULARIZERS: Registry[type[Regularizer]] = Registry("regularizer")

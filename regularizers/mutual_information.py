@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.func import functional_call
 from torch.nn import functional
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.regularizers.base import REGULARIZERS, Regularizer, RegularizerConfig
 from gosgd.regularizers.layer_selection import Layers, attribute_name, device_and_dtype, preactivation_layers, probe
 from gosgd.regularizers.mutual_information_critic import Critic, CriticTrainer, donsker_varadhan, paired

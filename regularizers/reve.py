@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.utils.hooks import RemovableHandle
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.regularizers.base import REGULARIZERS, Regularizer, RegularizerConfig
 from gosgd.regularizers.densities import VARIANCE_FLOOR, log_density
 from gosgd.regularizers.layer_selection import Layers, is_head, linear_layers, named_layers

@@ -67,7 +67,7 @@ class OldNames:
         """Forward all attributes, so that each class and each registry exists only once."""
         from importlib import import_module
 
-        from gosgd.configs.deprecation import warn_deprecated
+        from gosgd.configs.support.deprecation import warn_deprecated
 
         name = module.__name__
         if name in OLD_PACKAGES:
@@ -88,7 +88,7 @@ def install() -> None:
 
 def train() -> int:
     """Run `python -m launch.train ARGUMENTS` as `gosgd train ARGUMENTS`."""
-    from gosgd.configs.deprecation import warn_deprecated
+    from gosgd.configs.support.deprecation import warn_deprecated
     from gosgd.launch.cli.main import main
     from gosgd.launch.errors import deprecations_in_one_line
 

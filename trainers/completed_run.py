@@ -9,8 +9,8 @@ import torch
 from torch import Tensor, nn
 
 from gosgd.configs import load
-from gosgd.configs.errors import UserError
-from gosgd.configs.format_versions import NewerFormatError
+from gosgd.configs.support.errors import UserError
+from gosgd.configs.support.format_versions import NewerFormatError
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.trainers import data as datasets
 from gosgd.trainers import regularizer_setup, tasks

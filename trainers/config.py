@@ -7,8 +7,8 @@ from typing import Annotated, Any, Literal
 from pydantic import Field, model_validator
 from typing_extensions import Self
 
-from gosgd.configs.errors import UserError
 from gosgd.configs.schema_base import Config
+from gosgd.configs.support.errors import UserError
 from gosgd.gossip import METHODS
 from gosgd.regularizers import REGULARIZERS
 from gosgd.trainers.data import DATA

@@ -6,7 +6,7 @@ import os
 
 import torch
 
-from gosgd.configs.usable_processors import usable_processors
+from gosgd.configs.support.usable_processors import usable_processors
 from gosgd.gossip.devices.device_assignment import Accelerators, find_accelerators, own_device
 from gosgd.gossip.devices.sharded_replicas import Shard
 from gosgd.gossip.job import Job

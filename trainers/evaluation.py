@@ -8,7 +8,7 @@ from collections.abc import Iterable
 
 from torch import nn
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.regularizers.layer_selection import in_evaluation
 from gosgd.trainers.data.batch import Batch
 from gosgd.trainers.precision import Precision

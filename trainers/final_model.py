@@ -9,8 +9,8 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file
 from torch import nn
 
-from gosgd.configs.atomic_files import write_atomically
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.atomic_files import write_atomically
+from gosgd.configs.support.errors import UserError
 from gosgd.trainers.checkpoints.model_state import pack, split_state, unpack
 from gosgd.trainers.checkpoints.tensor_file import TensorFile, Writers
 from gosgd.trainers.model_folder import ADAPTER, adapter_state, has_adapter, load_adapter

@@ -19,9 +19,9 @@ from typing import Any, NamedTuple
 
 import yaml
 
-from gosgd.configs.atomic_files import append, open_to_append, to_json
-from gosgd.configs.errors import UserError
 from gosgd.configs.loader import flatten
+from gosgd.configs.support.atomic_files import append, open_to_append, to_json
+from gosgd.configs.support.errors import UserError
 from gosgd.configs.user_components import check_call, import_callable
 from gosgd.trainers.config import Run
 from gosgd.trainers.run_directory import RunDirectory

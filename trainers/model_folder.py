@@ -11,7 +11,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.tokenizer import Tokenizer, byte_tokenizer, load_tokenizer
 

@@ -8,7 +8,7 @@ from typing import Any
 from torch import nn
 
 from gosgd.configs.component_registry import Custom
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.regularizers import REGULARIZERS, Regularizer
 from gosgd.trainers import tasks
 from gosgd.trainers.config import Run, options

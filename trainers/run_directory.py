@@ -37,13 +37,13 @@ from typing import Any, NamedTuple
 
 import torch
 
-from gosgd.configs import format_versions
-from gosgd.configs.atomic_files import private_folder, write_atomically
-from gosgd.configs.byte_sizes import size
-from gosgd.configs.errors import UserError
-from gosgd.configs.format_versions import RUN_DIRECTORY, SUMMARY
-from gosgd.configs.installed_packages import installed_version
 from gosgd.configs.loader import Loaded, dump
+from gosgd.configs.support import format_versions
+from gosgd.configs.support.atomic_files import private_folder, write_atomically
+from gosgd.configs.support.byte_sizes import size
+from gosgd.configs.support.errors import UserError
+from gosgd.configs.support.format_versions import RUN_DIRECTORY, SUMMARY
+from gosgd.configs.support.installed_packages import installed_version
 from gosgd.gossip.analysis import trace
 from gosgd.gossip.central import snapshots
 from gosgd.gossip.membership.job_directory import JobDirectory, in_use

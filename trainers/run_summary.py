@@ -7,8 +7,8 @@ import time
 from collections.abc import Mapping
 from typing import Any, TypedDict
 
-from gosgd.configs.atomic_files import to_json, write_atomically
-from gosgd.configs.format_versions import SUMMARY
+from gosgd.configs.support.atomic_files import to_json, write_atomically
+from gosgd.configs.support.format_versions import SUMMARY
 from gosgd.gossip.methods import Exchange
 from gosgd.trainers.run_directory import RunDirectory
 

@@ -7,7 +7,7 @@ from collections.abc import Collection, Sequence
 import torch
 from torch import nn
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.regularizers.layer_selection import in_evaluation
 from gosgd.trainers.tasks.base import logits_of
 

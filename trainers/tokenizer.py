@@ -11,7 +11,7 @@ from typing import Any
 
 from torch import Tensor
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.trainers import hub
 
 Tokenizer = Any

@@ -15,7 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.nn.parameter import is_lazy
 
 from gosgd.configs.component_registry import Custom
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.configs.user_components import import_object
 from gosgd.gossip.devices.sharded_replicas import Shard
 from gosgd.gossip.membership.member import Member

@@ -15,7 +15,7 @@ import torch
 from torch import nn
 
 from gosgd import gossip
-from gosgd.configs.stop_signals import handle_stop_signals
+from gosgd.configs.support.stop_signals import handle_stop_signals
 from gosgd.gossip.devices.sharded_replicas import Shard
 from gosgd.gossip.health.recovery import DivergedError
 from gosgd.gossip.job import Job

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import torch
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.gossip.analysis.replay import Array, Replay, State, Trace, read
 from gosgd.gossip.membership.member import Member
 from gosgd.gossip.methods import METHODS

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from benchmarks.common import command_line, report
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.regularizers import Regularizer
 
 EVALUATED = 1000

@@ -12,7 +12,7 @@ from benchmarks.common import command_line, network_namespaces, report, wireguar
 from benchmarks.common.joining_hosts import joinable_job, settings
 from benchmarks.common.network_namespaces import Network
 from benchmarks.common.train_command import Settings, lines
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.trainers.final_model import TENSORS
 
 _HIDDEN = [256, 256]

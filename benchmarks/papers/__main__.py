@@ -19,7 +19,7 @@ from typing import Any
 from benchmarks.common import consensus_figure, report, synthetic_files
 from benchmarks.papers import plots, recipe, recipe_runs, result_pages
 from benchmarks.papers.recipe import SCALES, Recipe
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.launch.argument_parser import Parser
 
 RESULTS = Path(__file__).parent.parent.parent / "docs" / "results"

@@ -15,8 +15,8 @@ from typing import Any, Literal, NamedTuple
 import yaml
 from pydantic import Field
 
-from gosgd.configs.errors import UserError
 from gosgd.configs.schema_base import Config
+from gosgd.configs.support.errors import UserError
 
 RECIPES = Path(__file__).parent / "recipes"
 _KINDS = ("name", "method")

@@ -22,8 +22,8 @@ from benchmarks.common.command_line import told
 from benchmarks.papers import recipe
 from benchmarks.papers.measures import MEASURES
 from benchmarks.papers.recipe import Recipe, Settings, Task, merged
-from gosgd.configs.atomic_files import write_atomically
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.atomic_files import write_atomically
+from gosgd.configs.support.errors import UserError
 from gosgd.trainers.completed_run import load_config
 from gosgd.trainers.config import Run
 from gosgd.trainers.data import DATA

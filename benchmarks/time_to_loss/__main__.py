@@ -22,7 +22,7 @@ from benchmarks.time_to_loss.saved_runs import SavedRuns
 from benchmarks.time_to_loss.search import Plan, Search
 from benchmarks.time_to_loss.trial import ENGINES, SCENARIOS, WORKERS, Task
 from gosgd import GoSGD
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.launch.argument_parser import Parser
 from gosgd.launch.output import load_pyplot
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from benchmarks.common import report
 from benchmarks.time_to_loss.processes import Runners
 from benchmarks.time_to_loss.trial import LINK_STEPS, SCENARIOS, WORKERS, Outcome, Task, Trial
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 
 _SHARED_LOAD = 0.65
 """Padded trials run side by side up to this sum of their loads; 1 is the load of equal workers that never wait."""

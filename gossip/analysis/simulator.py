@@ -17,7 +17,7 @@ from typing import Any, Literal, Protocol, get_args
 import numpy as np
 from numpy.typing import NDArray
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.gossip.communication_matrices import Flush, Move, Rule, Schedule, Together, WithCenter
 
 Clock = Literal["round", "tick"]

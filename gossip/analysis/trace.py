@@ -19,8 +19,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from gosgd.configs import format_versions
-from gosgd.configs.format_versions import TRACE
+from gosgd.configs.support import format_versions
+from gosgd.configs.support.format_versions import TRACE
 from gosgd.gossip.membership.member import Member
 from gosgd.gossip.queue.message import MessageId
 

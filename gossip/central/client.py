@@ -13,7 +13,7 @@ from typing import Any
 from torch import Tensor
 from torch.distributed import DistError
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.gossip.central import server_protocol as protocol
 from gosgd.gossip.central.central_variable import CentralVariable, map_vector
 from gosgd.gossip.central.server_protocol import Channel, ServerLostError

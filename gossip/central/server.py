@@ -20,8 +20,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from gosgd.configs.atomic_files import write_atomically
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.atomic_files import write_atomically
+from gosgd.configs.support.errors import UserError
 from gosgd.gossip.central import server_protocol as protocol
 from gosgd.gossip.central import snapshots
 from gosgd.gossip.central.central_variable import CentralVariable, Snapshot, map_vector

@@ -18,8 +18,8 @@ from typing import Any
 
 import torch
 
-from gosgd.configs.stop_signals import handle_stop_signals
-from gosgd.configs.usable_processors import usable_processors
+from gosgd.configs.support.stop_signals import handle_stop_signals
+from gosgd.configs.support.usable_processors import usable_processors
 from gosgd.gossip.central import server_protocol as protocol
 from gosgd.gossip.central.server import Server
 from gosgd.gossip.membership.job_directory import JobDirectory

@@ -18,9 +18,9 @@ from safetensors import SafetensorError, safe_open
 from safetensors.torch import save_file
 from torch import Tensor
 
-from gosgd.configs.atomic_files import write_atomically
-from gosgd.configs.errors import UserError
-from gosgd.configs.format_versions import SNAPSHOT, NewerFormatError
+from gosgd.configs.support.atomic_files import write_atomically
+from gosgd.configs.support.errors import UserError
+from gosgd.configs.support.format_versions import SNAPSHOT, NewerFormatError
 from gosgd.gossip.central.central_variable import Snapshot
 
 _log = logging.getLogger("gosgd")

@@ -8,7 +8,7 @@ from typing import ClassVar, Protocol
 
 from torch import Tensor
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.gossip.consensus.publishing import Publishing
 from gosgd.gossip.consensus.recent_consensus import PublicationSchedule, RecentConsensus
 from gosgd.gossip.health.weight_guard import WeightGuard

@@ -15,7 +15,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 
 
 def is_sharded(tensor: Tensor) -> bool:

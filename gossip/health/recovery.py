@@ -12,7 +12,7 @@ from weakref import WeakSet
 import torch
 from torch.optim import SGD, Optimizer
 
-from gosgd.configs.atomic_files import write_atomically
+from gosgd.configs.support.atomic_files import write_atomically
 from gosgd.gossip.health.divergence import DivergenceWatch, Finding
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_directory import JobDirectory

@@ -11,8 +11,8 @@ import shutil
 import tempfile
 from pathlib import Path
 
-from gosgd.configs.byte_sizes import size
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.byte_sizes import size
+from gosgd.configs.support.errors import UserError
 from gosgd.gossip.central import central_variable
 from gosgd.gossip.membership.host_members import words_bytes
 from gosgd.gossip.membership.job_directory import (

@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 from torch import Tensor
 
-from gosgd.configs.atomic_files import publish_once
+from gosgd.configs.support.atomic_files import publish_once
 from gosgd.gossip.membership.job_view import JobView
 from gosgd.gossip.membership.member import Member, State
 from gosgd.gossip.transports.base import Transport

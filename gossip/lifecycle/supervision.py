@@ -13,7 +13,7 @@ from typing import ClassVar, Literal
 
 import torch
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.gossip.central.server import Server
 from gosgd.gossip.central.server_protocol import check_socket_path
 from gosgd.gossip.job import Job

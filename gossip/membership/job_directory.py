@@ -22,8 +22,8 @@ import time
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from gosgd.configs.atomic_files import publish_once, write_atomically
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.atomic_files import publish_once, write_atomically
+from gosgd.configs.support.errors import UserError
 from gosgd.gossip.membership import open_file_limit
 from gosgd.gossip.membership.liveness_locks import is_held, keep, lock, renamed, try_lock, unlock, unlock_all
 from gosgd.gossip.membership.member import Member

@@ -13,7 +13,7 @@ from typing import NamedTuple, Protocol
 import torch
 from torch import Tensor
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.gossip.membership import control_words
 from gosgd.gossip.membership.control_words import Words
 from gosgd.gossip.membership.member import Member

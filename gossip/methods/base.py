@@ -20,7 +20,7 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from gosgd.configs.component_registry import Registry
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.gossip.analysis.tracer import Tracer
 from gosgd.gossip.consensus.consensus_error import Consensus
 from gosgd.gossip.consensus.consensus_reader import ConsensusReader

@@ -9,7 +9,7 @@ from weakref import WeakSet
 import torch
 import torch.distributed as dist
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.gossip.consensus.consensus_error import Consensus, consensus_error
 from gosgd.gossip.lifecycle.coordination import CollectiveCoordination, Coordination
 from gosgd.gossip.membership.published_weights import Published

@@ -17,7 +17,7 @@ from pydantic import Field, model_validator
 from torch import Tensor
 from typing_extensions import Self
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.gossip.communication_matrices import CENTER, Elastic, Schedule, Together, WithCenter, all_workers
 from gosgd.gossip.methods.base import METHODS, Exchange, log
 from gosgd.gossip.methods.collective import Collective

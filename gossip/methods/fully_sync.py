@@ -13,7 +13,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.gossip.communication_matrices import CENTER, Average, Schedule, Together, all_workers
 from gosgd.gossip.devices.sharded_replicas import average_gradients
 from gosgd.gossip.lifecycle.coordination import CollectiveCoordination, Coordination

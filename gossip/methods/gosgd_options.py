@@ -8,7 +8,7 @@ from typing import Annotated, Any, ClassVar, Literal
 import torch
 from pydantic import AfterValidator, Field
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.gossip.analysis.simulator import Settings, Simulation
 from gosgd.gossip.communication_matrices import Merge, Schedule, WithPeer
 from gosgd.gossip.membership.member import MAX_BLOCKS

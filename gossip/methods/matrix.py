@@ -14,7 +14,7 @@ import torch.distributed as dist
 from numpy.typing import NDArray
 from torch import Tensor
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.configs.user_components import check_call, import_callable
 from gosgd.gossip.communication_matrices import Matrix, Mix, Schedule, Together, matrix_at
 from gosgd.gossip.methods.base import METHODS, log

@@ -7,8 +7,8 @@ from typing import Any, ClassVar, Literal
 
 import torch
 
-from gosgd.configs.errors import UserError
 from gosgd.configs.schema_base import Config
+from gosgd.configs.support.errors import UserError
 from gosgd.gossip.analysis.simulator import Settings, Simulation
 from gosgd.gossip.communication_matrices import Schedule
 from gosgd.gossip.transports.vector_layout import default_blocks

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.gossip.analysis.trace import row
 from gosgd.gossip.communication_matrices import Schedule
 from gosgd.gossip.membership.published_weights import consensus_of

@@ -13,7 +13,7 @@ from typing import Any, Literal
 from pydantic import Field, field_validator
 from torch import Tensor
 
-from gosgd.configs.deprecation import warn_deprecated
+from gosgd.configs.support.deprecation import warn_deprecated
 from gosgd.gossip.central.client import CentralClient, LocalAddress, RemoteAddress
 from gosgd.gossip.central.server import Server
 from gosgd.gossip.central.server_process import RESTARTS, ServerProcess

@@ -11,7 +11,7 @@ from typing import Any, Literal
 
 from torch import Event, Tensor
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.gossip.analysis.trace import message
 from gosgd.gossip.devices.sharded_replicas import Shard
 from gosgd.gossip.health.divergence import Magnitude

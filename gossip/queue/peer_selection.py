@@ -12,7 +12,7 @@ from bisect import bisect
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from gosgd.configs.errors import UserError, suggestion
+from gosgd.configs.support.errors import UserError, suggestion
 from gosgd.configs.user_components import check_call, import_callable
 
 Chooser = Callable[[Sequence[int], int, int, random.Random], "int | None"]

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.gossip.membership import control_words
 from gosgd.gossip.membership.control_words import Lanes
 from gosgd.gossip.membership.lanes import Announcement, Details, LaneReader, LaneWriter

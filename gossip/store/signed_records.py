@@ -22,8 +22,8 @@ from typing import Any
 from torch._C._distributed_c10d import Store
 from torch.distributed import DistNetworkError, DistStoreError
 
-from gosgd.configs.atomic_files import publish_once, write_atomically
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.atomic_files import publish_once, write_atomically
+from gosgd.configs.support.errors import UserError
 
 SECRET = "GOSGD_SECRET"
 """Environment variable with the secret that the workers of a job share."""

@@ -13,7 +13,7 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from gosgd.configs.atomic_files import write_atomically
+from gosgd.configs.support.atomic_files import write_atomically
 from gosgd.gossip.membership.host_members import JobMembers
 from gosgd.gossip.membership.liveness_locks import is_held
 from gosgd.gossip.membership.member import Member

@@ -8,7 +8,7 @@ import threading
 
 from torch import Tensor
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.gossip.membership import control_words
 from gosgd.gossip.membership.control_words import ON_GPU, SLOT_INDEX, Words
 from gosgd.gossip.membership.host_members import JobMembers, map_words

@@ -20,7 +20,7 @@ from torch.nn.parallel import DataParallel, DistributedDataParallel
 from torch.nn.parameter import is_lazy
 from torch.utils.dlpack import from_dlpack, to_dlpack  # type: ignore[attr-defined]
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.gossip.devices import sharded_replicas
 from gosgd.gossip.devices.sharded_replicas import Part, Scattered
 from gosgd.gossip.weights.tensor_pieces import all_finite, checksum, largest_magnitude, pieces

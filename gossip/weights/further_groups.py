@@ -17,7 +17,7 @@ from typing import Generic, Protocol, TypeVar
 import torch
 from torch import Tensor, nn
 
-from gosgd.configs.atomic_files import publish_once
+from gosgd.configs.support.atomic_files import publish_once
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.member import Member, State
 from gosgd.gossip.membership.status import OwnStatus

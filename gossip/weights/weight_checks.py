@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 
 _log = logging.getLogger("gosgd")

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from gosgd.configs import Loaded
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.launch.chaos.fault_injector import FaultInjector
 from gosgd.launch.chaos.fault_schedule import FaultRates
 from gosgd.launch.chaos.results import JobRecord, figures, report

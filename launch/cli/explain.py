@@ -12,8 +12,8 @@ import math
 from argparse import ArgumentParser, Namespace
 from typing import TYPE_CHECKING, Any
 
-from gosgd.configs.byte_sizes import size as format_size
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.byte_sizes import size as format_size
+from gosgd.configs.support.errors import UserError
 from gosgd.launch.argument_parser import add_config
 from gosgd.launch.errors import DONE
 

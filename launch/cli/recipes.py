@@ -14,7 +14,7 @@ from itertools import takewhile
 from pathlib import Path
 
 from gosgd.configs import recipe_path, recipes
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.launch.output import complete_or_removed, table
 
 

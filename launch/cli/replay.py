@@ -13,8 +13,8 @@ from argparse import ArgumentParser, Namespace
 from pathlib import Path
 from typing import Any
 
-from gosgd.configs.atomic_files import to_json
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.atomic_files import to_json
+from gosgd.configs.support.errors import UserError
 from gosgd.launch.errors import DONE, RunFailedError
 from gosgd.launch.output import table
 from gosgd.launch.process_setup import add_working_directory_to_path

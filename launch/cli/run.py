@@ -17,7 +17,7 @@ import os
 from argparse import ArgumentParser, Namespace
 from typing import TYPE_CHECKING
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.launch.argument_parser import NOT_RESUMED, add_resume, add_value, duration
 from gosgd.launch.cli.place_options import add_join_and_listen, given_place
 from gosgd.launch.job.places import Place, launch

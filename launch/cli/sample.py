@@ -16,7 +16,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.launch.argument_parser import add_value
 from gosgd.launch.errors import DONE
 from gosgd.launch.process_setup import add_working_directory_to_path

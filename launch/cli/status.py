@@ -11,7 +11,7 @@ from __future__ import annotations
 from argparse import ArgumentParser, Namespace
 from pathlib import Path
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.launch.argument_parser import add_value, duration
 from gosgd.launch.errors import DONE
 from gosgd.launch.job.hosts.address import Address, is_address

@@ -18,8 +18,8 @@ from argparse import ArgumentParser, Namespace
 from typing import TYPE_CHECKING
 
 from gosgd.configs import dump
-from gosgd.configs.deprecation import warn_deprecated
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.deprecation import warn_deprecated
+from gosgd.configs.support.errors import UserError
 from gosgd.launch.argument_parser import NOT_RESUMED, add_config, add_resume
 from gosgd.launch.cli.place_options import add_join_and_listen, given_place
 from gosgd.launch.job import worker_main

@@ -6,7 +6,7 @@ import shlex
 from dataclasses import dataclass
 from typing import ClassVar
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.launch.cluster.node_job import NodeJob
 from gosgd.launch.cluster.torchrun import ClusterJob
 from gosgd.launch.errors import say

@@ -11,7 +11,7 @@ import sys
 from collections.abc import Sequence
 from typing import NoReturn
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.gossip.store.signed_records import SECRET, secret_file
 from gosgd.launch.argument_parser import NOT_RESUMED
 from gosgd.launch.cluster.control_characters import refuse_control_characters

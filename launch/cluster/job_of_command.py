@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from argparse import Namespace
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.launch.cluster.elastic import check_elastic
 from gosgd.launch.cluster.node_job import NodeJob
 from gosgd.launch.cluster.script_job import check_script_job

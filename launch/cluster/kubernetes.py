@@ -10,8 +10,8 @@ from pathlib import Path
 
 import yaml
 
-from gosgd.configs.atomic_files import write_atomically
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.atomic_files import write_atomically
+from gosgd.configs.support.errors import UserError
 from gosgd.gossip.lifecycle.shared_memory_space import shared_memory
 from gosgd.launch.cluster.elastic import ElasticCommands, explain_length
 from gosgd.launch.cluster.job_of_command import job_of_command

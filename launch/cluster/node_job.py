@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import ClassVar
 
 from gosgd.configs import dump
-from gosgd.configs.atomic_files import private_folder
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.atomic_files import private_folder
+from gosgd.configs.support.errors import UserError
 from gosgd.gossip.lifecycle.supervision import Supervision
 from gosgd.launch.cluster.control_characters import refuse_control_characters
 from gosgd.launch.errors import say

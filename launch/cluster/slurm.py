@@ -19,8 +19,8 @@ import sys
 from functools import partial
 from pathlib import Path
 
-from gosgd.configs.atomic_files import write_atomically
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.atomic_files import write_atomically
+from gosgd.configs.support.errors import UserError
 from gosgd.launch.cluster.control_characters import refuse_control_characters
 from gosgd.launch.cluster.elastic import ElasticCommands, explain_length
 from gosgd.launch.cluster.job_of_command import job_of_command

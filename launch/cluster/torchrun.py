@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from gosgd.configs import Loaded, load
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.gossip.lifecycle.supervision import Supervision
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.methods.method_config import MethodConfig

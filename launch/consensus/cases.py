@@ -9,7 +9,7 @@ from typing import Any, Literal
 
 from pydantic import Field
 
-from gosgd.configs.errors import UserError, suggestion
+from gosgd.configs.support.errors import UserError, suggestion
 from gosgd.gossip.communication_matrices import Average, Schedule, WithPeer, messages
 from gosgd.gossip.lifecycle.supervision import Supervision
 from gosgd.gossip.methods import METHODS

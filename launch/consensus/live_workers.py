@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from gosgd import gossip
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.gossip.analysis.simulator import Settings
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_directory import JobDirectory

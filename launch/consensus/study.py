@@ -8,9 +8,9 @@ import os
 import sys
 from pathlib import Path
 
-from gosgd.configs.byte_sizes import size
-from gosgd.configs.errors import UserError
-from gosgd.configs.usable_memory import available_memory
+from gosgd.configs.support.byte_sizes import size
+from gosgd.configs.support.errors import UserError
+from gosgd.configs.support.usable_memory import available_memory
 from gosgd.gossip.analysis import expected_error
 from gosgd.gossip.analysis.simulator import Settings, compare
 from gosgd.launch.consensus.cases import Case, cases

@@ -19,10 +19,10 @@ import torch.distributed as dist
 from packaging.requirements import Requirement
 
 from gosgd import __version__
-from gosgd.configs.byte_sizes import size
-from gosgd.configs.installed_packages import installed_version
-from gosgd.configs.usable_memory import available_memory
-from gosgd.configs.usable_processors import usable_processors
+from gosgd.configs.support.byte_sizes import size
+from gosgd.configs.support.installed_packages import installed_version
+from gosgd.configs.support.usable_memory import available_memory
+from gosgd.configs.support.usable_processors import usable_processors
 from gosgd.gossip.membership.job_directory import PREFIX, in_use, root
 from gosgd.gossip.membership.memory_fence import load as load_fence
 from gosgd.gossip.transports.remote.nixl import rdma

@@ -13,9 +13,9 @@ import torch
 from torch import nn
 
 from gosgd import gossip
-from gosgd.configs.byte_sizes import size
-from gosgd.configs.errors import UserError
-from gosgd.configs.installed_packages import install_command
+from gosgd.configs.support.byte_sizes import size
+from gosgd.configs.support.errors import UserError
+from gosgd.configs.support.installed_packages import install_command
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.queue.mass import TOTAL

@@ -43,7 +43,7 @@ import numpy as np
 import torch
 from typing_extensions import Self
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.launch.process_setup import PR_SET_PDEATHSIG, SIGNALS, prctl, python_path
 
 METHOD = "GOSGD_START_METHOD"

@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 from gosgd.configs import Loaded
-from gosgd.configs.errors import UserError
 from gosgd.configs.loader import flatten
+from gosgd.configs.support.errors import UserError
 from gosgd.launch.argument_parser import NOT_RESUMED
 from gosgd.launch.job.job_description import JobRecord
 from gosgd.launch.job.plan import Plan, make_plan

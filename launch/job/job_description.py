@@ -8,9 +8,9 @@ from typing import Any
 import yaml
 from pydantic import BaseModel
 
-from gosgd.configs.errors import UserError
 from gosgd.configs.loader import dump, flatten
 from gosgd.configs.schema_base import Config
+from gosgd.configs.support.errors import UserError
 from gosgd.trainers.run_directory import RunDirectory, packages
 
 _COMPARED_PACKAGES = ("gosgd", "torch")

@@ -8,10 +8,10 @@ from collections.abc import Iterable
 import torch
 from torch import Tensor, nn
 
-from gosgd.configs.byte_sizes import size
-from gosgd.configs.errors import UserError
-from gosgd.configs.patches import patch
-from gosgd.configs.usable_memory import available_memory
+from gosgd.configs.support.byte_sizes import size
+from gosgd.configs.support.errors import UserError
+from gosgd.configs.support.patches import patch
+from gosgd.configs.support.usable_memory import available_memory
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.trainers.config import Run

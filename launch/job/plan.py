@@ -14,7 +14,7 @@ from torch.nn.parameter import is_lazy
 from typing_extensions import Self
 
 from gosgd.configs import Loaded, dump
-from gosgd.configs.errors import UserError, one_line
+from gosgd.configs.support.errors import UserError, one_line
 from gosgd.gossip.lifecycle.shared_memory_space import check_room, shared_memory
 from gosgd.gossip.lifecycle.supervision import Supervision
 from gosgd.gossip.membership import open_file_limit

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.launch.job.job_membership import JobMembership
 from gosgd.launch.job.program import Program, ProgramPlan
 from gosgd.trainers.run_directory import RunDirectory, Running

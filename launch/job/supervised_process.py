@@ -8,7 +8,7 @@ import signal
 import time
 from pathlib import Path
 
-from gosgd.configs.atomic_files import write_atomically
+from gosgd.configs.support.atomic_files import write_atomically
 from gosgd.gossip.job import JOB
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.launch.job.fork_server import ForkServer, ProcessSpec

@@ -16,8 +16,8 @@ from typing import Any, NamedTuple
 
 import torch
 
-from gosgd.configs.atomic_files import append_line
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.atomic_files import append_line
+from gosgd.configs.support.errors import UserError
 from gosgd.gossip.health.recovery import reported_divergence
 from gosgd.gossip.lifecycle.shared_memory_space import make_room
 from gosgd.gossip.lifecycle.supervision import Failure, JobCannotContinueError, Reaction

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from gosgd.configs import load
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.configs.user_code_location import is_mistake, message
 from gosgd.gossip.health.recovery import DivergedError
 from gosgd.gossip.job import Job

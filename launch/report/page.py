@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.launch.errors import DONE
 from gosgd.launch.output import figure_format, fill_template, load_pyplot, number, write_here
 from gosgd.launch.report.run_reader import Line, RunData, differences, read_all

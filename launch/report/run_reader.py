@@ -12,8 +12,8 @@ from typing import Any
 
 import yaml
 
-from gosgd.configs.errors import UserError
 from gosgd.configs.loader import flatten
+from gosgd.configs.support.errors import UserError
 from gosgd.trainers.run_directory import RunDirectory, timed_objects
 from gosgd.trainers.run_summary import task_figures
 

@@ -13,8 +13,8 @@ import torch
 from typing_extensions import Self
 
 from gosgd.configs import Loaded, dump, load
-from gosgd.configs.errors import UserError
-from gosgd.configs.usable_processors import usable_processors
+from gosgd.configs.support.errors import UserError
+from gosgd.configs.support.usable_processors import usable_processors
 from gosgd.gossip.lifecycle.supervision import GossipSupervision, Supervision
 from gosgd.launch.job.job_spec import Command, Fallback, Limits, limits_of
 from gosgd.trainers.run_directory import RunDirectory

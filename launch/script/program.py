@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.gossip.devices.device_assignment import find_accelerators
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_directory import JobDirectory

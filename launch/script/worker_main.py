@@ -19,7 +19,7 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from gosgd.configs import load
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.gossip.job import JOB
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.queue.joining_and_leaving import JobOverError

@@ -6,7 +6,7 @@ import contextlib
 import socket
 import time
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.gossip.membership.host_members import JobMembers
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.membership.job_history import JobHistory

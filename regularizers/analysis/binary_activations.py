@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.regularizers.layer_selection import probe, run_with_hooks
 
 Batch = tuple[Tensor, Tensor]

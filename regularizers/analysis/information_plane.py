@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.regularizers.layer_selection import Layers, probe
 from gosgd.regularizers.mutual_information import INPUT_SIDE, features
 from gosgd.regularizers.mutual_information_critic import estimate

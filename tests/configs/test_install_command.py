@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from gosgd.configs.installed_packages import install_command
+from gosgd.configs.support.installed_packages import install_command
 
 ROOT = Path(__file__).parent.parent.parent
 IN_A_CHECKOUT = "pip install '.[plots]' in a checkout of gosgd"

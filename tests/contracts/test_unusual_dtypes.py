@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 import gosgd
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.gossip.weights.further_tensors import FurtherTensors
 from gosgd.trainers.checkpoints.model_state import load_local_state, local_state

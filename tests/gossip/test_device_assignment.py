@@ -7,7 +7,7 @@ import pytest
 import torch
 from support.simulated_gpus import H200, K80, NO_FABRIC_MANAGER, OLD_DRIVER, Gpu, simulate
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.gossip.devices.device_assignment import find_accelerators, own_device
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_directory import JobDirectory

@@ -10,7 +10,7 @@ from support.hosts import why_no_nixl
 from support.remote_objects import until
 from torch.distributed import HashStore
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.gossip.membership.job_history import JobHistory
 from gosgd.gossip.membership.member import Finish, Member
 from gosgd.gossip.queue.mass import TOTAL

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from launching import environment, job_directories, processes, until
 
-from gosgd.configs.installed_packages import install_command
+from gosgd.configs.support.installed_packages import install_command
 from gosgd.gossip.analysis.simulator import Settings
 from gosgd.launch.cli.main import main
 from gosgd.launch.consensus.live_workers import LiveWorker

@@ -6,7 +6,8 @@ import numpy as np
 import pytest
 import torch
 
-from gosgd.configs import load, usable_memory
+from gosgd.configs import load
+from gosgd.configs.support import usable_memory
 from gosgd.gossip.analysis import expected_error
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.launch.cli.main import main

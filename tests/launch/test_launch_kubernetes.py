@@ -15,7 +15,7 @@ import yaml
 from kubeflow_trainer_api import models
 
 from gosgd import configs
-from gosgd.configs.atomic_files import write_atomically
+from gosgd.configs.support.atomic_files import write_atomically
 from gosgd.gossip.lifecycle.shared_memory_space import shared_memory
 from gosgd.launch.cli.main import main
 from gosgd.launch.cluster.kubernetes import name_of, size

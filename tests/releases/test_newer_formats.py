@@ -10,8 +10,8 @@ from safetensors.torch import save_file
 from support.run_files import lines
 from support.stored_runs import STORED, WITH_SERVER, contents, copy_of, json_of, newest_checkpoint
 
-from gosgd.configs.errors import UserError
-from gosgd.configs.format_versions import CHECKPOINT, RUN_DIRECTORY, SNAPSHOT, SUMMARY, TRACE
+from gosgd.configs.support.errors import UserError
+from gosgd.configs.support.format_versions import CHECKPOINT, RUN_DIRECTORY, SNAPSHOT, SUMMARY, TRACE
 from gosgd.gossip.analysis.trace import Recorder
 from gosgd.gossip.central import snapshots
 from gosgd.gossip.membership.control_words import Member

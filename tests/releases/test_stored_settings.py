@@ -9,8 +9,8 @@ import yaml
 from support.stored_runs import RUNS, STORED, copy_of
 
 from gosgd.configs import loader
-from gosgd.configs.errors import UserError
 from gosgd.configs.loader import dump, flatten
+from gosgd.configs.support.errors import UserError
 from gosgd.launch.cli.main import main
 from gosgd.launch.cluster.torchrun import check_job
 from gosgd.launch.job.job_description import Proposal

@@ -12,7 +12,7 @@ import pytest
 from pydantic import TypeAdapter
 from support.tiny_pretrained import TEXTS, chat, write_lines
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data import DATA, build
 
 CONFIG = TypeAdapter(DATA.field())

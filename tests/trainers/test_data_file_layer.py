@@ -13,7 +13,7 @@ import pytest
 from support.batches import same
 from test_data_build import built
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.files.folder_listing import list_folder
 
 GERMAN = ["Größe", "„Spaß“ für 5 €"]

@@ -7,7 +7,7 @@ from support.batches import sizes, whole
 from test_data_build import built
 from test_data_folder import folder
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 
 GRADIENT = np.arange(256, dtype=np.uint8).reshape(16, 16)
 PETS = {"cat": 5, "dog": 5}

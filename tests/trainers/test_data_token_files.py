@@ -10,7 +10,7 @@ import torch
 from support.batches import same, take
 from test_data_build import built
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.text import token_files
 
 IDS = np.random.RandomState(0).randint(0, 50257, 4000)

@@ -16,7 +16,7 @@ from support.remote_objects import until
 from support.workers import Team, replayed
 from torch import nn
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.gossip.membership import control_words
 from gosgd.gossip.membership.control_words import Member
 from gosgd.gossip.membership.host_members import JobMembers

@@ -11,7 +11,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 import gosgd
 from gosgd import MuonAdamW
 from gosgd.configs import load
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.launch.job.memory_check import _optimizer_state
 from gosgd.trainers.config import Run
 from gosgd.trainers.models.gpt import Gpt, GptConfig

@@ -7,7 +7,7 @@ import torch
 from torch.optim import Optimizer
 
 from gosgd.configs import load
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.launch.job.memory_check import _optimizer_state
 from gosgd.trainers.config import Run
 

@@ -13,7 +13,7 @@ from support.interpreters import python
 from support.remote_objects import RemoteError, in_new_process, reaped
 
 from gosgd.configs import load
-from gosgd.configs.atomic_files import write_atomically
+from gosgd.configs.support.atomic_files import write_atomically
 from gosgd.trainers import loggers
 from gosgd.trainers.config import Run
 from gosgd.trainers.loggers import Metrics, numbers

@@ -9,7 +9,7 @@ from typing import Any
 
 from torch import Tensor
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.gossip.methods import Exchange
 from gosgd.trainers.checkpoints.file_format import About
 from gosgd.trainers.checkpoints.model_state import load_local_state, local_state

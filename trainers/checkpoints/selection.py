@@ -17,8 +17,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from gosgd.configs.errors import UserError
-from gosgd.configs.format_versions import NewerFormatError
+from gosgd.configs.support.errors import UserError
+from gosgd.configs.support.format_versions import NewerFormatError
 from gosgd.trainers.checkpoints.file_format import About, peek, read, to_file
 from gosgd.trainers.checkpoints.tensor_file import TensorFile, Writers
 

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.gossip.devices.sharded_replicas import Scattered
 
 _DEEPEST = 100

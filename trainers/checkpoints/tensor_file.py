@@ -17,8 +17,8 @@ import torch
 from torch import Tensor
 from torch._C._distributed_c10d import Store
 
-from gosgd.configs.atomic_files import write_atomically
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.atomic_files import write_atomically
+from gosgd.configs.support.errors import UserError
 from gosgd.gossip.devices.sharded_replicas import Scattered, Shard, is_sharded, scattered
 from gosgd.gossip.weights.tensor_pieces import as_integers, pieces
 

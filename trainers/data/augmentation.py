@@ -9,8 +9,8 @@ import torch
 from numpy.lib.stride_tricks import sliding_window_view
 from torch import Tensor
 
-from gosgd.configs.errors import UserError
 from gosgd.configs.schema_base import Config, Field
+from gosgd.configs.support.errors import UserError
 
 
 class Augment(Config):

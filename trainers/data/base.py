@@ -9,8 +9,8 @@ from typing import Annotated, Any, Literal, TypedDict
 import torch
 
 from gosgd.configs.component_registry import Custom, Registry
-from gosgd.configs.errors import UserError
 from gosgd.configs.schema_base import Config, Field
+from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.augmentation import Augment
 from gosgd.trainers.data.batch import Batch, map_tensors
 from gosgd.trainers.data.sampling.sample_order import Reader, Sampling

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, default_collate, get_worker_info
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.augmentation import Augment, Crops, RandomCrops
 from gosgd.trainers.data.base import Batches, Data, DataConfig, ImageConfig, LocatedBatch
 from gosgd.trainers.data.batch import (

@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.batch import inputs_of
 from gosgd.trainers.data.sampling.samples import DatasetSource, Source, TensorSource
 

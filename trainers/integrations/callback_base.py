@@ -14,8 +14,8 @@ from packaging.specifiers import SpecifierSet
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from gosgd.configs.errors import UserError
-from gosgd.configs.installed_packages import installed_version
+from gosgd.configs.support.errors import UserError
+from gosgd.configs.support.installed_packages import installed_version
 from gosgd.gossip.methods.gosgd import GoSGD
 from gosgd.gossip.methods.gosgd_options import GoSGDConfig
 from gosgd.trainers.rng_state import seed_all

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 from torch.utils._pytree import tree_leaves
 
-from gosgd.configs.errors import UserError
-from gosgd.configs.patches import patch
+from gosgd.configs.support.errors import UserError
+from gosgd.configs.support.patches import patch
 from gosgd.trainers.integrations.callback_base import IndependentTraining, job_size, keep_order
 from gosgd.trainers.integrations.lightning_job import JobFit
 from gosgd.trainers.integrations.lightning_packages import PACKAGES, Callback, package_of

@@ -12,8 +12,8 @@ from torch import Tensor
 from torch.utils._pytree import tree_leaves, tree_map
 from torch.utils.data import IterableDataset
 
-from gosgd.configs.atomic_files import publish_once
-from gosgd.configs.patches import patched
+from gosgd.configs.support.atomic_files import publish_once
+from gosgd.configs.support.patches import patched
 from gosgd.gossip.methods import Exchange
 from gosgd.trainers.integrations.callback_base import IndependentTraining, job_size
 from gosgd.trainers.integrations.lightning_packages import package_of

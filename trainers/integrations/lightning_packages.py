@@ -6,7 +6,7 @@ import importlib
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
-from gosgd.configs.installed_packages import installed_version
+from gosgd.configs.support.installed_packages import installed_version
 from gosgd.trainers.integrations.callback_base import require
 
 _MODULES = {"lightning": "lightning.pytorch", "pytorch-lightning": "pytorch_lightning"}

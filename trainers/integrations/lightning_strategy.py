@@ -9,8 +9,8 @@ from typing import Any
 
 import torch
 
-from gosgd.configs.errors import UserError
-from gosgd.configs.patches import patch
+from gosgd.configs.support.errors import UserError
+from gosgd.configs.support.patches import patch
 from gosgd.gossip.job import JOB
 from gosgd.trainers.integrations.callback_base import job_size
 from gosgd.trainers.scripts.script_worker import ScriptWorker

@@ -9,8 +9,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, ClassVar
 
-from gosgd.configs.errors import UserError
-from gosgd.configs.patches import patch, patched
+from gosgd.configs.support.errors import UserError
+from gosgd.configs.support.patches import patch, patched
 from gosgd.trainers.integrations.callback_base import IndependentTraining, job_size, keep_order, require
 from gosgd.trainers.scripts.script_worker import ScriptWorker
 

@@ -17,8 +17,8 @@ from transformers import DefaultFlowCallback, TrainerCallback, TrainerControl, T
 from transformers.trainer_callback import ExportableState
 from typing_extensions import Self
 
-from gosgd.configs.errors import UserError
-from gosgd.configs.patches import patched
+from gosgd.configs.support.errors import UserError
+from gosgd.configs.support.patches import patched
 from gosgd.gossip.methods import Exchange
 from gosgd.trainers.integrations.callback_base import IndependentTraining, job_size
 from gosgd.trainers.integrations.trl_checks import completions_at_once

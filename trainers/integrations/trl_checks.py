@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 
 
 def completions_at_once(args: Any) -> int | None:

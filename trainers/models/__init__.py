@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 from gosgd.configs.component_registry import Custom
-from gosgd.configs.errors import UserError, suggestion
+from gosgd.configs.support.errors import UserError, suggestion
 from gosgd.configs.user_components import import_object
 from gosgd.trainers.models import alexnet, cnn, elu11, inception, lenet, mlp, vgg16, wide_resnet
 from gosgd.trainers.models.base import MODELS, ModelConfig, Shape, check_data

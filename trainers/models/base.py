@@ -13,8 +13,8 @@ from typing import Annotated, Any, ClassVar, Literal
 from torch import nn
 
 from gosgd.configs.component_registry import Registry
-from gosgd.configs.errors import UserError
 from gosgd.configs.schema_base import Config, Field
+from gosgd.configs.support.errors import UserError
 
 Shape = tuple[int, ...]
 Builder = Callable[[Any, Shape, int], nn.Module]

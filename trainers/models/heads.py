@@ -7,7 +7,7 @@ from collections import OrderedDict
 import torch
 from torch import Tensor, nn
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.regularizers.layer_selection import in_evaluation
 from gosgd.regularizers.reve import max_plus_min
 from gosgd.regularizers.row_space import FactoredLinear

@@ -7,8 +7,8 @@ from typing import Literal
 from pydantic import ValidationInfo, field_validator
 from torch import nn
 
-from gosgd.configs.errors import UserError
 from gosgd.configs.schema_base import Field
+from gosgd.configs.support.errors import UserError
 from gosgd.trainers.models.base import MODELS, Count, ModelConfig, Shape, image_shape
 from gosgd.trainers.models.layers import convolution_stacks
 

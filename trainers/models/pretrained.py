@@ -10,8 +10,8 @@ import torch
 from pydantic import field_validator
 from torch import nn
 
-from gosgd.configs.errors import UserError
 from gosgd.configs.schema_base import Config, Field
+from gosgd.configs.support.errors import UserError
 from gosgd.trainers import hub
 from gosgd.trainers.models.base import MODELS, Shape
 

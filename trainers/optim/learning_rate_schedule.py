@@ -16,8 +16,8 @@ from pydantic import AfterValidator
 from torch.optim import Optimizer
 
 from gosgd.configs.component_registry import Custom, Registry
-from gosgd.configs.errors import UserError
 from gosgd.configs.schema_base import Config, Field
+from gosgd.configs.support.errors import UserError
 from gosgd.configs.user_components import check_call, import_callable
 
 _log = logging.getLogger("gosgd")

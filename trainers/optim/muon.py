@@ -12,8 +12,8 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.adamw import adamw
 
-from gosgd.configs.errors import UserError
 from gosgd.configs.schema_base import Field
+from gosgd.configs.support.errors import UserError
 from gosgd.gossip.devices.sharded_replicas import is_sharded, like, local_part
 from gosgd.trainers.optim.hidden_matrices import hidden_matrices
 from gosgd.trainers.optim.optimizers import OPTIMIZERS, AdamWConfig, Group, fusable, parameter_groups

@@ -17,9 +17,9 @@ from torch import Tensor, nn
 from torch.optim import SGD, Adam, AdamW, Optimizer
 
 from gosgd.configs.component_registry import Custom, Registry
-from gosgd.configs.errors import UserError
-from gosgd.configs.patches import patch
 from gosgd.configs.schema_base import Config, Field
+from gosgd.configs.support.errors import UserError
+from gosgd.configs.support.patches import patch
 from gosgd.configs.user_components import signature
 from gosgd.gossip.devices.sharded_replicas import is_sharded, like
 from gosgd.trainers.optim.learning_rate_schedule import AnySchedule, ConstantConfig

@@ -10,7 +10,7 @@ from accelerate.state import AcceleratorState, PartialState
 from accelerate.utils import DistributedType
 from torch import Generator, nn
 
-from gosgd.configs.patches import patch
+from gosgd.configs.support.patches import patch
 
 
 def set_processes(**values: Any) -> None:

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from torch import Tensor
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.gossip.methods import Exchange
 from gosgd.trainers.checkpoints import file_format
 from gosgd.trainers.run_directory import RunDirectory, packages

@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from gosgd.configs.atomic_files import write_atomically
+from gosgd.configs.support.atomic_files import write_atomically
 
 
 class EvaluationHistory:

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sized
 import torch
 from torch.utils.data import Sampler
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.gossip.methods import Exchange
 from gosgd.trainers.scripts.job_epochs import JobEpochs
 from gosgd.trainers.scripts.script_worker import ScriptWorker

@@ -17,8 +17,8 @@ from torch.distributed import distributed_c10d
 from torch.utils.data import DataLoader
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
-from gosgd.configs.errors import UserError
-from gosgd.configs.patches import patch
+from gosgd.configs.support.errors import UserError
+from gosgd.configs.support.patches import patch
 
 _BACKEND = "gosgd"
 _COLLECTIVES = {

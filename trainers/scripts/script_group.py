@@ -10,7 +10,7 @@ from typing import Any
 import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
-from gosgd.configs.patches import patch
+from gosgd.configs.support.patches import patch
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.trainers.scripts.host_barrier import HostBarrier
 from gosgd.trainers.scripts.process_group import HiddenGroup, StandInGroup

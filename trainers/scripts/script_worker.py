@@ -13,8 +13,8 @@ from typing import ClassVar
 
 from torch import nn
 
-from gosgd.configs.errors import UserError
-from gosgd.configs.stop_signals import handle_stop_signals
+from gosgd.configs.support.errors import UserError
+from gosgd.configs.support.stop_signals import handle_stop_signals
 from gosgd.gossip.lifecycle.listener import Listener, follow_exchanges
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.membership.job_view import JobView

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from gosgd.configs.component_registry import Custom
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.data.batch import targets_of
 from gosgd.trainers.tasks.base import TASKS, Task, TaskConfig

@@ -14,8 +14,8 @@ from typing import Any, ClassVar
 from torch import Tensor, nn
 
 from gosgd.configs.component_registry import Registry
-from gosgd.configs.errors import UserError
 from gosgd.configs.schema_base import Config
+from gosgd.configs.support.errors import UserError
 from gosgd.configs.user_code_location import message
 from gosgd.regularizers.layer_selection import call, in_evaluation
 from gosgd.trainers.data.base import Data

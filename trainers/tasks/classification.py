@@ -8,8 +8,8 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from gosgd.configs.errors import UserError
 from gosgd.configs.schema_base import Field
+from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.data.batch import Batch, targets_of
 from gosgd.trainers.tasks.base import TASKS, Task, TaskConfig, logits_of

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.data.batch import Batch, targets_of
 from gosgd.trainers.tasks.base import IGNORED, TASKS, Task, TaskConfig, logits_of

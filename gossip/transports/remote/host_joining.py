@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from torch import Tensor
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.gossip.membership.member import Member, State
 from gosgd.gossip.transports.base import ReplacedError
 from gosgd.gossip.transports.join_policy import JoinPolicy

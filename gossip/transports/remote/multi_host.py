@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 import torch
 from torch import Tensor
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.gossip.membership import control_words
 from gosgd.gossip.membership.control_words import ON_GPU, SLOT_INDEX, Lanes, Words
 from gosgd.gossip.membership.job_directory import JobDirectory

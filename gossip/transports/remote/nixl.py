@@ -16,8 +16,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from gosgd.configs.errors import UserError
-from gosgd.configs.installed_packages import install_command
+from gosgd.configs.support.errors import UserError
+from gosgd.configs.support.installed_packages import install_command
 from gosgd.gossip.transports.cuda_driver import Driver
 
 _DEFAULTS = {

@@ -10,7 +10,7 @@ from typing import Any
 
 from torch._C._distributed_c10d import Store
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.gossip.store.signed_records import Records
 
 _NONCE_BYTES = 12

@@ -8,7 +8,7 @@ import time
 
 from torch._C._distributed_c10d import Store
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.gossip.store.signed_records import SECRET, Records, job_key, secret_file
 from gosgd.launch.job.hosts.encrypted_records import EncryptedRecords, check_encryption
 from gosgd.launch.job.hosts.host_status import HostStatus

@@ -8,7 +8,7 @@ import secrets
 from collections.abc import Sequence
 from functools import partial
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.store.rendezvous import interface
 from gosgd.gossip.store.signed_records import SECRET, secret_file

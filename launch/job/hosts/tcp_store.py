@@ -18,7 +18,7 @@ from typing import TypeVar
 import torch
 from torch._C._distributed_c10d import Store, TCPStore
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.launch.job.hosts.address import Address
 
 CONNECT_S = 2.0

@@ -17,8 +17,8 @@ from pathlib import Path
 from pydantic import BaseModel
 
 from gosgd.configs import dump
-from gosgd.configs.atomic_files import write_atomically
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.atomic_files import write_atomically
+from gosgd.configs.support.errors import UserError
 from gosgd.gossip.job import Job
 from gosgd.gossip.store.rendezvous import PATIENCE_S, Hosts
 from gosgd.launch.argument_parser import NOT_RESUMED

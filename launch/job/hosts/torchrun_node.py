@@ -18,7 +18,7 @@ from functools import partial
 from pathlib import Path
 from types import FrameType
 
-from gosgd.configs.atomic_files import write_atomically
+from gosgd.configs.support.atomic_files import write_atomically
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.store.signed_records import Records

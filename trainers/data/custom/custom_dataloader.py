@@ -17,7 +17,7 @@ from torch.utils.data import (
     SequentialSampler,
 )
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.base import Batches, CustomData, Data, LocatedBatch
 from gosgd.trainers.data.batch import (
     Batch,

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, Dataset, IterableDataset, Subset, TensorDataset
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.configs.user_components import import_object
 from gosgd.trainers.data.base import DATA, CustomData, Data, DataConfig
 from gosgd.trainers.data.batch import default_task, reads_token_ids, targets_of

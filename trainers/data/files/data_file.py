@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import IO, Any
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.files.errors import require_pyarrow, unreadable
 from gosgd.trainers.data.files.formats import compression_of, describe_format, format_by_name
 

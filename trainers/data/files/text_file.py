@@ -11,7 +11,7 @@ from typing import IO, Annotated, Literal
 
 from pydantic import AfterValidator
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.files.data_file import BLOCK, DataFile
 
 # The mark of UTF-32 begins with that of UTF-16.

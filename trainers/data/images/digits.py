@@ -10,8 +10,8 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from gosgd.configs.errors import UserError
-from gosgd.configs.installed_packages import install_command
+from gosgd.configs.support.errors import UserError
+from gosgd.configs.support.installed_packages import install_command
 from gosgd.trainers.data.base import DATA, ImageConfig
 from gosgd.trainers.data.sampling.samples import RawData, TensorSource
 from gosgd.trainers.data.sampling.stratified_split import stratified_split

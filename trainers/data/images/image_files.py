@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Literal
 import numpy as np
 import numpy.typing as npt
 
-from gosgd.configs.errors import UserError
-from gosgd.configs.installed_packages import install_command
+from gosgd.configs.support.errors import UserError
+from gosgd.configs.support.installed_packages import install_command
 from gosgd.trainers.data.files.errors import damaged
 from gosgd.trainers.data.files.folder_listing import list_folder
 

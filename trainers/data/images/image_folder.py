@@ -11,8 +11,8 @@ import torch
 from torch import Tensor
 from torch.utils.data import Dataset
 
-from gosgd.configs.errors import UserError, suggestion
 from gosgd.configs.schema_base import Field
+from gosgd.configs.support.errors import UserError, suggestion
 from gosgd.trainers.data.base import DATA, ImageConfig
 from gosgd.trainers.data.files.folder_listing import is_hidden, list_folder, skipped_files
 from gosgd.trainers.data.images.image_files import SUFFIXES, Background, brightest_deep_pixel, read_image, usual_white

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.files import split_names
 from gosgd.trainers.data.files.folder_listing import is_hidden
 from gosgd.trainers.data.images.image_files import SUFFIXES

@@ -10,7 +10,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.base import DATA, FilesConfig
 from gosgd.trainers.data.files.data_file import DataFile
 from gosgd.trainers.data.files.downloads import PublishedDataset, RemoteFile

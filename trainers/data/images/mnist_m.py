@@ -12,8 +12,8 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from gosgd.configs.errors import UserError
 from gosgd.configs.schema_base import Field
+from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.base import DATA, FilesConfig
 from gosgd.trainers.data.files.errors import damaged
 from gosgd.trainers.data.images.image_files import SUFFIXES, image_files, read_image

@@ -8,8 +8,8 @@ from typing import Literal
 import numpy as np
 import torch
 
-from gosgd.configs.errors import UserError
-from gosgd.configs.installed_packages import install_command
+from gosgd.configs.support.errors import UserError
+from gosgd.configs.support.installed_packages import install_command
 from gosgd.trainers.data.base import DATA, FilesConfig
 from gosgd.trainers.data.files.downloads import PublishedDataset, RemoteFile
 from gosgd.trainers.data.files.errors import damaged

@@ -8,7 +8,7 @@ from typing import Literal, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.sampling.stratified_split import place_in_class
 
 Sampling = Literal["independent", "sharded"]

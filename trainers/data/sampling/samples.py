@@ -12,7 +12,7 @@ from torch import Tensor
 from torch.nn.functional import pad
 from torch.utils.data import default_collate
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.batch import Batch, default_task, map_numbers, targets_of, with_targets
 
 Indices = Tensor | slice

@@ -10,7 +10,7 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.files.columnar_file import ColumnarFile
 from gosgd.trainers.data.files.errors import damaged
 from gosgd.trainers.data.tables.base import Cells, TableFile, preview_rows

@@ -6,7 +6,7 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from gosgd.configs.errors import UserError, clip
+from gosgd.configs.support.errors import UserError, clip
 from gosgd.trainers.data.tables.base import TableFile
 from gosgd.trainers.data.tables.columns import Columns
 from gosgd.trainers.data.tables.csv_file import CsvTable

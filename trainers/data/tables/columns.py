@@ -5,7 +5,7 @@ from __future__ import annotations
 import unicodedata
 from dataclasses import dataclass
 
-from gosgd.configs.errors import UserError, clip, suggestion
+from gosgd.configs.support.errors import UserError, clip, suggestion
 from gosgd.trainers.data.summary_line import listed
 from gosgd.trainers.data.tables.base import TableFile
 from gosgd.trainers.data.tables.numbers import counts_rows, is_number, is_whole

@@ -9,7 +9,7 @@ from itertools import islice
 import pyarrow as pa
 import pyarrow.csv as arrow_csv
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.files.csv_rows import CsvRow, csv_rows, wrong_width
 from gosgd.trainers.data.files.data_file import DataFile
 from gosgd.trainers.data.files.errors import unreadable

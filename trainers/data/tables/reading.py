@@ -11,8 +11,8 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from gosgd.configs.errors import UserError
-from gosgd.configs.usable_memory import available_memory
+from gosgd.configs.support.errors import UserError
+from gosgd.configs.support.usable_memory import available_memory
 from gosgd.trainers.data.files.columnar_file import ColumnarFile
 from gosgd.trainers.data.files.data_file import DataFile
 from gosgd.trainers.data.files.formats import ARROW, PARQUET, describe_format, format_by_name

@@ -6,7 +6,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.base import DATA
 from gosgd.trainers.data.files.errors import require_pyarrow
 from gosgd.trainers.data.sampling.samples import RawData, TensorSource

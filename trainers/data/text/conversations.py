@@ -9,7 +9,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.base import Batches, Data, LocatedBatch
 from gosgd.trainers.data.batch import IGNORED, Batch, pinned_for, to_device
 from gosgd.trainers.data.sampling.sample_order import Order, Reader

@@ -10,8 +10,8 @@ from typing import Literal, NamedTuple
 
 import numpy as np
 
-from gosgd.configs.errors import UserError
 from gosgd.configs.schema_base import Field
+from gosgd.configs.support.errors import UserError
 from gosgd.trainers import hub
 from gosgd.trainers import tokenizer as tokenizers
 from gosgd.trainers.data.base import DATA, Data

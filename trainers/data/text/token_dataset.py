@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Literal
 
-from gosgd.configs.errors import UserError
 from gosgd.configs.schema_base import Field
+from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.base import DATA
 from gosgd.trainers.data.files import split_names
 from gosgd.trainers.data.files.folder_listing import list_folder, matches, skipped_files

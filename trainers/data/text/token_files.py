@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.files.errors import damaged
 from gosgd.trainers.data.files.formats import NPY, describe_format
 from gosgd.trainers.data.text.token_sequences import map_file

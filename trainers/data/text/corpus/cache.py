@@ -21,8 +21,8 @@ from typing import IO, Any
 import numpy.typing as npt
 from tqdm import tqdm
 
-from gosgd.configs.atomic_files import private_folder, write_atomically
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.atomic_files import private_folder, write_atomically
+from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.text.corpus.document_types import Account
 from gosgd.trainers.data.text.token_sequences import map_file
 

@@ -9,7 +9,7 @@ from typing import Any
 import jinja2
 import numpy as np
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.text.corpus.cache import Arrays
 from gosgd.trainers.data.text.corpus.document_types import Account, Conversation
 from gosgd.trainers.tokenizer import Tokenizer, plain_backend, token_dtype

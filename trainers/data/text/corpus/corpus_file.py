@@ -7,7 +7,7 @@ import json
 from collections.abc import Iterator
 from pathlib import Path
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.files.data_file import DataFile
 from gosgd.trainers.data.files.formats import Format, format_of
 from gosgd.trainers.data.files.text_file import TextFile, wide_encoding

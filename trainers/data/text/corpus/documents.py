@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from gosgd.configs.errors import UserError, describe
+from gosgd.configs.support.errors import UserError, describe
 from gosgd.trainers.data.text.corpus.document_types import Account, Conversation, Document, Text
 from gosgd.trainers.data.text.corpus.records import DEFAULT_COLUMNS, TOOLS, MissingColumnError, Row, matching_columns
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.trainers import hub
 from gosgd.trainers.data.text.corpus.cache import progress_bar
 from gosgd.trainers.data.text.corpus.document_types import Account, Document, ReadOptions

@@ -11,7 +11,7 @@ from typing import Any, Literal
 
 from tqdm import tqdm
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.files.data_file import ArchiveError
 from gosgd.trainers.data.files.folder_listing import is_hidden, matches, walk
 from gosgd.trainers.data.files.formats import format_by_name, suffix_of

@@ -8,7 +8,7 @@ import json
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
-from gosgd.configs.errors import UserError, clip, suggestion
+from gosgd.configs.support.errors import UserError, clip, suggestion
 from gosgd.trainers.data.files.csv_rows import csv_rows, wrong_width
 from gosgd.trainers.data.files.errors import require_pyarrow
 from gosgd.trainers.data.files.formats import LFS_POINTER, describe_format

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from gosgd.configs.errors import UserError
+from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.text.corpus.cache import Arrays
 from gosgd.trainers.data.text.corpus.chat_tokens import conversation_arrays
 from gosgd.trainers.data.text.corpus.document_types import Account, Conversation, Document, Text

@@ -6,8 +6,8 @@ import contextlib
 from collections.abc import Iterator
 from typing import Any
 
-from gosgd.configs.errors import UserError
-from gosgd.configs.installed_packages import installed_version
+from gosgd.configs.support.errors import UserError
+from gosgd.configs.support.installed_packages import installed_version
 
 
 def patch(package: str, target: object, /, **attributes: Any) -> None:
