@@ -27,8 +27,8 @@ from gosgd.launch.stored_settings import assignment, defaults_of_new_method, wit
 from gosgd.trainers import regularizer_setup
 from gosgd.trainers.config import Run, options
 from gosgd.trainers.data.base import Data
-from gosgd.trainers.rng_state import seed_all
 from gosgd.trainers.run_directory import RESOLVED, RunDirectory
+from gosgd.trainers.runtime.rng_state import seed_all
 from gosgd.trainers.train_step import build_model, needs_check
 
 

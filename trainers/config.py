@@ -16,8 +16,8 @@ from gosgd.trainers.data.text.text_dataset import TextConfig
 from gosgd.trainers.models import MODELS
 from gosgd.trainers.models.pretrained import PretrainedConfig
 from gosgd.trainers.optim.optimizers import OPTIMIZERS
-from gosgd.trainers.precision import PrecisionName
-from gosgd.trainers.profiling import ProfileOptions
+from gosgd.trainers.runtime.precision import PrecisionName
+from gosgd.trainers.runtime.profiling import ProfileOptions
 from gosgd.trainers.tasks import TASKS
 
 

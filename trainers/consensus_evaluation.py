@@ -21,9 +21,9 @@ from gosgd.trainers.evaluation import evaluate
 from gosgd.trainers.final_model import save_model
 from gosgd.trainers.model_folder import save_descriptions
 from gosgd.trainers.models.pretrained import PretrainedConfig
-from gosgd.trainers.precision import Precision
 from gosgd.trainers.run_directory import RunDirectory
 from gosgd.trainers.run_summary import summarize, write_summary
+from gosgd.trainers.runtime.precision import Precision
 from gosgd.trainers.train_step import LocalTrainer
 
 _LEDGER_S = 0.1

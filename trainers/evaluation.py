@@ -11,7 +11,7 @@ from torch import nn
 from gosgd.configs.support.errors import UserError
 from gosgd.regularizers.layer_selection import in_evaluation
 from gosgd.trainers.data.batch import Batch
-from gosgd.trainers.precision import Precision
+from gosgd.trainers.runtime.precision import Precision
 from gosgd.trainers.tasks import Task
 
 

@@ -18,7 +18,7 @@ from gosgd.gossip.lifecycle.supervision import Supervision
 from gosgd.trainers import tasks
 from gosgd.trainers.config import Run
 from gosgd.trainers.data.base import Data
-from gosgd.trainers.precision import AUTOCAST_DTYPES, Precision
+from gosgd.trainers.runtime.precision import AUTOCAST_DTYPES, Precision
 from gosgd.trainers.tasks.base import check_model
 from gosgd.trainers.train_step import initial_model, needs_check
 

@@ -29,8 +29,8 @@ from gosgd.trainers.config import Run, options
 from gosgd.trainers.consensus_evaluation import ConsensusEvaluation
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.device_and_threads import choose_device, describe_devices
-from gosgd.trainers.profiling import Profile
 from gosgd.trainers.run_directory import RunDirectory
+from gosgd.trainers.runtime.profiling import Profile
 from gosgd.trainers.train_step import LocalTrainer, initial_model, worker_batches
 
 _log = logging.getLogger("gosgd")

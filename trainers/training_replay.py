@@ -21,8 +21,8 @@ from gosgd.trainers import regularizer_setup, tasks
 from gosgd.trainers.completed_run import load_config
 from gosgd.trainers.config import Run
 from gosgd.trainers.data.base import Data
-from gosgd.trainers.rng_state import restore_all, state_of_all
 from gosgd.trainers.run_directory import RunDirectory
+from gosgd.trainers.runtime.rng_state import restore_all, state_of_all
 from gosgd.trainers.train_step import LocalTrainer, initial_model, worker_batches
 
 

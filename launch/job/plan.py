@@ -50,8 +50,8 @@ from gosgd.trainers.config import Run
 from gosgd.trainers.model_folder import has_adapter, tokenizer_warning
 from gosgd.trainers.models.pretrained import PretrainedConfig
 from gosgd.trainers.optim.learning_rate_schedule import check_warmup
-from gosgd.trainers.precision import Precision
 from gosgd.trainers.run_directory import RunDirectory
+from gosgd.trainers.runtime.precision import Precision
 from gosgd.trainers.tasks.base import check_model
 from gosgd.trainers.train_step import LocalTrainer, needs_check, step_count
 

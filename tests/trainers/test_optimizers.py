@@ -16,7 +16,7 @@ from gosgd.trainers.config import Run
 from gosgd.trainers.optim import QHM
 from gosgd.trainers.optim.learning_rate_schedule import CosineConfig, LearningRate
 from gosgd.trainers.optim.optimizers import OPTIMIZERS, build, options_of, restore
-from gosgd.trainers.precision import Precision
+from gosgd.trainers.runtime.precision import Precision
 from gosgd.trainers.train_step import LocalTrainer, initial_model
 
 ADAPTER = TypeAdapter(OPTIMIZERS.field())

@@ -18,7 +18,7 @@ from gosgd.configs.support.errors import UserError
 from gosgd.configs.support.installed_packages import installed_version
 from gosgd.gossip.methods.gosgd import GoSGD
 from gosgd.gossip.methods.gosgd_options import GoSGDConfig
-from gosgd.trainers.rng_state import seed_all
+from gosgd.trainers.runtime.rng_state import seed_all
 from gosgd.trainers.scripts.process_group import HiddenGroup, StandInGroup
 from gosgd.trainers.scripts.script_worker import ScriptWorker
 

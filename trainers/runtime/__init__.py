@@ -1,0 +1,1 @@
+"""Settings of torch during a step: precision, profiler and random generators."""
