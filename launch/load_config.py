@@ -24,12 +24,12 @@ from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.launch.argument_parser import NOT_RESUMED
 from gosgd.launch.process_setup import add_working_directory_to_path
 from gosgd.launch.stored_settings import assignment, defaults_of_new_method, with_stored_settings
-from gosgd.trainers import regularizer_setup
 from gosgd.trainers.config import Run, options
 from gosgd.trainers.data.base import Data
+from gosgd.trainers.loop import regularizer_setup
+from gosgd.trainers.loop.train_step import build_model, needs_check
 from gosgd.trainers.run_directory import RESOLVED, RunDirectory
 from gosgd.trainers.runtime.rng_state import seed_all
-from gosgd.trainers.train_step import build_model, needs_check
 
 
 class _Request(NamedTuple):

@@ -13,14 +13,15 @@ from gosgd.configs.support.errors import UserError
 from gosgd.configs.support.format_versions import NewerFormatError
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.trainers import data as datasets
-from gosgd.trainers import regularizer_setup, tasks
+from gosgd.trainers import tasks
 from gosgd.trainers.checkpoints.file_format import read
 from gosgd.trainers.config import Run
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.final_model import TENSORS, load_model, weights_file
+from gosgd.trainers.loop import regularizer_setup
+from gosgd.trainers.loop.train_step import initial_model
 from gosgd.trainers.run_directory import RunDirectory
 from gosgd.trainers.tasks import Task
-from gosgd.trainers.train_step import initial_model
 
 
 @dataclass

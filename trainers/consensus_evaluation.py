@@ -19,12 +19,12 @@ from gosgd.trainers.data.base import Data
 from gosgd.trainers.data.batch import Batch, part_of, targets_of
 from gosgd.trainers.evaluation import evaluate
 from gosgd.trainers.final_model import save_model
+from gosgd.trainers.loop.train_step import LocalTrainer
 from gosgd.trainers.model_folder import save_descriptions
 from gosgd.trainers.models.pretrained import PretrainedConfig
 from gosgd.trainers.run_directory import RunDirectory
 from gosgd.trainers.run_summary import summarize, write_summary
 from gosgd.trainers.runtime.precision import Precision
-from gosgd.trainers.train_step import LocalTrainer
 
 _LEDGER_S = 0.1
 """Time in which the mass must stand still for a moment. With hundreds of workers it never does."""

@@ -22,16 +22,17 @@ from gosgd.gossip.job import Job
 from gosgd.gossip.membership.member import Member
 from gosgd.gossip.methods import METHODS
 from gosgd.trainers import data as datasets
-from gosgd.trainers import loggers, regularizer_setup, tasks
+from gosgd.trainers import loggers, tasks
 from gosgd.trainers.checkpoints.save_restore import WorkerCheckpoints
 from gosgd.trainers.checkpoints.tensor_file import Writers
 from gosgd.trainers.config import Run, options
 from gosgd.trainers.consensus_evaluation import ConsensusEvaluation
 from gosgd.trainers.data.base import Data
-from gosgd.trainers.device_and_threads import choose_device, describe_devices
+from gosgd.trainers.loop import regularizer_setup
+from gosgd.trainers.loop.device_and_threads import choose_device, describe_devices
+from gosgd.trainers.loop.train_step import LocalTrainer, initial_model, worker_batches
 from gosgd.trainers.run_directory import RunDirectory
 from gosgd.trainers.runtime.profiling import Profile
-from gosgd.trainers.train_step import LocalTrainer, initial_model, worker_batches
 
 _log = logging.getLogger("gosgd")
 _PATIENCE_S = 1.0
@@ -43,7 +44,7 @@ def _build_model(run: Run, data: Data, job: Job, device: torch.device) -> tuple[
     """Build the initial model. For a sharded worker, also return the job with its process group."""
     if job.shard is None:
         return initial_model(run, data, device), job
-    from gosgd.trainers.model_sharding import sharded_model  # the import of FSDP2 takes a second
+    from gosgd.trainers.loop.model_sharding import sharded_model  # the import of FSDP2 takes a second
 
     method = METHODS.get(run.exchange.method)
     method_options = method.Options.of(**options(run.exchange, "method"))

@@ -17,13 +17,13 @@ from benchmarks.speed import regularizers
 from benchmarks.speed.trainer import PlainLoop, TrainerLoop, batches, images
 from gosgd.gossip.job import Job
 from gosgd.trainers import models
+from gosgd.trainers.loop.train_step import compiled, to_channels_last
 from gosgd.trainers.models import ModelConfig
 from gosgd.trainers.models.cnn import CnnConfig
 from gosgd.trainers.models.gpt import GptConfig
 from gosgd.trainers.models.wide_resnet import WideResNetConfig
 from gosgd.trainers.optim import optimizers
 from gosgd.trainers.optim.muon import MuonConfig
-from gosgd.trainers.train_step import compiled, to_channels_last
 
 SAMPLES = 10_000
 MODELS: dict[str, ModelConfig] = {"cnn": CnnConfig(), "wide_resnet": WideResNetConfig()}

@@ -14,12 +14,12 @@ from gosgd.configs import dump, load
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.launch.layer_analysis import binary_accuracies
 from gosgd.trainers import data as datasets
-from gosgd.trainers import regularizer_setup
 from gosgd.trainers.checkpoints.file_format import About, to_file
 from gosgd.trainers.completed_run import earlier_weights, load_completed_run
 from gosgd.trainers.config import Run
+from gosgd.trainers.loop import regularizer_setup
+from gosgd.trainers.loop.train_step import initial_model
 from gosgd.trainers.run_directory import RunDirectory
-from gosgd.trainers.train_step import initial_model
 
 CONFIG = """\
 name: small

@@ -39,7 +39,7 @@ _OURS = [
     "gosgd.launch.job.hosts.torchrun_handshake",
     "gosgd.launch.job.server_main",
     "gosgd.gossip.central.server_process",
-    "gosgd.trainers.model_sharding",
+    "gosgd.trainers.loop.model_sharding",
     "support.preloaded",
 ]
 CONTEXT.set_forkserver_preload([*_PRELOADED, *_OURS])

@@ -12,7 +12,7 @@ from gosgd.gossip.job import Job
 from gosgd.gossip.lifecycle.supervision import CollectiveSupervision, Supervision
 from gosgd.trainers import data as datasets
 from gosgd.trainers.config import Run
-from gosgd.trainers.model_sharding import sharded_model
+from gosgd.trainers.loop.model_sharding import sharded_model
 
 CPU = torch.device("cpu")
 SHARDS = 2

@@ -8,8 +8,8 @@ from gosgd.configs import load
 from gosgd.regularizers import Regularizer
 from gosgd.regularizers.base import RegularizerConfig
 from gosgd.trainers import data as datasets
-from gosgd.trainers import regularizer_setup
 from gosgd.trainers.config import Run
+from gosgd.trainers.loop import regularizer_setup
 
 RUN = """
 name: tiny

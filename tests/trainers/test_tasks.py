@@ -22,12 +22,12 @@ from gosgd.launch.cli import main
 from gosgd.trainers import data, tasks
 from gosgd.trainers.config import Run
 from gosgd.trainers.evaluation import evaluate
+from gosgd.trainers.loop.train_step import LocalTrainer, initial_model, worker_batches
 from gosgd.trainers.run_directory import RunDirectory
 from gosgd.trainers.tasks import Classification, Task
 from gosgd.trainers.tasks.base import IGNORED
 from gosgd.trainers.tasks.classification import ClassificationConfig
 from gosgd.trainers.tasks.language_model import LanguageModel, LanguageModelConfig
-from gosgd.trainers.train_step import LocalTrainer, initial_model, worker_batches
 from gosgd.trainers.trainer import Worker
 
 HERE = "test_tasks"

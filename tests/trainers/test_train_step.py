@@ -13,11 +13,11 @@ from gosgd.gossip.devices.sharded_replicas import Shard
 from gosgd.trainers import data
 from gosgd.trainers.config import Run
 from gosgd.trainers.data.text.text_dataset import TextConfig
+from gosgd.trainers.loop.train_step import LocalTrainer, build_model, initial_model
 from gosgd.trainers.tasks import Classification, LanguageModel
 from gosgd.trainers.tasks.base import IGNORED
 from gosgd.trainers.tasks.classification import ClassificationConfig
 from gosgd.trainers.tasks.language_model import LanguageModelConfig
-from gosgd.trainers.train_step import LocalTrainer, build_model, initial_model
 
 RUN = """
 name: tiny

@@ -18,9 +18,9 @@ from gosgd.gossip.lifecycle.supervision import Supervision
 from gosgd.trainers import tasks
 from gosgd.trainers.config import Run
 from gosgd.trainers.data.base import Data
+from gosgd.trainers.loop.train_step import initial_model, needs_check
 from gosgd.trainers.runtime.precision import AUTOCAST_DTYPES, Precision
 from gosgd.trainers.tasks.base import check_model
-from gosgd.trainers.train_step import initial_model, needs_check
 
 
 def sharded_model(

@@ -1,0 +1,1 @@
+"""The local training of one worker: its device, model, regularizers and step."""
