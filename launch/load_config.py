@@ -28,7 +28,7 @@ from gosgd.trainers.config import Run, options
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.loop import regularizer_setup
 from gosgd.trainers.loop.train_step import build_model, needs_check
-from gosgd.trainers.run_directory import RESOLVED, RunDirectory
+from gosgd.trainers.run.run_directory import RESOLVED, RunDirectory
 from gosgd.trainers.runtime.rng_state import seed_all
 
 

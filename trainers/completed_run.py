@@ -20,7 +20,7 @@ from gosgd.trainers.data.base import Data
 from gosgd.trainers.final_model import TENSORS, load_model, weights_file
 from gosgd.trainers.loop import regularizer_setup
 from gosgd.trainers.loop.train_step import initial_model
-from gosgd.trainers.run_directory import RunDirectory
+from gosgd.trainers.run.run_directory import RunDirectory
 from gosgd.trainers.tasks import Task
 
 

@@ -12,7 +12,6 @@ from gosgd.gossip.lifecycle.stopping import Stopping
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.queue.mass import TOTAL
 from gosgd.gossip.queue.mass_audit import audit
-from gosgd.trainers import loggers
 from gosgd.trainers.checkpoints.tensor_file import Writers
 from gosgd.trainers.config import Run
 from gosgd.trainers.data.base import Data
@@ -22,8 +21,9 @@ from gosgd.trainers.final_model import save_model
 from gosgd.trainers.loop.train_step import LocalTrainer
 from gosgd.trainers.model_folder import save_descriptions
 from gosgd.trainers.models.pretrained import PretrainedConfig
-from gosgd.trainers.run_directory import RunDirectory
-from gosgd.trainers.run_summary import summarize, write_summary
+from gosgd.trainers.run import loggers
+from gosgd.trainers.run.run_directory import RunDirectory
+from gosgd.trainers.run.run_summary import summarize, write_summary
 from gosgd.trainers.runtime.precision import Precision
 
 _LEDGER_S = 0.1

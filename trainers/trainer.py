@@ -22,7 +22,7 @@ from gosgd.gossip.job import Job
 from gosgd.gossip.membership.member import Member
 from gosgd.gossip.methods import METHODS
 from gosgd.trainers import data as datasets
-from gosgd.trainers import loggers, tasks
+from gosgd.trainers import tasks
 from gosgd.trainers.checkpoints.save_restore import WorkerCheckpoints
 from gosgd.trainers.checkpoints.tensor_file import Writers
 from gosgd.trainers.config import Run, options
@@ -31,7 +31,8 @@ from gosgd.trainers.data.base import Data
 from gosgd.trainers.loop import regularizer_setup
 from gosgd.trainers.loop.device_and_threads import choose_device, describe_devices
 from gosgd.trainers.loop.train_step import LocalTrainer, initial_model, worker_batches
-from gosgd.trainers.run_directory import RunDirectory
+from gosgd.trainers.run import loggers
+from gosgd.trainers.run.run_directory import RunDirectory
 from gosgd.trainers.runtime.profiling import Profile
 
 _log = logging.getLogger("gosgd")

@@ -23,7 +23,7 @@ from gosgd.trainers.config import Run
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.loop import regularizer_setup
 from gosgd.trainers.loop.train_step import LocalTrainer, initial_model, worker_batches
-from gosgd.trainers.run_directory import RunDirectory
+from gosgd.trainers.run.run_directory import RunDirectory
 from gosgd.trainers.runtime.rng_state import restore_all, state_of_all
 
 

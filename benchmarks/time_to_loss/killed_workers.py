@@ -18,7 +18,7 @@ from gosgd.launch.job.fork_server import ForkServer
 from gosgd.launch.job.job_spec import Command, Limits
 from gosgd.launch.job.supervised_process import WorkerProcess
 from gosgd.launch.job.supervisor import Supervisor, SupervisorCallback
-from gosgd.trainers.run_directory import RunDirectory
+from gosgd.trainers.run.run_directory import RunDirectory
 
 
 class _TrialJob:

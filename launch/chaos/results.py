@@ -12,8 +12,8 @@ from typing import Any
 from gosgd.launch.chaos.fault_injector import FaultInjector, Recovery, Snapshot
 from gosgd.launch.output import figure_format, number, table
 from gosgd.launch.report.run_reader import read_lines
-from gosgd.trainers.run_directory import RunDirectory
-from gosgd.trainers.run_summary import task_figures
+from gosgd.trainers.run.run_directory import RunDirectory
+from gosgd.trainers.run.run_summary import task_figures
 
 _MARGIN_S = 0.5
 

@@ -39,7 +39,7 @@ def run(given: Namespace) -> int:
     """
     import numpy as np
 
-    from gosgd.trainers.run_directory import RunDirectory
+    from gosgd.trainers.run.run_directory import RunDirectory
     from gosgd.trainers.training_replay import replay
 
     add_working_directory_to_path()

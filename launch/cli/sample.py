@@ -49,7 +49,7 @@ def run(given: Namespace) -> int:
     from gosgd.trainers.completed_run import load_completed_run, load_config
     from gosgd.trainers.data.batch import targets_of
     from gosgd.trainers.data.text.conversations import ConversationData
-    from gosgd.trainers.run_directory import RunDirectory
+    from gosgd.trainers.run.run_directory import RunDirectory
     from gosgd.trainers.runtime.precision import Precision
     from gosgd.trainers.text_generation import generate
     from gosgd.trainers.tokenizer import end_ids, prompt_ids

@@ -19,7 +19,7 @@ from gosgd.launch.errors import say
 from gosgd.launch.job.job_spec import Limits
 from gosgd.launch.job.program import with_directory
 from gosgd.trainers.config import Run
-from gosgd.trainers.run_directory import RunDirectory
+from gosgd.trainers.run.run_directory import RunDirectory
 from gosgd.trainers.scripts.config import ScriptRun
 
 JOIN_S = 600

@@ -15,7 +15,7 @@ from gosgd.launch.cluster.node_job import NodeJob, check_count
 from gosgd.launch.job.job_spec import Limits, limits_of
 from gosgd.launch.load_config import exchange_options, read, run_folder
 from gosgd.trainers.config import Run
-from gosgd.trainers.run_directory import RunDirectory
+from gosgd.trainers.run.run_directory import RunDirectory
 
 PORT = 29500
 

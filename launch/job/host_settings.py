@@ -18,7 +18,7 @@ from gosgd.launch.job.plan import Plan, make_plan
 from gosgd.launch.load_config import read, run_folder
 from gosgd.launch.stored_settings import assignment
 from gosgd.trainers.config import Run
-from gosgd.trainers.run_directory import RunDirectory
+from gosgd.trainers.run.run_directory import RunDirectory
 
 HOST_SETTINGS = (
     "data.batch_size",

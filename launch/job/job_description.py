@@ -11,7 +11,7 @@ from pydantic import BaseModel
 from gosgd.configs.loader import dump, flatten
 from gosgd.configs.schema_base import Config
 from gosgd.configs.support.errors import UserError
-from gosgd.trainers.run_directory import RunDirectory, packages
+from gosgd.trainers.run.run_directory import RunDirectory, packages
 
 _COMPARED_PACKAGES = ("gosgd", "torch")
 

@@ -11,7 +11,7 @@ from typing import NamedTuple, Protocol
 from typing_extensions import Self
 
 from gosgd.gossip.lifecycle.supervision import Supervision
-from gosgd.trainers.run_directory import RunDirectory
+from gosgd.trainers.run.run_directory import RunDirectory
 
 
 class Command(NamedTuple):

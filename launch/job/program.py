@@ -17,7 +17,7 @@ from gosgd.launch.job.job_description import JobRecord, Proposal
 from gosgd.launch.job.job_membership import JobMembership
 from gosgd.launch.job.job_spec import JobSpec
 from gosgd.trainers.config import Run
-from gosgd.trainers.run_directory import RunDirectory
+from gosgd.trainers.run.run_directory import RunDirectory
 from gosgd.trainers.scripts.config import ScriptRun
 
 Configuration = TypeVar("Configuration", bound=Run | ScriptRun)

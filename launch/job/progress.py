@@ -24,7 +24,7 @@ from gosgd.gossip.membership.job_history import JobHistory
 from gosgd.gossip.membership.job_view import JobView
 from gosgd.launch.job.job_spec import JobSpec
 from gosgd.launch.output import figure_format, number, table
-from gosgd.trainers.run_summary import task_figures
+from gosgd.trainers.run.run_summary import task_figures
 
 _PERIOD_S = 0.5
 _LINE_PERIOD_S = 30.0

@@ -36,7 +36,7 @@ from gosgd.launch.process_setup import (
     restore_python_path,
 )
 from gosgd.trainers.config import Run
-from gosgd.trainers.run_directory import RunDirectory
+from gosgd.trainers.run.run_directory import RunDirectory
 from gosgd.trainers.trainer import Worker
 
 _SHARD = "GOSGD_SHARD"

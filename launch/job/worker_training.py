@@ -22,7 +22,7 @@ from gosgd.launch.job.progress import Progress, format_summary
 from gosgd.launch.job.shard_processes import shard_processes
 from gosgd.launch.process_setup import exit_on_signals, log_to_stderr
 from gosgd.trainers.config import Run
-from gosgd.trainers.run_directory import RunDirectory
+from gosgd.trainers.run.run_directory import RunDirectory
 from gosgd.trainers.trainer import Worker
 
 

@@ -23,7 +23,7 @@ from gosgd.launch.load_config import read, run_folder, supervision_of
 from gosgd.launch.process_setup import add_working_directory_to_path, is_child_of_torchrun
 from gosgd.launch.stored_settings import assignment
 from gosgd.trainers.config import Run
-from gosgd.trainers.run_directory import RunDirectory
+from gosgd.trainers.run.run_directory import RunDirectory
 
 
 @dataclass(frozen=True, kw_only=True)

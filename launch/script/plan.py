@@ -17,7 +17,7 @@ from gosgd.configs.support.errors import UserError
 from gosgd.configs.support.usable_processors import usable_processors
 from gosgd.gossip.lifecycle.supervision import GossipSupervision, Supervision
 from gosgd.launch.job.job_spec import Command, Fallback, Limits, limits_of
-from gosgd.trainers.run_directory import RunDirectory
+from gosgd.trainers.run.run_directory import RunDirectory
 from gosgd.trainers.scripts.config import Script, ScriptRun
 
 OPTIONS = {

@@ -19,7 +19,7 @@ from gosgd.launch.job.job_spec import JobSpec
 from gosgd.launch.job.program import Program
 from gosgd.launch.script.plan import ScriptPlan, check_script, stored_plan
 from gosgd.launch.script.supervisor import ScriptSupervisor
-from gosgd.trainers.run_directory import RunDirectory
+from gosgd.trainers.run.run_directory import RunDirectory
 from gosgd.trainers.scripts.config import Script, ScriptOptions, ScriptRun
 
 

@@ -27,7 +27,7 @@ from gosgd.launch.errors import DONE, FAILED, INVALID_INPUT, exit_code, say
 from gosgd.launch.job.worker_main import run_as_worker
 from gosgd.launch.process_setup import exit_on_signals
 from gosgd.launch.script.output import FAILURE, WARNING
-from gosgd.trainers.run_directory import RunDirectory
+from gosgd.trainers.run.run_directory import RunDirectory
 from gosgd.trainers.scripts.config import Script, ScriptRun
 from gosgd.trainers.scripts.script_worker import ScriptWorker, final_model_is_being_saved, training_is_over
 

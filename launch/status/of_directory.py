@@ -18,8 +18,8 @@ from gosgd.launch.output import figure_format
 from gosgd.launch.status.job_status import Host, JobStatus, running_host
 from gosgd.launch.status.of_address import status_of_address
 from gosgd.launch.status.recorded_workers import RecordedWorker, last_failure, recorded_workers
-from gosgd.trainers.run_directory import RunDirectory
-from gosgd.trainers.run_summary import task_figures
+from gosgd.trainers.run.run_directory import RunDirectory
+from gosgd.trainers.run.run_summary import task_figures
 
 
 def status_of_directory(directory: RunDirectory, over_s: float) -> JobStatus:

@@ -19,7 +19,7 @@ from gosgd.trainers.completed_run import earlier_weights, load_completed_run
 from gosgd.trainers.config import Run
 from gosgd.trainers.loop import regularizer_setup
 from gosgd.trainers.loop.train_step import initial_model
-from gosgd.trainers.run_directory import RunDirectory
+from gosgd.trainers.run.run_directory import RunDirectory
 
 CONFIG = """\
 name: small

@@ -12,8 +12,8 @@ from support.run_files import lines, summary_of
 
 from gosgd.gossip.membership.job_directory import JobDirectory, remove_stale
 from gosgd.launch.load_config import read
-from gosgd.trainers import run_directory
-from gosgd.trainers.run_directory import RunDirectory
+from gosgd.trainers.run import run_directory
+from gosgd.trainers.run.run_directory import RunDirectory
 
 LONG = "train.steps=1500"
 

@@ -5,7 +5,7 @@ import math
 
 from support.commands import main
 
-from gosgd.trainers.run_directory import RunDirectory
+from gosgd.trainers.run.run_directory import RunDirectory
 
 
 def train(job, trace, *changes):

@@ -18,7 +18,7 @@ from gosgd.configs.loader import flatten
 from gosgd.launch.cli.main import main as command_line
 from gosgd.launch.report.page import render
 from gosgd.launch.report.run_reader import differences, read_all, read_lines
-from gosgd.trainers.run_directory import RunDirectory
+from gosgd.trainers.run.run_directory import RunDirectory
 
 
 @pytest.fixture(scope="module")

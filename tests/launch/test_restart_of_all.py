@@ -13,7 +13,7 @@ from gosgd.configs import dump
 from gosgd.launch.job.job_membership import JobMembership
 from gosgd.launch.job.plan import make_plan
 from gosgd.launch.load_config import read
-from gosgd.trainers.run_directory import RunDirectory
+from gosgd.trainers.run.run_directory import RunDirectory
 
 OPTIONS = ("train.steps=300", "run.checkpoint_every=10", "run.eval_every=0")
 FULLY_SYNC, EASGD = "exchange={method: fully_sync}", "exchange={method: easgd, tau: 4}"

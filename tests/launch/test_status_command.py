@@ -14,7 +14,7 @@ from gosgd.launch.cli.main import main
 from gosgd.launch.job.hosts.address import Address
 from gosgd.launch.job.hosts.tcp_store import serve
 from gosgd.launch.status import of_address
-from gosgd.trainers.run_directory import RunDirectory
+from gosgd.trainers.run.run_directory import RunDirectory
 
 
 @pytest.fixture

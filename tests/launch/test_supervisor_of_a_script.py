@@ -12,7 +12,7 @@ from gosgd.launch.errors import RunFailedError
 from gosgd.launch.job.fork_server import ForkServer
 from gosgd.launch.job.job_spec import Command, Limits
 from gosgd.launch.job.supervisor import Supervisor
-from gosgd.trainers.run_directory import RunDirectory
+from gosgd.trainers.run.run_directory import RunDirectory
 
 SCRIPT = """
 import json, os, signal, sys, time

@@ -22,7 +22,7 @@ from gosgd.launch.load_config import read, run_folder
 from gosgd.launch.report.page import render
 from gosgd.launch.report.run_reader import read_all
 from gosgd.trainers.config import Run
-from gosgd.trainers.run_directory import RunDirectory
+from gosgd.trainers.run.run_directory import RunDirectory
 
 
 def table_of(text: str) -> dict[str, str]:

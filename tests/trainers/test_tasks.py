@@ -23,7 +23,7 @@ from gosgd.trainers import data, tasks
 from gosgd.trainers.config import Run
 from gosgd.trainers.evaluation import evaluate
 from gosgd.trainers.loop.train_step import LocalTrainer, initial_model, worker_batches
-from gosgd.trainers.run_directory import RunDirectory
+from gosgd.trainers.run.run_directory import RunDirectory
 from gosgd.trainers.tasks import Classification, Task
 from gosgd.trainers.tasks.base import IGNORED
 from gosgd.trainers.tasks.classification import ClassificationConfig

@@ -17,7 +17,7 @@ from gosgd.trainers.checkpoints.selection import Checkpoints, find_common_step, 
 from gosgd.trainers.checkpoints.tensor_file import Writers
 from gosgd.trainers.config import Run
 from gosgd.trainers.loop.train_step import LocalTrainer
-from gosgd.trainers.run_directory import RunDirectory, packages
+from gosgd.trainers.run.run_directory import RunDirectory, packages
 
 _log = logging.getLogger("gosgd")
 

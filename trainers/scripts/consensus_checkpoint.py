@@ -12,7 +12,7 @@ from torch import Tensor
 from gosgd.configs.support.errors import UserError
 from gosgd.gossip.methods import Exchange
 from gosgd.trainers.checkpoints import file_format
-from gosgd.trainers.run_directory import RunDirectory, packages
+from gosgd.trainers.run.run_directory import RunDirectory, packages
 
 
 class Saved(NamedTuple):

@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any
 
 from gosgd.gossip.methods import Exchange
-from gosgd.trainers import loggers
-from gosgd.trainers.run_directory import RunDirectory
-from gosgd.trainers.run_summary import RunSummary, summarize, write_summary
+from gosgd.trainers.run import loggers
+from gosgd.trainers.run.run_directory import RunDirectory
+from gosgd.trainers.run.run_summary import RunSummary, summarize, write_summary
 from gosgd.trainers.scripts.config import ScriptRun
 
 

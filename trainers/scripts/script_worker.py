@@ -21,7 +21,7 @@ from gosgd.gossip.membership.job_view import JobView
 from gosgd.gossip.membership.liveness_locks import is_held, try_lock
 from gosgd.gossip.membership.member import JobPhase, Member
 from gosgd.gossip.methods import Exchange
-from gosgd.trainers.run_directory import RunDirectory
+from gosgd.trainers.run.run_directory import RunDirectory
 from gosgd.trainers.scripts.config import ScriptRun
 from gosgd.trainers.scripts.consensus_checkpoint import ConsensusCheckpoint
 from gosgd.trainers.scripts.same_samples import SameSamplesCheck

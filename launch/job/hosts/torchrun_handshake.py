@@ -28,7 +28,7 @@ from gosgd.launch.job.hosts.torchrun_node import is_first_of_node, supervise_nod
 from gosgd.launch.job.job_description import Proposal, check_versions, own_versions
 from gosgd.launch.job.program import Program, ProgramPlan
 from gosgd.launch.process_setup import is_child_of_torchrun, log_to_stderr
-from gosgd.trainers.run_directory import RunDirectory
+from gosgd.trainers.run.run_directory import RunDirectory
 
 _PROPOSAL = "proposal"
 """Record with the `Proposal` of rank 0, or with the reason why it has none."""

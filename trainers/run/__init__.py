@@ -1,0 +1,1 @@
+"""The run directory, and the metrics and the summary in it."""
