@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.base import Data
-from gosgd.trainers.tokenizer import Tokenizer, byte_tokenizer, load_tokenizer
+from gosgd.trainers.hub.tokenizer import Tokenizer, byte_tokenizer, load_tokenizer
 
 ADAPTER = "adapter_model.safetensors"
 

@@ -20,8 +20,8 @@ from torch import Tensor
 
 from benchmarks.common import command_line, report, train_command
 from gosgd.configs import load
-from gosgd.trainers import hub
 from gosgd.trainers.config import Run
+from gosgd.trainers.hub import hub_loading as hub
 
 TASKS = ("text", "chat")
 _WORKERS = 2

@@ -21,7 +21,7 @@ from typing import Any
 from benchmarks.common import command_line, peak_memory, report
 from gosgd.trainers.data.text.corpus.cache import FOLDER_VARIABLE
 from gosgd.trainers.data.text.text_dataset import TextConfig, text
-from gosgd.trainers.tokenizer import BYTES
+from gosgd.trainers.hub.tokenizer import BYTES
 
 _SMALL_BYTES = 20_000
 _DOCUMENT_CHARACTERS = (200, 4000)

@@ -49,10 +49,10 @@ def run(given: Namespace) -> int:
     from gosgd.trainers.completed_run import load_completed_run, load_config
     from gosgd.trainers.data.batch import targets_of
     from gosgd.trainers.data.text.conversations import ConversationData
+    from gosgd.trainers.hub.tokenizer import end_ids, prompt_ids
     from gosgd.trainers.run.run_directory import RunDirectory
     from gosgd.trainers.runtime.precision import Precision
     from gosgd.trainers.text_generation import generate
-    from gosgd.trainers.tokenizer import end_ids, prompt_ids
 
     if given.length < 1:
         raise UserError(f"--length: got {given.length}, expected 1 or more")

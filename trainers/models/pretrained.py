@@ -12,7 +12,7 @@ from torch import nn
 
 from gosgd.configs.schema_base import Config, Field
 from gosgd.configs.support.errors import UserError
-from gosgd.trainers import hub
+from gosgd.trainers.hub import hub_loading as hub
 from gosgd.trainers.models.base import MODELS, Shape
 
 

@@ -12,8 +12,6 @@ import numpy as np
 
 from gosgd.configs.schema_base import Field
 from gosgd.configs.support.errors import UserError
-from gosgd.trainers import hub
-from gosgd.trainers import tokenizer as tokenizers
 from gosgd.trainers.data.base import DATA, Data
 from gosgd.trainers.data.files.formats import Format, format_by_name, suffix_of
 from gosgd.trainers.data.files.text_file import Encoding
@@ -27,7 +25,9 @@ from gosgd.trainers.data.text.corpus.local_files import HELD_OUT_SPLITS, LocalFi
 from gosgd.trainers.data.text.corpus.tokenizing import arrays_of
 from gosgd.trainers.data.text.text_sequences import TextData
 from gosgd.trainers.data.text.token_sequences import NextTokenConfig, map_file
-from gosgd.trainers.tokenizer import BYTES, Tokenizer
+from gosgd.trainers.hub import hub_loading as hub
+from gosgd.trainers.hub import tokenizer as tokenizers
+from gosgd.trainers.hub.tokenizer import BYTES, Tokenizer
 
 _TEXT_CONTEXT = 512
 _CHAT_CONTEXT = 2048

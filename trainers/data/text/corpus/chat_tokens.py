@@ -12,7 +12,7 @@ import numpy as np
 from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.text.corpus.cache import Arrays
 from gosgd.trainers.data.text.corpus.document_types import Account, Conversation
-from gosgd.trainers.tokenizer import Tokenizer, plain_backend, token_dtype
+from gosgd.trainers.hub.tokenizer import Tokenizer, plain_backend, token_dtype
 
 _CONVERSATIONS_AT_ONCE = 64
 

@@ -7,11 +7,11 @@ from dataclasses import dataclass
 from typing import Any
 
 from gosgd.configs.support.errors import UserError
-from gosgd.trainers import hub
 from gosgd.trainers.data.text.corpus.cache import progress_bar
 from gosgd.trainers.data.text.corpus.document_types import Account, Document, ReadOptions
 from gosgd.trainers.data.text.corpus.documents import documents_in
 from gosgd.trainers.data.text.corpus.records import needed_columns
+from gosgd.trainers.hub import hub_loading as hub
 
 
 @dataclass(frozen=True)

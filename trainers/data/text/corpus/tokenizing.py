@@ -13,7 +13,7 @@ from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.text.corpus.cache import Arrays
 from gosgd.trainers.data.text.corpus.chat_tokens import conversation_arrays
 from gosgd.trainers.data.text.corpus.document_types import Account, Conversation, Document, Text
-from gosgd.trainers.tokenizer import Tokenizer, plain_backend, start_ids, token_dtype
+from gosgd.trainers.hub.tokenizer import Tokenizer, plain_backend, start_ids, token_dtype
 
 _PIECE = 1 << 14
 """Characters after which a long text is cut, so that several threads tokenize it."""

@@ -12,7 +12,7 @@ from typing import Any
 from torch import Tensor
 
 from gosgd.configs.support.errors import UserError
-from gosgd.trainers import hub
+from gosgd.trainers.hub import hub_loading as hub
 
 Tokenizer = Any
 """A `PreTrainedTokenizerFast`. transformers is optional, so its types cannot be imported."""
