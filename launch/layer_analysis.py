@@ -26,8 +26,8 @@ from gosgd.regularizers.analysis.veca import veca
 from gosgd.regularizers.edm import edm_loss, group_means
 from gosgd.regularizers.layer_selection import Layers, linear_layers, named_layers, preactivation_layers, probe
 from gosgd.regularizers.row_space import row_space
-from gosgd.trainers.completed_run import CompletedRun, earlier_weights, load_completed_run
-from gosgd.trainers.evaluation import evaluate
+from gosgd.trainers.evaluation.completed_run import CompletedRun, earlier_weights, load_completed_run
+from gosgd.trainers.evaluation.held_out_metrics import evaluate
 from gosgd.trainers.run.run_directory import RunDirectory
 
 PARTS = ("scores", "modes", "binary", "information")

@@ -26,8 +26,8 @@ from gosgd.trainers import tasks
 from gosgd.trainers.checkpoints.save_restore import WorkerCheckpoints
 from gosgd.trainers.checkpoints.tensor_file import Writers
 from gosgd.trainers.config import Run, options
-from gosgd.trainers.consensus_evaluation import ConsensusEvaluation
 from gosgd.trainers.data.base import Data
+from gosgd.trainers.evaluation.consensus_evaluation import ConsensusEvaluation
 from gosgd.trainers.loop import regularizer_setup
 from gosgd.trainers.loop.device_and_threads import choose_device, describe_devices
 from gosgd.trainers.loop.train_step import LocalTrainer, initial_model, worker_batches

@@ -13,8 +13,8 @@ from benchmarks.common import evaluation_curves, train_command
 from benchmarks.papers.recipe import Task
 from gosgd.regularizers.analysis.binary_activations import binarized, relus, tune
 from gosgd.regularizers.analysis.neuron_modes import fit_modes
-from gosgd.trainers.completed_run import load_completed_run
-from gosgd.trainers.evaluation import evaluate
+from gosgd.trainers.evaluation.completed_run import load_completed_run
+from gosgd.trainers.evaluation.held_out_metrics import evaluate
 from gosgd.trainers.run.run_directory import RunDirectory
 
 Summary = dict[str, Any]

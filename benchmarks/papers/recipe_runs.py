@@ -24,10 +24,10 @@ from benchmarks.papers.measures import MEASURES
 from benchmarks.papers.recipe import Recipe, Settings, Task, merged
 from gosgd.configs.support.atomic_files import write_atomically
 from gosgd.configs.support.errors import UserError
-from gosgd.trainers.completed_run import load_config
 from gosgd.trainers.config import Run
 from gosgd.trainers.data import DATA
 from gosgd.trainers.data.augmentation import Augment
+from gosgd.trainers.evaluation.completed_run import load_config
 from gosgd.trainers.run.run_directory import RunDirectory
 
 _POLL_S = 0.1

@@ -39,8 +39,8 @@ def run(given: Namespace) -> int:
     """
     import numpy as np
 
+    from gosgd.trainers.evaluation.training_replay import replay
     from gosgd.trainers.run.run_directory import RunDirectory
-    from gosgd.trainers.training_replay import replay
 
     add_working_directory_to_path()
     path = given.run_dir

@@ -46,13 +46,13 @@ def run(given: Namespace) -> int:
     import torch
 
     from gosgd.gossip.devices.device_assignment import own_device
-    from gosgd.trainers.completed_run import load_completed_run, load_config
     from gosgd.trainers.data.batch import targets_of
     from gosgd.trainers.data.text.conversations import ConversationData
+    from gosgd.trainers.evaluation.completed_run import load_completed_run, load_config
+    from gosgd.trainers.evaluation.text_generation import generate
     from gosgd.trainers.hub.tokenizer import end_ids, prompt_ids
     from gosgd.trainers.run.run_directory import RunDirectory
     from gosgd.trainers.runtime.precision import Precision
-    from gosgd.trainers.text_generation import generate
 
     if given.length < 1:
         raise UserError(f"--length: got {given.length}, expected 1 or more")

@@ -15,8 +15,8 @@ from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.launch.layer_analysis import binary_accuracies
 from gosgd.trainers import data as datasets
 from gosgd.trainers.checkpoints.file_format import About, to_file
-from gosgd.trainers.completed_run import earlier_weights, load_completed_run
 from gosgd.trainers.config import Run
+from gosgd.trainers.evaluation.completed_run import earlier_weights, load_completed_run
 from gosgd.trainers.loop import regularizer_setup
 from gosgd.trainers.loop.train_step import initial_model
 from gosgd.trainers.run.run_directory import RunDirectory

@@ -15,7 +15,7 @@ from torch import nn
 
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.trainers.checkpoints.model_state import load_local_state, local_state
-from gosgd.trainers.completed_run import load_completed_run
+from gosgd.trainers.evaluation.completed_run import load_completed_run
 from gosgd.trainers.final_model import load_model, save_model
 from gosgd.trainers.run.run_directory import RunDirectory
 

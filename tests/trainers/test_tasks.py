@@ -21,7 +21,7 @@ from gosgd.gossip.membership.member import JobPhase
 from gosgd.launch.cli import main
 from gosgd.trainers import data, tasks
 from gosgd.trainers.config import Run
-from gosgd.trainers.evaluation import evaluate
+from gosgd.trainers.evaluation.held_out_metrics import evaluate
 from gosgd.trainers.loop.train_step import LocalTrainer, initial_model, worker_batches
 from gosgd.trainers.run.run_directory import RunDirectory
 from gosgd.trainers.tasks import Classification, Task

@@ -18,9 +18,9 @@ from gosgd.gossip.queue.learning_rate_scaling import LearningRateScaling
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.trainers import data as datasets
 from gosgd.trainers import tasks
-from gosgd.trainers.completed_run import load_config
 from gosgd.trainers.config import Run
 from gosgd.trainers.data.base import Data
+from gosgd.trainers.evaluation.completed_run import load_config
 from gosgd.trainers.loop import regularizer_setup
 from gosgd.trainers.loop.train_step import LocalTrainer, initial_model, worker_batches
 from gosgd.trainers.run.run_directory import RunDirectory

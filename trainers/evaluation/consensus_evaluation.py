@@ -16,7 +16,7 @@ from gosgd.trainers.checkpoints.tensor_file import Writers
 from gosgd.trainers.config import Run
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.data.batch import Batch, part_of, targets_of
-from gosgd.trainers.evaluation import evaluate
+from gosgd.trainers.evaluation.held_out_metrics import evaluate
 from gosgd.trainers.final_model import save_model
 from gosgd.trainers.loop.train_step import LocalTrainer
 from gosgd.trainers.model_folder import save_descriptions
