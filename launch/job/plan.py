@@ -45,11 +45,11 @@ from gosgd.launch.process_setup import may_have_own_gpu
 from gosgd.launch.stored_settings import changed_settings
 from gosgd.trainers import data as datasets
 from gosgd.trainers import tasks
+from gosgd.trainers.checkpoints.model_folder import has_adapter, tokenizer_warning
 from gosgd.trainers.checkpoints.selection import check_size, find_common_step
 from gosgd.trainers.config import Run
 from gosgd.trainers.loop import regularizer_setup
 from gosgd.trainers.loop.train_step import LocalTrainer, needs_check, step_count
-from gosgd.trainers.model_folder import has_adapter, tokenizer_warning
 from gosgd.trainers.models.pretrained import PretrainedConfig
 from gosgd.trainers.optim.learning_rate_schedule import check_warmup
 from gosgd.trainers.run import loggers

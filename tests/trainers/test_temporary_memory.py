@@ -13,9 +13,9 @@ from gosgd.configs import load
 from gosgd.gossip.job import Job
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.gossip.weights.further_tensors import FurtherTensors
+from gosgd.trainers.checkpoints.final_model import save_model
 from gosgd.trainers.checkpoints.model_state import load_local_state, local_state
 from gosgd.trainers.config import Run
-from gosgd.trainers.final_model import save_model
 from gosgd.trainers.run.run_directory import RunDirectory
 from gosgd.trainers.trainer import Worker
 

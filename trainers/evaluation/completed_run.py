@@ -15,9 +15,9 @@ from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.trainers import data as datasets
 from gosgd.trainers import tasks
 from gosgd.trainers.checkpoints.file_format import read
+from gosgd.trainers.checkpoints.final_model import TENSORS, load_model, weights_file
 from gosgd.trainers.config import Run
 from gosgd.trainers.data.base import Data
-from gosgd.trainers.final_model import TENSORS, load_model, weights_file
 from gosgd.trainers.loop import regularizer_setup
 from gosgd.trainers.loop.train_step import initial_model
 from gosgd.trainers.run.run_directory import RunDirectory

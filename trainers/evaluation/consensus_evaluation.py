@@ -12,14 +12,14 @@ from gosgd.gossip.lifecycle.stopping import Stopping
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.queue.mass import TOTAL
 from gosgd.gossip.queue.mass_audit import audit
+from gosgd.trainers.checkpoints.final_model import save_model
+from gosgd.trainers.checkpoints.model_folder import save_descriptions
 from gosgd.trainers.checkpoints.tensor_file import Writers
 from gosgd.trainers.config import Run
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.data.batch import Batch, part_of, targets_of
 from gosgd.trainers.evaluation.held_out_metrics import evaluate
-from gosgd.trainers.final_model import save_model
 from gosgd.trainers.loop.train_step import LocalTrainer
-from gosgd.trainers.model_folder import save_descriptions
 from gosgd.trainers.models.pretrained import PretrainedConfig
 from gosgd.trainers.run import loggers
 from gosgd.trainers.run.run_directory import RunDirectory
