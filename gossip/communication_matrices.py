@@ -27,7 +27,7 @@ _STEPS = 100
 """Steps over which a schedule that is a function of the step is averaged."""
 
 
-class State(Protocol):
+class StackedState(Protocol):
     """The stacked state: an array with one vector [D] per row, or a mapping from rows to vectors."""
 
     def __getitem__(self, row: Any, /) -> Any: ...
@@ -42,7 +42,7 @@ class Move(ABC):
         return 1
 
     @abstractmethod
-    def apply(self, state: State) -> None:
+    def apply(self, state: StackedState) -> None:
         """Change the rows in place."""
 
 
@@ -53,7 +53,7 @@ class Copy(Move):
     target: Row
     source: Row
 
-    def apply(self, state: State) -> None:
+    def apply(self, state: StackedState) -> None:
         state[self.target][...] = state[self.source]
 
 
@@ -65,7 +65,7 @@ class Merge(Move):
     source: Row
     weight: float
 
-    def apply(self, state: State) -> None:
+    def apply(self, state: StackedState) -> None:
         target = state[self.target]
         target += self.weight * (state[self.source] - target)
 
@@ -82,7 +82,7 @@ class Average(Move):
         """A ring all-reduce sends 2 (M - 1) / M vectors per worker."""
         return 2 * (len(self.rows) - 1)
 
-    def apply(self, state: State) -> None:
+    def apply(self, state: StackedState) -> None:
         mean = np.zeros_like(state[self.rows[0]])
         for row in self.rows:
             mean += state[row]
@@ -108,7 +108,7 @@ class Elastic(Move):
     def vectors(self) -> int:
         return 2 * (len(self.rows) - self.replicated)
 
-    def apply(self, state: State) -> None:
+    def apply(self, state: StackedState) -> None:
         center = state[self.center]
         forces = [self.alpha * (state[row] - center) for row in self.rows]
         for row, force in zip(self.rows, forces, strict=True):
@@ -124,7 +124,7 @@ class Flush(Move):
     center: Row
     accumulator: Row
 
-    def apply(self, state: State) -> None:
+    def apply(self, state: StackedState) -> None:
         center, accumulator = state[self.center], state[self.accumulator]
         center += accumulator
         accumulator[...] = 0
@@ -145,7 +145,7 @@ class Mix(Move):
         sent = keepers[readers] != keepers[sources]
         return len({*zip(keepers[readers][sent].tolist(), sources[sent].tolist(), strict=True)})
 
-    def apply(self, state: State) -> None:
+    def apply(self, state: StackedState) -> None:
         mixed = {
             target: sum(float(k) * state[row] for row, k in zip(self.rows, coefficients, strict=True) if k)
             for target, coefficients, unit in zip(self.rows, self.matrix, np.eye(len(self.rows)), strict=True)

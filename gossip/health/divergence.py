@@ -64,7 +64,7 @@ class Magnitude:
         return math.sqrt(result / self._length) if self._squared else result / math.sqrt(self._length)
 
 
-class Finding(NamedTuple):
+class Divergence(NamedTuple):
     """Weights that have diverged.
 
     Attributes:
@@ -141,7 +141,7 @@ class DivergenceWatch:
         self.suspects |= not good
         return good
 
-    def examine(self) -> Finding | None:
+    def examine(self) -> Divergence | None:
         """Return what is wrong with the present parameters, if anything. This waits for the device."""
         self.suspects = False
         self._pending = None
@@ -150,9 +150,9 @@ class DivergenceWatch:
             return None
         name = self._flat.nonfinite()
         if name is not None:
-            return Finding(f"parameter {name!r} is not finite", finite=False)
+            return Divergence(f"parameter {name!r} is not finite", finite=False)
         name, largest = self._flat.largest()
-        return Finding(f"parameter {name!r} has exploded to {largest:.3g}", finite=math.isfinite(size))
+        return Divergence(f"parameter {name!r} has exploded to {largest:.3g}", finite=math.isfinite(size))
 
     def accept(self) -> None:
         """Regard the present size of the parameters, which are finite, as normal."""

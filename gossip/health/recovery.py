@@ -13,7 +13,7 @@ import torch
 from torch.optim import SGD, Optimizer
 
 from gosgd.configs.support.atomic_files import write_atomically
-from gosgd.gossip.health.divergence import DivergenceWatch, Finding
+from gosgd.gossip.health.divergence import Divergence, DivergenceWatch
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_directory import JobDirectory
 
@@ -64,7 +64,7 @@ class Recovery:
         self._job = job
         self._watch = watch
         self._replace = replace
-        self._finding: Finding | None = None
+        self._divergence: Divergence | None = None
         self._description = ""
         self._steps: deque[int] = deque(maxlen=MOST_RECOVERIES)
         self.optimizers: WeakSet[Optimizer] = WeakSet()
@@ -73,7 +73,7 @@ class Recovery:
     @property
     def pending(self) -> bool:
         """Whether the worker still waits for good weights."""
-        return self._finding is not None
+        return self._divergence is not None
 
     def run(self, step: int) -> bool:
         """Examine the weights, replace them if they have diverged, and return whether they are good now.
@@ -81,16 +81,16 @@ class Recovery:
         Raises:
             DivergedError: they are not finite and cannot be replaced, or have been replaced too often.
         """
-        if self._finding is None:
-            self._finding = self._watch.examine()
-            if self._finding is None:
+        if self._divergence is None:
+            self._divergence = self._watch.examine()
+            if self._divergence is None:
                 return True
-            self._report(self._finding, step)
+            self._report(self._divergence, step)
         result = Replacement.IMPOSSIBLE if self._replace is None else self._replace()
         if result is Replacement.PENDING:
             return False
-        finite = self._finding.finite
-        self._finding = None
+        finite = self._divergence.finite
+        self._divergence = None
         if result is Replacement.DONE:
             self._resume(step)
         elif self._replace is None and not finite:
@@ -100,11 +100,11 @@ class Recovery:
         self._watch.accept()  # large weights are no mistake if all workers have them
         return True
 
-    def _report(self, finding: Finding, step: int) -> None:
-        self._description = f"worker {self._job.rank}: {finding.text} at step {step}"
+    def _report(self, divergence: Divergence, step: int) -> None:
+        self._description = f"worker {self._job.rank}: {divergence.text} at step {step}"
         _log.warning("%s", self._description)
         if len(self._steps) == MOST_RECOVERIES and step - self._steps[0] <= WITHIN_STEPS:
-            self._finding = None
+            self._divergence = None
             raise self._error(f"it has already recovered {MOST_RECOVERIES} times since step {self._steps[0]}")
 
     def _resume(self, step: int) -> None:

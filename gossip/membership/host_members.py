@@ -13,7 +13,7 @@ from pathlib import Path
 from gosgd.gossip.membership import control_words, open_file_limit
 from gosgd.gossip.membership.control_words import Words
 from gosgd.gossip.membership.job_directory import JobDirectory, map_file
-from gosgd.gossip.membership.liveness_locks import Probe
+from gosgd.gossip.membership.liveness_locks import LockProbe
 from gosgd.gossip.membership.member import Member
 from gosgd.gossip.membership.member_table import MemberTable
 from gosgd.gossip.membership.memory_fence import load as load_fence
@@ -65,7 +65,7 @@ class JobMembers(MemberTable):
         self._counts = [0] * self.capacity
         self._of_rank: dict[int, list[Member]] = {}
         self._words: dict[Member, memoryview] = {}
-        self._probes: dict[Member, Probe | None] = {}
+        self._probes: dict[Member, LockProbe | None] = {}
 
     @property
     def blocks(self) -> int:
@@ -164,7 +164,7 @@ class JobMembers(MemberTable):
         """Return whether the member's process has ended, which releases its lock."""
         if member not in self._probes:
             try:
-                self._probes[member] = Probe(self.file(member, "lock"))
+                self._probes[member] = LockProbe(self.file(member, "lock"))
             except FileNotFoundError:
                 self._probes[member] = None
         probe = self._probes[member]

@@ -84,7 +84,7 @@ def unlock_all(folder: Path) -> None:
         unlock(path)
 
 
-class Probe:
+class LockProbe:
     """Tells whether a process holds the lock on a file; keeps the file open between calls."""
 
     def __init__(self, path: Path) -> None:
@@ -108,6 +108,6 @@ class Probe:
 
 def is_held(file: Path) -> bool:
     """Whether a process holds the lock on a file; False if the file does not exist."""
-    with contextlib.suppress(FileNotFoundError), contextlib.closing(Probe(file)) as probe:
+    with contextlib.suppress(FileNotFoundError), contextlib.closing(LockProbe(file)) as probe:
         return probe.held()
     return False

@@ -14,7 +14,7 @@ from gosgd.gossip.membership import job_directory
 from gosgd.gossip.membership.control_words import Member
 from gosgd.gossip.membership.host_members import JobMembers
 from gosgd.gossip.membership.job_directory import JobDirectory, map_file, remove_stale, root
-from gosgd.gossip.membership.liveness_locks import Probe, lock, unlock
+from gosgd.gossip.membership.liveness_locks import LockProbe, lock, unlock
 from gosgd.gossip.transports.shared_memory import SharedMemory
 from gosgd.gossip.transports.vector_layout import VectorSpec
 
@@ -74,11 +74,11 @@ def test_a_worker_whose_slots_do_not_fit_lets_go_of_its_rank(job):
 
 def test_a_lock_is_held_until_it_is_given_up(tmp_path):
     lock(tmp_path / "lock")
-    assert Probe(tmp_path / "lock").held()
+    assert LockProbe(tmp_path / "lock").held()
     with pytest.raises(FileExistsError):
         lock(tmp_path / "lock")
     unlock(tmp_path / "lock")
-    probe = Probe(tmp_path / "lock")
+    probe = LockProbe(tmp_path / "lock")
     assert not probe.held()
     probe.close()
 
@@ -106,14 +106,14 @@ def test_a_lock_outlives_many_looks_at_it_and_falls_with_its_process_alone(tmp_p
         child = holder.ask("fork_a_child")
         try:
             for _ in range(3):
-                probe = Probe(path)
+                probe = LockProbe(path)
                 assert probe.held()
                 probe.close()
             holder.signal(signal.SIGSTOP)
-            assert Probe(path).held(), "a stopped process is not dead"
+            assert LockProbe(path).held(), "a stopped process is not dead"
             holder.kill()
             assert process_state(child) not in ("", "Z")
-            assert not Probe(path).held()
+            assert not LockProbe(path).held()
         finally:
             os.kill(child, signal.SIGKILL)
             until(lambda: process_state(child) in ("", "Z"))

@@ -7,7 +7,7 @@ import signal
 from pathlib import Path
 
 from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.membership.liveness_locks import Probe, lock
+from gosgd.gossip.membership.liveness_locks import LockProbe, lock
 
 
 class Holder:
@@ -16,7 +16,7 @@ class Holder:
 
     def lock(self) -> bool:
         lock(self.path)
-        return Probe(self.path).held()
+        return LockProbe(self.path).held()
 
     def make_a_job(self, capacity: int = 1, founders: int = 1) -> str:
         return str(JobDirectory.create(capacity, founders).path)

@@ -29,7 +29,7 @@ from gosgd.trainers.data.batch import (
     targets_of,
     to_device,
 )
-from gosgd.trainers.data.custom.iterable_dataset import Shard
+from gosgd.trainers.data.custom.iterable_dataset import StreamShare
 from gosgd.trainers.data.normalization import eight_bit
 from gosgd.trainers.data.sampling.loader_process import init_worker
 from gosgd.trainers.data.sampling.sample_order import Reader, stream
@@ -164,7 +164,7 @@ def copy_loader(
     attributes["pin_memory"] = pin_memory
     attributes["worker_init_fn"] = partial(init_worker, loader.worker_init_fn, loader.dataset)
     if isinstance(loader.dataset, IterableDataset):
-        attributes["dataset"] = Shard(loader.dataset, *shard, has_init_fn=loader.worker_init_fn is not None)
+        attributes["dataset"] = StreamShare(loader.dataset, *shard, has_init_fn=loader.worker_init_fn is not None)
     if loader.multiprocessing_context is None and (method := start_method(loader.num_workers)):
         copied.multiprocessing_context = method
     return copied
@@ -178,7 +178,7 @@ def _reseed(loader: DataLoader[Any], seed: int, epoch: int) -> None:
     for part in parts:
         if hasattr(part, "generator"):
             part.generator = generator
-    dataset: Any = loader.dataset.dataset if isinstance(loader.dataset, Shard) else loader.dataset
+    dataset: Any = loader.dataset.dataset if isinstance(loader.dataset, StreamShare) else loader.dataset
     for part in (*parts, dataset):
         if hasattr(part, "set_epoch"):
             part.set_epoch(epoch)
@@ -194,7 +194,7 @@ def _length(loader: DataLoader[Any]) -> int | None:
 
 def _converted(loader: DataLoader[Any], classes: int, device: torch.device) -> Iterator[Batch]:
     """Iterate once over a loader; the batches are on the device."""
-    dataset = loader.dataset.dataset if isinstance(loader.dataset, Shard) else loader.dataset
+    dataset = loader.dataset.dataset if isinstance(loader.dataset, StreamShare) else loader.dataset
     for found in loader:
         batch = to_device(as_batch(found, type(dataset).__name__, classes), device)
         yield map_numbers(lambda x: eight_bit(x)(x), batch)

@@ -11,7 +11,7 @@ from typing import Any
 from torch.utils.data import IterableDataset, get_worker_info
 
 
-class Shard(IterableDataset[Any]):
+class StreamShare(IterableDataset[Any]):
     """Every `count`-th sample of an iterable data set, starting with number `index`.
 
     The samples are split among the loader processes, unless the data set does this itself, as PyTorch recommends: with
