@@ -11,7 +11,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from gosgd.trainers.data.files.data_file import BLOCK, DataFile
-from gosgd.trainers.data.files.errors import unreadable
+from gosgd.trainers.data.files.read_errors import unreadable
 
 
 class ColumnarFile:

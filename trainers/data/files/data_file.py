@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import IO, Any
 
 from gosgd.configs.support.errors import UserError
-from gosgd.trainers.data.files.errors import require_pyarrow, unreadable
 from gosgd.trainers.data.files.formats import compression_of, describe_format, format_by_name
+from gosgd.trainers.data.files.read_errors import require_pyarrow, unreadable
 
 BLOCK = 1 << 16
 

@@ -15,7 +15,7 @@ import torch
 from gosgd.configs.schema_base import Field
 from gosgd.trainers.data.base import DATA, FilesConfig
 from gosgd.trainers.data.files.downloads import PublishedDataset, RemoteFile
-from gosgd.trainers.data.files.errors import damaged
+from gosgd.trainers.data.files.read_errors import damaged
 from gosgd.trainers.data.sampling.samples import RawData, TensorSource
 
 _PIXELS = 3 * 32 * 32

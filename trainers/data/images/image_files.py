@@ -12,8 +12,8 @@ import numpy.typing as npt
 
 from gosgd.configs.support.errors import UserError
 from gosgd.configs.support.installed_packages import install_command
-from gosgd.trainers.data.files.errors import damaged
 from gosgd.trainers.data.files.folder_listing import list_folder
+from gosgd.trainers.data.files.read_errors import damaged
 
 if TYPE_CHECKING:
     from PIL.Image import Image

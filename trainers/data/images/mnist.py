@@ -14,7 +14,7 @@ from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.base import DATA, FilesConfig
 from gosgd.trainers.data.files.data_file import DataFile
 from gosgd.trainers.data.files.downloads import PublishedDataset, RemoteFile
-from gosgd.trainers.data.files.errors import damaged
+from gosgd.trainers.data.files.read_errors import damaged
 from gosgd.trainers.data.sampling.samples import RawData, TensorSource
 
 _UINT8 = 8

@@ -12,7 +12,7 @@ from gosgd.configs.support.errors import UserError
 from gosgd.configs.support.installed_packages import install_command
 from gosgd.trainers.data.base import DATA, FilesConfig
 from gosgd.trainers.data.files.downloads import PublishedDataset, RemoteFile
-from gosgd.trainers.data.files.errors import damaged
+from gosgd.trainers.data.files.read_errors import damaged
 from gosgd.trainers.data.sampling.samples import RawData, TensorSource
 
 _ADDRESS = "http://ufldl.stanford.edu/housenumbers/"

@@ -12,7 +12,7 @@ import pyarrow as pa
 
 from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.files.columnar_file import ColumnarFile
-from gosgd.trainers.data.files.errors import damaged
+from gosgd.trainers.data.files.read_errors import damaged
 from gosgd.trainers.data.tables.base import Cells, TableFile, preview_rows
 
 _CELLS_IN_BLOCK = 2**15

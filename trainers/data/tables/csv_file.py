@@ -12,7 +12,7 @@ import pyarrow.csv as arrow_csv
 from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.files.csv_rows import CsvRow, csv_rows, wrong_width
 from gosgd.trainers.data.files.data_file import DataFile
-from gosgd.trainers.data.files.errors import unreadable
+from gosgd.trainers.data.files.read_errors import unreadable
 from gosgd.trainers.data.files.text_file import TextFile
 from gosgd.trainers.data.summary_line import counted, listed
 from gosgd.trainers.data.tables.base import TableFile, preview_rows

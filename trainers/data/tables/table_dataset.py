@@ -8,7 +8,7 @@ import torch
 
 from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.base import DATA
-from gosgd.trainers.data.files.errors import require_pyarrow
+from gosgd.trainers.data.files.read_errors import require_pyarrow
 from gosgd.trainers.data.sampling.samples import RawData, TensorSource
 from gosgd.trainers.data.sampling.stratified_split import Indices, stratified_split
 from gosgd.trainers.data.tables.options import TableConfig as TableConfig

@@ -13,8 +13,8 @@ import numpy as np
 import numpy.typing as npt
 
 from gosgd.configs.support.errors import UserError
-from gosgd.trainers.data.files.errors import damaged
 from gosgd.trainers.data.files.formats import NPY, describe_format
+from gosgd.trainers.data.files.read_errors import damaged
 from gosgd.trainers.data.text.token_sequences import map_file
 
 # The header of llm.c has 256 numbers of type int32. The first one names the format, the third one counts the ids.

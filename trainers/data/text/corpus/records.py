@@ -10,8 +10,8 @@ from typing import Any
 
 from gosgd.configs.support.errors import UserError, clip, suggestion
 from gosgd.trainers.data.files.csv_rows import csv_rows, wrong_width
-from gosgd.trainers.data.files.errors import require_pyarrow
 from gosgd.trainers.data.files.formats import LFS_POINTER, describe_format
+from gosgd.trainers.data.files.read_errors import require_pyarrow
 from gosgd.trainers.data.text.corpus.corpus_file import CorpusFile
 
 Row = tuple[str, dict[str, Any]]
