@@ -83,7 +83,7 @@ class EASGDConfig(ServerBasedConfig):
         """The central variable and the sum of the forces, or a buffer of the server; earlier weights if needed."""
         return (2 if self.mode == "sync" else 1) + (self.order == "before_gradient")
 
-    variants: ClassVar = {"": {"mode": "sync"}, "async": {"mode": "async"}}
+    variants: ClassVar[dict[str, Any]] = {"": {"mode": "sync"}, "async": {"mode": "async"}}
 
     @classmethod
     def at_rate(cls, rate: float) -> dict[str, Any]:

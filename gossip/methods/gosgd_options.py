@@ -155,7 +155,11 @@ class GoSGDConfig(MethodConfig):
             return AdaptiveGossipSimulation(self.first_rho, settings)
         return GossipSimulation(self.first_rho, settings, chooser(self.peers), proportional=self.peers != UNIFORM)
 
-    variants: ClassVar = {"": {"peers": "exponential"}, "uniform": {"peers": UNIFORM}, "adaptive": {"peers": ADAPTIVE}}
+    variants: ClassVar[dict[str, Any]] = {
+        "": {"peers": "exponential"},
+        "uniform": {"peers": UNIFORM},
+        "adaptive": {"peers": ADAPTIVE},
+    }
 
     @classmethod
     def at_rate(cls, rate: float) -> dict[str, Any]:
