@@ -1,17 +1,37 @@
 # Two commands do everything on a fresh machine: `make train` and `make test`.
 PYTHON ?= python3
-VENV := .venv
-BIN := $(VENV)/bin
-INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt
 
-.PHONY: train test ci-packages coverage lint clean
+# The versions of the dependencies: pinned, or the oldest or newest that pyproject.toml admits.
+VERSIONS ?= pinned
+ifeq ($(VERSIONS),pinned)
+VENV := .venv
+CONSTRAINTS := constraints.txt
+OLDEST_PYTHON := 11
+else ifneq ($(filter oldest newest,$(VERSIONS)),)
+VENV := .venv-$(VERSIONS)
+CONSTRAINTS := $(if $(filter oldest,$(VERSIONS)),constraints-oldest.txt)
+OLDEST_PYTHON := 10
+# The findings of the linters depend on their own versions and on the type hints of the libraries.
+SELECTION := --deselect tests/test_code_style.py::test_linters_and_the_type_checker_report_nothing
+else
+$(error got VERSIONS=$(VERSIONS), expected pinned, oldest or newest)
+endif
+
+BIN := $(VENV)/bin
+INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check $(addprefix --constraint ,$(CONSTRAINTS))
+
+.PHONY: train test test-slow ci-packages coverage lint clean
 
 train: $(VENV)/.demo
 	$(BIN)/gosgd train digits --workers 4 run.dir=runs/digits-$$(date +%Y%m%d-%H%M%S)
 
 # Three processes even on two cores, because many tests wait for processes and time limits.
 test: $(VENV)/.dev
-	$(BIN)/python -m pytest --numprocesses 3 --dist worksteal
+	$(BIN)/python -m pytest --numprocesses 3 --dist worksteal $(SELECTION)
+
+# The tests that `make test` skips as slow. They wait more than the others, so more of them run at once.
+test-slow: $(VENV)/.dev
+	GOSGD_SLOW_TESTS=1 $(BIN)/python -m pytest -m slow --numprocesses 4 --dist worksteal --durations 10
 
 # Weights & Biases and MLflow, without which `make test` skips their tests.
 ci-packages: $(VENV)/.ci
@@ -30,9 +50,9 @@ lint: $(VENV)/.dev
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 
-$(VENV)/.demo: setup.py pyproject.toml constraints.txt
+$(VENV)/.demo: setup.py pyproject.toml $(CONSTRAINTS)
 	test -x $(BIN)/pip || { \
-	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Python 3.11 is needed: add PYTHON=python3.11")' \
+	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, $(OLDEST_PYTHON)) and "Python 3.$(OLDEST_PYTHON) is needed: add PYTHON=python3.$(OLDEST_PYTHON)")' \
 	&& $(PYTHON) -m venv $(VENV); }
 	$(INSTALL) --editable '.[demo]'
 	touch $@
@@ -46,4 +66,4 @@ $(VENV)/.ci: $(VENV)/.dev
 	touch $@
 
 clean:
-	rm -rf $(VENV) build *.egg-info src/*.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache
+	rm -rf .venv .venv-oldest .venv-newest build *.egg-info src/*.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache

@@ -78,7 +78,7 @@ def pytest_collection_modifyitems(items):
     if not os.environ.get("GOSGD_SLOW_TESTS"):
         for item in items:
             if item.get_closest_marker("slow"):
-                item.add_marker(pytest.mark.skip(reason="slow: GOSGD_SLOW_TESTS=1 runs it"))
+                item.add_marker(pytest.mark.skip(reason="slow: `make test-slow` runs it"))
 
 
 @pytest.fixture(scope="session", autouse=True)

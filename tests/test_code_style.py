@@ -1,12 +1,14 @@
 """The code passes the linters and the type checker, and the package installs correctly."""
 
 import os
+import re
 import shutil
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+from packaging.version import Version
 
 ROOT = Path(__file__).parent.parent
 
@@ -24,6 +26,15 @@ ROOT = Path(__file__).parent.parent
 def test_linters_and_the_type_checker_report_nothing(command: list[str]) -> None:
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_the_oldest_versions_that_are_tested_are_the_lower_bounds() -> None:
+    lines = (ROOT / "constraints-oldest.txt").read_text().splitlines()
+    oldest = dict(line.split("==") for line in lines if not line.startswith("#"))
+    del oldest["pytorch-lightning"]  # lightning requires it, in any version
+    for name, version in oldest.items():
+        bounds = re.findall(rf'"{name}>=([\d.]+)', (ROOT / "pyproject.toml").read_text())
+        assert {Version(bound) for bound in bounds} == {Version(version)}, name
 
 
 def test_an_editable_installation_is_not_hidden_by_the_checkout(tmp_path) -> None:

@@ -34,7 +34,7 @@ TRIED = {
     "table_5_1": "table of errors",
     "vcl_table_1": "table of seconds",
 }
-"""Recipes that run by default, one per form and measure; the others run with GOSGD_SLOW_TESTS=1."""
+"""Recipes that run by default, one per form and measure; the others run with `make test-slow`."""
 
 
 @pytest.fixture

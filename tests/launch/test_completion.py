@@ -1,9 +1,9 @@
 """`gosgd completion`: syntax of the scripts, and completion of commands, options and keys."""
 
-import shutil
 import subprocess
 
 import pytest
+from support.optional_software import need_program
 
 from docs.key_reference import keys
 from gosgd.configs.error_messages import key_paths
@@ -31,14 +31,13 @@ def test_shells_accept_their_script(shell, tmp_path, capsys):
     assert main.main(["completion", shell]) == 0
     path = tmp_path / "script"
     path.write_text(capsys.readouterr().out)
-    if shutil.which(shell) is None:
-        pytest.skip(f"no {shell}")
+    need_program(shell)
     done = subprocess.run([shell, "-n", path], capture_output=True, text=True)
     assert (done.returncode, done.stderr) == (0, "")
 
 
-@pytest.mark.skipif(shutil.which("bash") is None, reason="no bash")
 def test_bash_completes(tmp_path):
+    need_program("bash")
     (tmp_path / "script").write_text(script(parser.parser(), "bash"))
     (tmp_path / "runs").mkdir()
     cases = [*CASES, ("gosgd train digits run.dir = ru", "runs")]  # bash splits words at "="
@@ -48,8 +47,8 @@ def test_bash_completes(tmp_path):
     assert done.stdout.splitlines() == [expected for _, expected in cases], done.stderr
 
 
-@pytest.mark.skipif(shutil.which("fish") is None, reason="no fish")
 def test_fish_completes(tmp_path):
+    need_program("fish")
     (tmp_path / "script").write_text(script(parser.parser(), "fish"))
     tries = "\n".join(f"echo (complete -C '{line}' | string replace -r '\\t.*' '' | sort)" for line, _ in CASES)
     done = subprocess.run(

@@ -5,6 +5,7 @@ import shutil
 from importlib.util import find_spec
 
 import pytest
+from support.hosts import why_no_network
 
 
 def _missing(what):
@@ -18,6 +19,18 @@ def need_package(name):
     found = find_spec(name)
     if found is None or found.origin is None:
         _missing(f"package {name}")
+
+
+def need_program(name):
+    """Skip or fail the test if a program is not in PATH."""
+    if shutil.which(name) is None:
+        _missing(f"program {name}")
+
+
+def need_several_hosts():
+    """Skip or fail the test if this machine cannot act as several hosts."""
+    if reason := why_no_network():
+        _missing(f"test hosts ({reason})")
 
 
 def need_chromium():

@@ -1,0 +1,25 @@
+name: nightly
+
+on:
+  schedule:
+    - cron: "17 3 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  tests:
+    name: ${{ matrix.versions }} versions
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - versions: oldest
+            python: "3.10"
+          - versions: newest
+            python: "3.13"
+    uses: ./.github/workflows/tests.yml
+    with:
+      versions: ${{ matrix.versions }}
+      python: ${{ matrix.python }}
