@@ -20,7 +20,7 @@ endif
 BIN := $(VENV)/bin
 INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check $(addprefix --constraint ,$(CONSTRAINTS))
 
-.PHONY: train test test-slow ci-packages coverage lint clean
+.PHONY: train test test-slow ci-packages coverage lint docs clean
 
 train: $(VENV)/.demo
 	$(BIN)/gosgd train digits --workers 4 run.dir=runs/digits-$$(date +%Y%m%d-%H%M%S)
@@ -49,6 +49,10 @@ lint: $(VENV)/.dev
 	$(BIN)/ruff format --check
 	$(BIN)/mypy
 	$(BIN)/lint-imports
+
+docs: $(VENV)/.dev
+	rm -rf build/docs
+	$(BIN)/python -m sphinx --fail-on-warning --quiet --conf-dir docs . build/docs
 
 $(VENV)/.demo: setup.py pyproject.toml $(CONSTRAINTS)
 	test -x $(BIN)/pip || { \

@@ -1,4 +1,4 @@
-"""Generates the parts of this folder that come from the code: configuration.md, reference.md, tables, matrices.
+"""Generates the parts of this folder that come from the code: configuration.md, tables, matrices.
 
 python -m docs.generate            writes them
 python -m docs.generate --check    lists outdated files; exit code 1 if there are any
@@ -19,7 +19,6 @@ from typing import Any, cast
 
 import yaml
 
-from docs import python_reference
 from docs.key_reference import Key, about, keys
 from gosgd.configs.component_registry import Registry
 from gosgd.configs.schema_base import Config
@@ -112,7 +111,6 @@ def main(arguments: Sequence[str]) -> int:
 def current() -> Iterator[tuple[Path, str]]:
     """Paths and current contents of all files with generated parts."""
     yield HERE / "configuration.md", configuration()
-    yield HERE / "reference.md", python_reference.page()
     for path in sorted(HERE.rglob("*.md")):
         text = path.read_text()
         if _BLOCK.search(text):

@@ -1,6 +1,7 @@
 """README and docs: commands run, scaled down or dry; links lead somewhere; what is generated or listed is current."""
 
 import argparse
+import ast
 import importlib
 import json
 import re
@@ -19,7 +20,7 @@ from support.ports import free_port
 from torch import nn
 
 import gosgd
-from docs import generate, plots, python_reference
+from docs import generate, plots
 from gosgd.gossip.analysis import expected_error
 from gosgd.gossip.membership import status
 from gosgd.launch.cli import main
@@ -75,7 +76,7 @@ FEW_STEPS = ["train.steps=20", "train.epochs=null", "--workers", "2"]
 
 
 def blocks(page, *languages):
-    found = re.findall(r"^```(\w*)\n(.*?)^```", page.read_text(), re.M | re.S)
+    found = re.findall(r"^```(\S*)\n(.*?)^```", page.read_text(), re.M | re.S)
     return [body for language, body in found if language in languages]
 
 
@@ -277,10 +278,21 @@ def test_generated_parts_are_current():
 
 
 def test_the_reference_describes_every_exported_name():
-    entries = dict(re.findall(r"^### (\S+)\n(.*?)(?=^##|\Z)", python_reference.page(), re.M | re.S))
-    for name in {*gosgd.__all__, *gosgd.regularizers.__all__} - {"regularizers"}:
-        after_source = entries[name].partition("Source: ")[2].partition("\n")[2]
-        assert after_source.strip(), f"{name} has no docstring"
+    reference = (DOCS / "reference.md").read_text()
+    for module in (gosgd, gosgd.regularizers):
+        for name in set(module.__all__) - {"regularizers"}:
+            assert re.search(rf"{module.__name__}\.{name}\b", reference), name
+            assert getattr(module, name).__doc__, f"{name} has no docstring"
+
+
+def test_the_messages_on_the_page_about_troubleshooting_are_in_the_source():
+    sources = [path for name in ("configs", "gossip", "launch", "trainers") for path in (ROOT / name).rglob("*.py")]
+    nodes = (node for path in sources for node in ast.walk(ast.parse(path.read_text())))
+    texts = "\n".join(node.value for node in nodes if isinstance(node, ast.Constant) and isinstance(node.value, str))
+    section = (DOCS / "troubleshooting.md").read_text().partition("\n## Messages\n")[2].partition("\n## ")[0]
+    parts = [part for message in re.findall(r"^\| `([^`]+)` \|", section, re.M) for part in message.split(" … ")]
+    assert parts
+    assert [part for part in parts if part not in texts] == []
 
 
 def test_the_table_of_states_has_the_legal_transitions():

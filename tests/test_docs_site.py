@@ -1,0 +1,60 @@
+"""The extensions that make a site of the manual, on a repository of three pages. `make docs` builds the real one."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parent.parent
+FILES = {
+    "README.md": "# Project\n",
+    "docs/README.md": "# Index\n\n## First steps\n\n| page |\n| --- |\n| [Start](start.md) |\n",
+    "docs/start.md": "# Begin\n\n[A folder](../code) and [a file](../code/a.py).\n\n$$x^2$$\n",
+    "code/a.py": "ANSWER = 42\n",
+    "code/inner/b.txt": "<b>\n",
+}
+
+
+def build(folder, files):
+    for name, text in files.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_text(text)
+    command = [sys.executable, "-m", "sphinx", "--fail-on-warning", "--conf-dir", "docs", folder, folder / "build"]
+    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("site")
+    done = build(folder, FILES)
+    assert done.returncode == 0, done.stderr
+    return folder / "build"
+
+
+def test_the_sidebar_has_the_groups_and_titles_of_the_index(site):
+    front_page = (site / "README.html").read_text()
+    assert "First steps" in front_page
+    assert 'href="docs/start.html">Start</a>' in front_page
+
+
+def test_links_to_files_and_folders_lead_to_their_content(site):
+    page = (site / "docs/start.html").read_text()
+    assert 'href="../source/code.html"' in page
+    assert 'href="../source/code/a.py.html"' in page
+    assert 'href="code/inner.html"' in (site / "source/code.html").read_text()
+    assert "ANSWER" in (site / "source/code/a.py.html").read_text()
+    assert "&lt;b&gt;" in (site / "source/code/inner/b.txt.html").read_text()
+
+
+def test_formulas_need_nothing_from_another_host(site):
+    page = (site / "docs/start.html").read_text()
+    assert "<msup>" in page
+    assert 'src="http' not in page
+
+
+def test_a_broken_link_and_a_page_that_the_index_lacks_fail_the_build(tmp_path):
+    done = build(tmp_path, FILES | {"docs/lost.md": "# Lost\n\n[Gone](../code/gone.py)\n"})
+    assert done.returncode != 0
+    assert "code/gone.py" in done.stderr
+    assert "isn't included in any toctree" in done.stderr
