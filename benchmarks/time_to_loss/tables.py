@@ -13,6 +13,12 @@ from benchmarks.time_to_loss.trial import ENGINES, SCENARIOS
 
 PAGE = Path(__file__).parents[2] / "docs" / "time_to_loss.md"
 Table = tuple[list[str], list[list[str]]]
+_ADVANTAGES = {
+    "unequal": "; the others do not divide the batch by speed",
+    "slow_link": "; gosgd sends {bits} bits per weight, the others 32",
+}
+"""What favours gosgd in a scenario. The README says it in the same row as the times."""
+_BITS = {"int8": 8, "bfloat16": 16, "float16": 16, "float32": 32}
 
 
 def label(row: Row) -> str:
@@ -83,10 +89,12 @@ def times(rows: Sequence[Row], scenario: str) -> Table:
 def headline(rows: Sequence[Row]) -> Table:
     """Return the table of the README: the seconds of each engine in each scenario, for gosgd with `rho: auto`."""
     names = [f"{ENGINES['gosgd']}, rho auto", *(name for engine, name in ENGINES.items() if engine != "gosgd")]
+    wire_dtype = next((row["options"]["wire_dtype"] for row in rows if "wire_dtype" in row["options"]), "float32")
     lines = []
     for key, scenario in SCENARIOS.items():
         seconds = {label(row): _seconds(row) for row in rows if row["scenario"] == key}
-        lines.append([scenario.title, *(seconds.get(name, "not run") for name in names)])
+        title = scenario.title + _ADVANTAGES.get(key, "").format(bits=_BITS[wire_dtype])
+        lines.append([title, *(seconds.get(name, "not run") for name in names)])
     return ["four workers", *names], lines
 
 
