@@ -1,6 +1,6 @@
 """Gossip in a training loop that uses Accelerate for devices, precision and data.
 
-torchrun --nproc-per-node=2 examples/accelerate_loop.py
+gosgd run --workers 2 examples/accelerate_loop.py
 """
 
 import torch

@@ -1,6 +1,6 @@
 """Gossip in your own training loop: an ordinary PyTorch script with one `with` around the loop.
 
-torchrun --nproc-per-node=3 examples/library_use.py
+gosgd run --workers 3 examples/library_use.py
 """
 
 import torch

@@ -1,10 +1,11 @@
-"""The examples run as their first lines say."""
+"""The examples run as their first lines say, and also under torchrun and alone."""
 
 import re
 from pathlib import Path
 
 import pytest
 from support.commands import Command, environment
+from support.commands import main as gosgd
 from support.interpreters import python, torchrun
 
 from gosgd.gossip.membership.job_directory import root
@@ -32,3 +33,11 @@ def test_an_example_ends_with_one_consensus_model_and_a_clean_shared_memory(scri
     assert int(found[0][0]) == workers
     assert float(found[0][1]) > 0.85
     assert not list(root().glob("*gosgd-*"))
+
+
+def test_an_example_runs_with_the_command_in_its_first_lines(tmp_path, monkeypatch, capfd):
+    (command,) = re.findall(r"^gosgd (run .*)$", (ROOT / "examples/library_use.py").read_text(), re.M)
+    (tmp_path / "examples").symlink_to(ROOT / "examples")
+    monkeypatch.chdir(tmp_path)
+    assert gosgd(command.split()) == 0
+    assert "consensus of 3 workers" in capfd.readouterr().out
