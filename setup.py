@@ -40,7 +40,7 @@ setup(
         "gosgd.configs": ["*.yaml"],
         "gosgd.launch.cli": ["*.bash", "*.zsh", "*.fish"],
         "gosgd.launch.cluster": ["*.sh", "*.yaml"],
-        "gosgd.launch.report": ["*.html"],
+        "gosgd.launch.tools.report": ["*.html"],
     },
     zip_safe=False,
 )

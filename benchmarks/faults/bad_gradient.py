@@ -25,7 +25,7 @@ from gosgd.gossip.health.divergence import MEASURED_EVERY, DivergenceWatch
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.weights.flat_parameters import FlatParameters
-from gosgd.launch.worker_pool import WorkerPool
+from gosgd.launch.tools.worker_pool import WorkerPool
 from gosgd.trainers import data as datasets
 from gosgd.trainers.config import Run
 

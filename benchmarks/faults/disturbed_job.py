@@ -16,15 +16,15 @@ from typing import Any
 
 from benchmarks.common import command_line, report, train_command
 from gosgd.configs import load
-from gosgd.launch.chaos.comparison import changed
-from gosgd.launch.chaos.fault_injector import FaultInjector
-from gosgd.launch.chaos.fault_schedule import Fault, FaultRates
-from gosgd.launch.chaos.plot import draw
-from gosgd.launch.chaos.results import JobRecord, figures
-from gosgd.launch.chaos.results import report as format_results
 from gosgd.launch.job.fork_server import ForkServer
 from gosgd.launch.job.plan import make_plan
 from gosgd.launch.job.supervisor import Supervisor
+from gosgd.launch.tools.chaos.comparison import changed
+from gosgd.launch.tools.chaos.fault_injector import FaultInjector
+from gosgd.launch.tools.chaos.fault_schedule import Fault, FaultRates
+from gosgd.launch.tools.chaos.plot import draw
+from gosgd.launch.tools.chaos.results import JobRecord, figures
+from gosgd.launch.tools.chaos.results import report as format_results
 from gosgd.trainers.config import Run
 
 WORKERS = 16

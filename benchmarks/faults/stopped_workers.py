@@ -27,7 +27,7 @@ from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.queue.mass import TOTAL
 from gosgd.gossip.queue.mass_audit import audit
-from gosgd.launch.worker_pool import WorkerPool
+from gosgd.launch.tools.worker_pool import WorkerPool
 
 WORKERS = 8
 STOPPED = 3

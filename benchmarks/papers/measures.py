@@ -61,7 +61,7 @@ def points(folder: Path, summary: Summary, task: Task) -> dict[str, Any]:
 
 def densities(folder: Path, summary: Summary, task: Task) -> dict[str, Any]:
     """Densities of the first coordinates of Z = P h: h is the input of the last layer, P projects on its row space."""
-    from gosgd.launch.layer_analysis import first_batches, projected_inputs
+    from gosgd.launch.tools.layer_analysis import first_batches, projected_inputs
 
     finished = load_completed_run(RunDirectory(folder))
     z = projected_inputs(finished.model, list(first_batches(finished.data.test_batches(), _SAMPLES)))

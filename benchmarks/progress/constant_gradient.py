@@ -24,7 +24,7 @@ from benchmarks.progress.timings import CPU, TIMINGS, CudaGpu, Gpu
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.store.rendezvous import Hosts
-from gosgd.launch.worker_pool import WorkerPool
+from gosgd.launch.tools.worker_pool import WorkerPool
 
 _JITTER = 0.03
 _PORT = 29500

@@ -31,7 +31,7 @@ from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.store.rendezvous import Hosts
 from gosgd.gossip.weights.flat_parameters import FlatParameters
-from gosgd.launch.worker_pool import WorkerPool
+from gosgd.launch.tools.worker_pool import WorkerPool
 
 WORKERS = 2
 PORT = 29500

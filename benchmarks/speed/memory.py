@@ -17,7 +17,7 @@ from benchmarks.common.shared_memory import job_directories
 from benchmarks.common.training_loops import NETWORKS, Loop
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.launch.worker_pool import WorkerPool
+from gosgd.launch.tools.worker_pool import WorkerPool
 
 VARIANTS: dict[str, dict[str, Any] | None] = {
     "no exchange": None,

@@ -20,7 +20,7 @@ from benchmarks.common.shared_memory import SharedCounters, job_directories
 from benchmarks.common.training_loops import BATCH_SIZE, NETWORKS, Loop
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.launch.worker_pool import WorkerPool
+from gosgd.launch.tools.worker_pool import WorkerPool
 
 METHODS = ["none", "gossip", "fully_sync"]
 RHO = 0.1

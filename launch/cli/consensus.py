@@ -37,6 +37,6 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 def run(given: Namespace) -> int:
     """Simulate the methods and print a table."""
-    from gosgd.launch.consensus import study
+    from gosgd.launch.tools.consensus import study
 
     return study.run(given)

@@ -23,6 +23,6 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 def run(given: Namespace) -> int:
     """Check the machine."""
-    from gosgd.launch.doctor import summary
+    from gosgd.launch.tools.doctor import summary
 
     return summary.run(given.timeout, given.json)

@@ -23,6 +23,6 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 def run(given: Namespace) -> int:
     """Write the page."""
-    from gosgd.launch.report import page
+    from gosgd.launch.tools.report import page
 
     return page.run(given.runs, given.out)

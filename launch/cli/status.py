@@ -26,9 +26,9 @@ def add_arguments(parser: ArgumentParser) -> None:
 def run(given: Namespace) -> int:
     """Print the status. The exit code is 0 whatever the state of the job is."""
     from gosgd.launch.job.hosts.tcp_store import StoreLostError
-    from gosgd.launch.status.of_address import status_of_address
-    from gosgd.launch.status.of_directory import status_of_directory
-    from gosgd.launch.status.text import format_status
+    from gosgd.launch.tools.status.of_address import status_of_address
+    from gosgd.launch.tools.status.of_directory import status_of_directory
+    from gosgd.launch.tools.status.text import format_status
     from gosgd.trainers.run.run_directory import RunDirectory
 
     if not given.over:

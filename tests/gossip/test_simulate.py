@@ -21,7 +21,7 @@ from gosgd.gossip.methods.matrix import MatrixConfig
 from gosgd.gossip.methods.none import NoneConfig
 from gosgd.gossip.methods.persyn import PerSynConfig
 from gosgd.gossip.queue.mass import TOTAL
-from gosgd.launch.consensus.cases import PairwiseConfig
+from gosgd.launch.tools.consensus.cases import PairwiseConfig
 
 CONFIGS = [
     NoneConfig(),

@@ -12,7 +12,7 @@ from torch import nn
 
 from gosgd.configs import dump, load
 from gosgd.gossip.weights.flat_parameters import FlatParameters
-from gosgd.launch.layer_analysis import binary_accuracies
+from gosgd.launch.tools.layer_analysis import binary_accuracies
 from gosgd.trainers import data as datasets
 from gosgd.trainers.checkpoints.file_format import About, to_file
 from gosgd.trainers.config import Run

@@ -18,13 +18,13 @@ import gosgd
 from gosgd.configs import load
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.launch.chaos.comparison import changed
-from gosgd.launch.chaos.fault_injector import FaultInjector, Recovery, Snapshot
-from gosgd.launch.chaos.fault_schedule import Fault, FaultRates
-from gosgd.launch.chaos.results import JobRecord, figures
 from gosgd.launch.job.fork_server import ForkServer
 from gosgd.launch.job.plan import make_plan
 from gosgd.launch.job.supervisor import Supervisor
+from gosgd.launch.tools.chaos.comparison import changed
+from gosgd.launch.tools.chaos.fault_injector import FaultInjector, Recovery, Snapshot
+from gosgd.launch.tools.chaos.fault_schedule import Fault, FaultRates
+from gosgd.launch.tools.chaos.results import JobRecord, figures
 from gosgd.trainers.config import Run
 
 SLEEPY = """\

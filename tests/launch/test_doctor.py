@@ -12,8 +12,8 @@ from support.nixl_prober import Prober
 from support.remote_objects import ask_all, in_new_process, reaped
 
 from gosgd.launch.cli.main import main
-from gosgd.launch.doctor import checks, exchange_test, summary
-from gosgd.launch.doctor.checks import Finding
+from gosgd.launch.tools.doctor import checks, exchange_test, summary
+from gosgd.launch.tools.doctor.checks import Finding
 
 
 def test_a_working_machine_passes_and_the_output_has_no_secret_or_user_name(tmp_path, monkeypatch, capsys):

@@ -16,8 +16,8 @@ from support.optional_software import need_chromium
 
 from gosgd.configs.loader import flatten
 from gosgd.launch.cli.main import main as command_line
-from gosgd.launch.report.page import render
-from gosgd.launch.report.run_reader import differences, read_all, read_lines
+from gosgd.launch.tools.report.page import render
+from gosgd.launch.tools.report.run_reader import differences, read_all, read_lines
 from gosgd.trainers.run.run_directory import RunDirectory
 
 
@@ -133,7 +133,7 @@ def test_results_of_an_earlier_job_are_not_those_of_the_job_that_continues_the_r
 
 def test_a_worker_that_died_before_its_first_line_is_in_the_plot_of_faults(finished, tmp_path):
     pyplot = pytest.importorskip("matplotlib.pyplot")
-    from gosgd.launch.report import charts
+    from gosgd.launch.tools.report import charts
 
     shutil.copytree(finished[1], tmp_path / "early")
     (tmp_path / "early/workers/1/metrics.jsonl").unlink()
@@ -155,7 +155,7 @@ def test_links_in_the_run_of_another_user_are_not_followed(finished, tmp_path, c
 @pytest.mark.slow
 def test_a_run_of_one_line_a_worker_shows_it_as_a_point(finished, tmp_path):
     pyplot = pytest.importorskip("matplotlib.pyplot")
-    from gosgd.launch.report.charts import pictures
+    from gosgd.launch.tools.report.charts import pictures
 
     shutil.copytree(finished[0], tmp_path / "short")
     for told in (tmp_path / "short/workers").glob("*/metrics.jsonl"):

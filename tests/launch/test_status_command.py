@@ -13,7 +13,7 @@ from support.ports import free_port
 from gosgd.launch.cli.main import main
 from gosgd.launch.job.hosts.address import Address
 from gosgd.launch.job.hosts.tcp_store import serve
-from gosgd.launch.status import of_address
+from gosgd.launch.tools.status import of_address
 from gosgd.trainers.run.run_directory import RunDirectory
 
 

@@ -19,8 +19,8 @@ from gosgd import configs
 from gosgd.launch.job.plan import make_plan
 from gosgd.launch.job.progress import format_evaluation, format_summary
 from gosgd.launch.load_config import read, run_folder
-from gosgd.launch.report.page import render
-from gosgd.launch.report.run_reader import read_all
+from gosgd.launch.tools.report.page import render
+from gosgd.launch.tools.report.run_reader import read_all
 from gosgd.trainers.config import Run
 from gosgd.trainers.run.run_directory import RunDirectory
 

@@ -9,8 +9,8 @@ from safetensors.torch import load_file
 from support.commands import main
 from support.stored_runs import SCRIPT_RUNS, STORED, copy_of, json_of
 
-from gosgd.launch.report.page import render
-from gosgd.launch.report.run_reader import read_all
+from gosgd.launch.tools.report.page import render
+from gosgd.launch.tools.report.run_reader import read_all
 
 
 @pytest.mark.parametrize("name", SCRIPT_RUNS)

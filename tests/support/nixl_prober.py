@@ -6,7 +6,7 @@ from typing import Any
 from torch import Tensor
 
 from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.launch.doctor import exchange_test
+from gosgd.launch.tools.doctor import exchange_test
 
 
 class Prober(exchange_test.Probe):

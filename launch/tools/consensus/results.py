@@ -10,8 +10,8 @@ from numpy.typing import NDArray
 
 from gosgd.gossip.analysis.simulator import Settings
 from gosgd.gossip.queue.automatic_rate import AUTO
-from gosgd.launch.consensus.cases import Case
 from gosgd.launch.output import table
+from gosgd.launch.tools.consensus.cases import Case
 
 
 @dataclass(frozen=True)

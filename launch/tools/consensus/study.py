@@ -13,11 +13,11 @@ from gosgd.configs.support.errors import UserError
 from gosgd.configs.support.usable_memory import available_memory
 from gosgd.gossip.analysis import expected_error
 from gosgd.gossip.analysis.simulator import Settings, compare
-from gosgd.launch.consensus.cases import Case, cases
-from gosgd.launch.consensus.results import Curve, document, report, since
 from gosgd.launch.errors import DONE
 from gosgd.launch.output import complete_or_removed, load_pyplot
 from gosgd.launch.process_setup import add_working_directory_to_path
+from gosgd.launch.tools.consensus.cases import Case, cases
+from gosgd.launch.tools.consensus.results import Curve, document, report, since
 
 _POINTS = 2000
 """Largest number of measurements: one takes as long as a round."""
@@ -45,14 +45,14 @@ def run(given: argparse.Namespace) -> int:
     if given.plot is not None:
         load_pyplot("--plot")
     if given.real:
-        from gosgd.launch.consensus.live_workers import check
+        from gosgd.launch.tools.consensus.live_workers import check
 
         check(chosen, settings)
     _check_memory(settings, len(chosen))
     curves = _simulated(chosen, settings)
     live: list[Curve] = []
     if given.real:
-        from gosgd.launch.consensus.live_workers import measure
+        from gosgd.launch.tools.consensus.live_workers import measure
 
         live = measure(chosen, settings)
     print(report(curves, live, settings), file=sys.stderr if given.json == "-" else sys.stdout)
@@ -64,7 +64,7 @@ def run(given: argparse.Namespace) -> int:
             with complete_or_removed(Path(given.json)):
                 Path(given.json).write_text(text + "\n")
     if given.plot is not None:
-        from gosgd.launch.consensus.plot import draw
+        from gosgd.launch.tools.consensus.plot import draw
 
         with complete_or_removed(Path(given.plot)):
             draw(Path(given.plot), curves, live, settings)

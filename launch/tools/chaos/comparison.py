@@ -17,9 +17,6 @@ from pathlib import Path
 
 from gosgd.configs import Loaded
 from gosgd.configs.support.errors import UserError
-from gosgd.launch.chaos.fault_injector import FaultInjector
-from gosgd.launch.chaos.fault_schedule import FaultRates
-from gosgd.launch.chaos.results import JobRecord, figures, report
 from gosgd.launch.errors import DONE, FAILED, RunFailedError, say
 from gosgd.launch.job.fork_server import ForkServer
 from gosgd.launch.job.plan import Plan, make_plan
@@ -27,6 +24,9 @@ from gosgd.launch.job.supervised_process import WorkerProcess
 from gosgd.launch.job.supervisor import Supervisor
 from gosgd.launch.load_config import read, supervision_of
 from gosgd.launch.output import complete_or_removed
+from gosgd.launch.tools.chaos.fault_injector import FaultInjector
+from gosgd.launch.tools.chaos.fault_schedule import FaultRates
+from gosgd.launch.tools.chaos.results import JobRecord, figures, report
 from gosgd.trainers.config import Run
 
 _DISTURBED_SHARE = 0.9
@@ -75,7 +75,7 @@ def _run(given: argparse.Namespace, fork_server: ForkServer) -> int:
     with complete_or_removed(folder / "chaos.json"):
         (folder / "chaos.json").write_text(json.dumps(found, indent=1) + "\n")
     if importlib.util.find_spec("matplotlib"):
-        from gosgd.launch.chaos.plot import draw
+        from gosgd.launch.tools.chaos.plot import draw
 
         with complete_or_removed(folder / "chaos.png"):
             draw(folder / "chaos.png", records["undisturbed"], records["disturbed"], found)

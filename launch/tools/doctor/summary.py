@@ -9,8 +9,8 @@ import socket
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from gosgd.launch.doctor.checks import Finding, check_everything
 from gosgd.launch.errors import DONE, FAILED
+from gosgd.launch.tools.doctor.checks import Finding, check_everything
 
 _WIDTH = 20
 

@@ -8,7 +8,7 @@ from gosgd.launch.job.hosts.address import Address
 from gosgd.launch.job.hosts.host_status import HostStatus
 from gosgd.launch.job.hosts.job_record import JobAddress
 from gosgd.launch.job.hosts.tcp_store import StoreClient
-from gosgd.launch.status.job_status import Host, JobStatus, Worker, running_host
+from gosgd.launch.tools.status.job_status import Host, JobStatus, Worker, running_host
 
 _SILENT_S = 5.0
 """Time without a new record after which a host counts as silent. A host writes one every 0.5 to 2 seconds."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import timedelta
 
 from gosgd.launch.output import number, table
-from gosgd.launch.status.job_status import JobStatus
+from gosgd.launch.tools.status.job_status import JobStatus
 
 _HEADER = ("host", "worker", "state", "steps", "steps/s", "mass", "messages/s", "last sign")
 

@@ -6,8 +6,8 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from gosgd.launch.chaos.results import JobRecord
 from gosgd.launch.output import load_pyplot
+from gosgd.launch.tools.chaos.results import JobRecord
 
 _BINS = 120
 _COLORS = {

@@ -8,7 +8,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from gosgd.launch.status.job_status import Worker
+from gosgd.launch.tools.status.job_status import Worker
 from gosgd.trainers.run.run_directory import RunDirectory, timed_objects
 
 _TAIL_BYTES = 1 << 16

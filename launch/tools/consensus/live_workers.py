@@ -19,9 +19,9 @@ from gosgd.configs.support.errors import UserError
 from gosgd.gossip.analysis.simulator import Settings
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.launch.consensus.cases import Case
-from gosgd.launch.consensus.results import Curve
-from gosgd.launch.worker_pool import WorkerPool, sigterm_raises
+from gosgd.launch.tools.consensus.cases import Case
+from gosgd.launch.tools.consensus.results import Curve
+from gosgd.launch.tools.worker_pool import WorkerPool, sigterm_raises
 
 _MOST_WORKERS = 64
 

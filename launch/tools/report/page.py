@@ -14,7 +14,7 @@ from typing import Any
 from gosgd.configs.support.errors import UserError
 from gosgd.launch.errors import DONE
 from gosgd.launch.output import figure_format, fill_template, load_pyplot, number, write_here
-from gosgd.launch.report.run_reader import Line, RunData, differences, read_all
+from gosgd.launch.tools.report.run_reader import Line, RunData, differences, read_all
 from gosgd.trainers.data.summary_line import counted
 
 _COLUMNS = (
@@ -41,7 +41,7 @@ def run(paths: Sequence[Path], out: Path | None) -> int:
     if not page.parent.is_dir():
         raise UserError(f"--out: got {page}, whose folder does not exist; create it first")
     load_pyplot("gosgd report")
-    from gosgd.launch.report.charts import pictures
+    from gosgd.launch.tools.report.charts import pictures
 
     made = list(pictures(runs))
     try:

@@ -9,8 +9,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gosgd.gossip.analysis.simulator import Settings
-from gosgd.launch.consensus.results import Curve
 from gosgd.launch.output import load_pyplot
+from gosgd.launch.tools.consensus.results import Curve
 
 _PANELS_A_ROW = 3
 _MOST_DROPS = 30

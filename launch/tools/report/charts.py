@@ -12,7 +12,7 @@ import matplotlib
 from matplotlib.ticker import NullFormatter, PercentFormatter
 
 from gosgd.launch.output import load_pyplot
-from gosgd.launch.report.run_reader import Line, RunData
+from gosgd.launch.tools.report.run_reader import Line, RunData
 
 Axes = Any
 Figure = Any

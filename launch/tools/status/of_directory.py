@@ -15,9 +15,9 @@ from gosgd.launch.job.hosts.address import Address
 from gosgd.launch.job.hosts.host_status import HostStatus, WorkerWatch
 from gosgd.launch.job.hosts.tcp_store import StoreLostError
 from gosgd.launch.output import figure_format
-from gosgd.launch.status.job_status import Host, JobStatus, running_host
-from gosgd.launch.status.of_address import status_of_address
-from gosgd.launch.status.recorded_workers import RecordedWorker, last_failure, recorded_workers
+from gosgd.launch.tools.status.job_status import Host, JobStatus, running_host
+from gosgd.launch.tools.status.of_address import status_of_address
+from gosgd.launch.tools.status.recorded_workers import RecordedWorker, last_failure, recorded_workers
 from gosgd.trainers.run.run_directory import RunDirectory
 from gosgd.trainers.run.run_summary import task_figures
 

@@ -22,7 +22,7 @@ from gosgd.gossip.queue.mass import TOTAL
 from gosgd.gossip.queue.mass_audit import audit
 from gosgd.gossip.transports.remote.nixl import Agent, check_installed
 from gosgd.launch.errors import RunFailedError
-from gosgd.launch.worker_pool import WorkerPool
+from gosgd.launch.tools.worker_pool import WorkerPool
 
 ADVICE = {
     "gossip": "see shared memory above; are processes killed, or file locks forbidden there?",

@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from gosgd.launch.chaos.fault_injector import FaultInjector, Recovery, Snapshot
 from gosgd.launch.output import figure_format, number, table
-from gosgd.launch.report.run_reader import read_lines
+from gosgd.launch.tools.chaos.fault_injector import FaultInjector, Recovery, Snapshot
+from gosgd.launch.tools.report.run_reader import read_lines
 from gosgd.trainers.run.run_directory import RunDirectory
 from gosgd.trainers.run.run_summary import task_figures
 

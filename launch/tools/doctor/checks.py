@@ -26,7 +26,7 @@ from gosgd.configs.support.usable_processors import usable_processors
 from gosgd.gossip.membership.job_directory import PREFIX, in_use, root
 from gosgd.gossip.membership.memory_fence import load as load_fence
 from gosgd.gossip.transports.remote.nixl import rdma
-from gosgd.launch.doctor import exchange_test
+from gosgd.launch.tools.doctor import exchange_test
 
 _EXTRAS = ("scikit-learn", "matplotlib", "pillow", "scipy", "nixl")
 _SMALL = 64 * 2**20

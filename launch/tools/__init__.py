@@ -1,0 +1,1 @@
+"""Commands that inspect or measure: chaos, consensus, doctor, report, status and analyze."""
