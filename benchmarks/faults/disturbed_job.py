@@ -16,9 +16,9 @@ from typing import Any
 
 from benchmarks.common import command_line, report, train_command
 from gosgd.configs import load
-from gosgd.launch.job.fork_server import ForkServer
-from gosgd.launch.job.plan import make_plan
-from gosgd.launch.job.supervisor import Supervisor
+from gosgd.launch.programs.yaml_plan import make_plan
+from gosgd.launch.supervisor.fork_server import ForkServer
+from gosgd.launch.supervisor.supervisor import Supervisor
 from gosgd.launch.tools.chaos.comparison import changed
 from gosgd.launch.tools.chaos.fault_injector import FaultInjector
 from gosgd.launch.tools.chaos.fault_schedule import Fault, FaultRates

@@ -14,10 +14,10 @@ from benchmarks.time_to_loss.trial import KILLS, WORKERS, Trial
 from gosgd import GoSGD
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.membership.job_view import JobView
-from gosgd.launch.job.fork_server import ForkServer
-from gosgd.launch.job.job_spec import Command, Limits
-from gosgd.launch.job.supervised_process import WorkerProcess
-from gosgd.launch.job.supervisor import Supervisor, SupervisorCallback
+from gosgd.launch.supervisor.fork_server import ForkServer
+from gosgd.launch.supervisor.job_spec import Command, Limits
+from gosgd.launch.supervisor.supervised_process import WorkerProcess
+from gosgd.launch.supervisor.supervisor import Supervisor, SupervisorCallback
 from gosgd.trainers.run.run_directory import RunDirectory
 
 

@@ -33,7 +33,7 @@ _LOG = "output.log"
 
 # Runners are forks of a server that has imported these modules, as far as they are installed.
 _RUNNERS = multiprocessing.get_context("forkserver")
-_IMPORTS = [__name__, "torch._dynamo", "torchft.local_sgd", "gosgd.launch.job.worker_training"]
+_IMPORTS = [__name__, "torch._dynamo", "torchft.local_sgd", "gosgd.launch.workers.yaml_worker"]
 
 
 def link_mbits_per_s(parameters: int, step_ms: float) -> float:

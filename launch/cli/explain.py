@@ -41,7 +41,7 @@ def run(given: Namespace) -> int:
     """
     from gosgd.gossip.communication_matrices import expected_matrix, first_exchange, spectral_gap
     from gosgd.gossip.methods.method_comparison import alternatives, named
-    from gosgd.launch.load_config import exchange_options, locate_errors, read
+    from gosgd.launch.programs.load_config import exchange_options, locate_errors, read
 
     loaded = read(given.config, given.overrides, given.workers)
     job = loaded.config
@@ -73,8 +73,8 @@ def run(given: Namespace) -> int:
 
 def _weights(job: Run, exchange: MethodConfig) -> tuple[FlatParameters | None, dict[str, int], str]:
     """The weights and the bytes of a worker by component, or the reason why they are unknown."""
-    from gosgd.launch.job.memory_check import memory_per_worker
-    from gosgd.launch.load_config import exchanged_weights
+    from gosgd.launch.programs.load_config import exchanged_weights
+    from gosgd.launch.programs.memory_check import memory_per_worker
     from gosgd.trainers import data
 
     try:

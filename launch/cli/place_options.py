@@ -6,8 +6,8 @@ from argparse import ArgumentParser, Namespace
 from pathlib import Path
 
 from gosgd.configs.support.errors import UserError
-from gosgd.launch.job.hosts.address import Address, is_address
-from gosgd.launch.job.places import Place
+from gosgd.launch.placement.address import Address, is_address
+from gosgd.launch.placement.places import Place
 
 
 def add_join_and_listen(parser: ArgumentParser, join_note: str) -> None:

@@ -20,11 +20,11 @@ from typing import TYPE_CHECKING
 from gosgd.configs.support.errors import UserError
 from gosgd.launch.argument_parser import NOT_RESUMED, add_resume, add_value, duration
 from gosgd.launch.cli.place_options import add_join_and_listen, given_place
-from gosgd.launch.job.places import Place, launch
+from gosgd.launch.placement.places import Place, launch
 from gosgd.launch.process_setup import is_child_of_torchrun
 
 if TYPE_CHECKING:
-    from gosgd.launch.script.program import ScriptProgram
+    from gosgd.launch.programs.script_program import ScriptProgram
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -65,7 +65,7 @@ def run(given: Namespace) -> int:
 
 
 def _program(given: Namespace) -> ScriptProgram:
-    from gosgd.launch.script.program import ScriptProgram
+    from gosgd.launch.programs.script_program import ScriptProgram
     from gosgd.trainers.scripts.config import Script
 
     script = None

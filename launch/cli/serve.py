@@ -22,9 +22,9 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 def run(given: Namespace) -> int:
     """Serve torch's store until a stop signal. The records in it are encrypted, so this machine needs no secret."""
-    from gosgd.launch.job.hosts.address import Address
-    from gosgd.launch.job.hosts.tcp_store import serve
-    from gosgd.launch.job.interruption import Interruption
+    from gosgd.launch.placement.address import Address
+    from gosgd.launch.placement.tcp_store import serve
+    from gosgd.launch.supervisor.interruption import Interruption
 
     address = Address.parse(given.address, "gosgd serve")
     with Interruption() as interruption, serve(address):

@@ -22,13 +22,13 @@ from gosgd.configs.support.deprecation import warn_deprecated
 from gosgd.configs.support.errors import UserError
 from gosgd.launch.argument_parser import NOT_RESUMED, add_config, add_resume
 from gosgd.launch.cli.place_options import add_join_and_listen, given_place
-from gosgd.launch.job import worker_main
-from gosgd.launch.job.places import Place, launch
+from gosgd.launch.placement.places import Place, launch
 from gosgd.launch.process_setup import is_supervised_worker, is_worker
+from gosgd.launch.workers import worker_main
 
 if TYPE_CHECKING:
-    from gosgd.launch.job.supervisor import SupervisorCallback
-    from gosgd.launch.job.yaml_program import YamlProgram
+    from gosgd.launch.programs.yaml_program import YamlProgram
+    from gosgd.launch.supervisor.supervisor import SupervisorCallback
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -85,7 +85,7 @@ def run(given: Namespace) -> int:
         place = Place(torchrun=True)
     background = None
     if given.detach and not place.torchrun:
-        from gosgd.launch.detach import Background
+        from gosgd.launch.supervisor.detach import Background
 
         background = Background()  # it forks, so it comes before the fork server
     return launch(lambda: _program(given, place, background), place)
@@ -111,8 +111,8 @@ def _check_options_with_address(given: Namespace) -> None:
 
 
 def _program(given: Namespace, place: Place, callback: SupervisorCallback | None = None) -> YamlProgram:
-    from gosgd.launch.job.hosts.log_echo import LogEcho
-    from gosgd.launch.job.yaml_program import YamlProgram
+    from gosgd.launch.programs.yaml_program import YamlProgram
+    from gosgd.launch.supervisor.log_echo import LogEcho
 
     if place.torchrun or place.address is not None:
         callback = LogEcho(everything=place.torchrun)  # under torchrun, as if it had started the workers
@@ -123,8 +123,8 @@ def _program(given: Namespace, place: Place, callback: SupervisorCallback | None
 
 def _show(given: Namespace, place: Place) -> int:
     """Print the configuration or the plan of the job."""
-    from gosgd.launch.job.plan import Plan
-    from gosgd.launch.job.same_host import plan_on_this_host
+    from gosgd.launch.placement.same_host import plan_on_this_host
+    from gosgd.launch.programs.yaml_plan import Plan
 
     program = _program(given, place)
     if given.print_config and given.join is None:

@@ -17,7 +17,7 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 def run(given: Namespace) -> int:
     """Check keys and values."""
-    from gosgd.launch.load_config import exchange_options, read
+    from gosgd.launch.programs.load_config import exchange_options, read
 
     loaded = read(given.config, given.overrides)
     if "workers" in loaded.config.run.model_fields_set:  # otherwise --workers or torchrun gives their number

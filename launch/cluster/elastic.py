@@ -8,7 +8,7 @@ from typing import ClassVar
 
 from gosgd.configs.support.errors import UserError
 from gosgd.launch.cluster.node_job import NodeJob
-from gosgd.launch.cluster.torchrun import ClusterJob
+from gosgd.launch.cluster.yaml_job import ClusterJob
 from gosgd.launch.errors import say
 
 

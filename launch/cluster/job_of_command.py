@@ -8,8 +8,8 @@ from gosgd.configs.support.errors import UserError
 from gosgd.launch.cluster.elastic import check_elastic
 from gosgd.launch.cluster.node_job import NodeJob
 from gosgd.launch.cluster.script_job import check_script_job
-from gosgd.launch.cluster.torchrun import check_job
-from gosgd.launch.script.plan import OPTIONS
+from gosgd.launch.cluster.yaml_job import check_job
+from gosgd.launch.programs.script_plan import OPTIONS
 from gosgd.trainers.scripts.config import Script
 
 

@@ -16,10 +16,10 @@ from gosgd.gossip.lifecycle.shared_memory_space import shared_memory
 from gosgd.launch.cluster.elastic import ElasticCommands, explain_length
 from gosgd.launch.cluster.job_of_command import job_of_command
 from gosgd.launch.cluster.node_job import NodeJob
-from gosgd.launch.cluster.torchrun import PORT, ClusterJob
+from gosgd.launch.cluster.yaml_job import PORT, ClusterJob
 from gosgd.launch.errors import DONE
-from gosgd.launch.load_config import exchanged_weights, locate_errors
 from gosgd.launch.output import fill_template
+from gosgd.launch.programs.load_config import exchanged_weights, locate_errors
 from gosgd.trainers import data as datasets
 
 MANIFEST = "kubernetes.yaml"

@@ -16,8 +16,8 @@ from gosgd.configs.support.errors import UserError
 from gosgd.gossip.lifecycle.supervision import Supervision
 from gosgd.launch.cluster.control_characters import refuse_control_characters
 from gosgd.launch.errors import say
-from gosgd.launch.job.job_spec import Limits
-from gosgd.launch.job.program import with_directory
+from gosgd.launch.programs.program import with_directory
+from gosgd.launch.supervisor.job_spec import Limits
 from gosgd.trainers.config import Run
 from gosgd.trainers.run.run_directory import RunDirectory
 from gosgd.trainers.scripts.config import ScriptRun

@@ -9,8 +9,8 @@ from pathlib import Path
 from gosgd.gossip.lifecycle.supervision import GossipSupervision, Supervision
 from gosgd.launch.cluster.control_characters import refuse_control_characters
 from gosgd.launch.cluster.node_job import NodeJob, check_count
-from gosgd.launch.job.job_spec import Limits, limits_of
-from gosgd.launch.script.plan import OPTIONS, stored_plan
+from gosgd.launch.programs.script_plan import OPTIONS, stored_plan
+from gosgd.launch.supervisor.job_spec import Limits, limits_of
 from gosgd.trainers.run.run_directory import RunDirectory
 from gosgd.trainers.scripts.config import Script, ScriptOptions, ScriptRun
 

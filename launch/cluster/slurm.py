@@ -28,7 +28,7 @@ from gosgd.launch.cluster.node_job import NodeJob
 from gosgd.launch.cluster.script_job import ScriptJob
 from gosgd.launch.errors import DONE, RunFailedError
 from gosgd.launch.output import fill_template
-from gosgd.launch.script.plan import check_script
+from gosgd.launch.programs.script_plan import check_script
 
 SCRIPT, CONFIGURATION = "slurm.sh", "launch.yaml"
 JOIN_SCRIPT = "join.sh"

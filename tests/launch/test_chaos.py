@@ -18,9 +18,9 @@ import gosgd
 from gosgd.configs import load
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.launch.job.fork_server import ForkServer
-from gosgd.launch.job.plan import make_plan
-from gosgd.launch.job.supervisor import Supervisor
+from gosgd.launch.programs.yaml_plan import make_plan
+from gosgd.launch.supervisor.fork_server import ForkServer
+from gosgd.launch.supervisor.supervisor import Supervisor
 from gosgd.launch.tools.chaos.comparison import changed
 from gosgd.launch.tools.chaos.fault_injector import FaultInjector, Recovery, Snapshot
 from gosgd.launch.tools.chaos.fault_schedule import Fault, FaultRates

@@ -17,12 +17,12 @@ from gosgd.gossip.transports.vector_layout import VectorSpec
 from gosgd.launch.cli import recipes
 from gosgd.launch.cli.main import main as run
 from gosgd.launch.errors import last_message, say
-from gosgd.launch.job.hosts.torchrun_handshake import _answer, _plan_as_rank_0
-from gosgd.launch.job.plan import make_plan
-from gosgd.launch.job.progress import Progress
-from gosgd.launch.job.restart_policy import RestartPolicy
-from gosgd.launch.job.yaml_program import YamlProgram
-from gosgd.launch.load_config import read
+from gosgd.launch.placement.torchrun_handshake import _answer, _plan_as_rank_0
+from gosgd.launch.programs.load_config import read
+from gosgd.launch.programs.yaml_plan import make_plan
+from gosgd.launch.programs.yaml_program import YamlProgram
+from gosgd.launch.supervisor.progress import Progress
+from gosgd.launch.supervisor.restart_policy import RestartPolicy
 
 
 def test_a_value_error_of_our_own_keeps_its_traceback_and_ends_with_code_1(capsys, monkeypatch):

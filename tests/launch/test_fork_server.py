@@ -24,9 +24,9 @@ from support.commands import with_endless_imports
 from support.remote_objects import process_state
 from support.run_files import lines
 
-from gosgd.launch.job import fork_server as fork_server_module
-from gosgd.launch.job.fork_server import METHOD, ForkServer, ProcessSpec
 from gosgd.launch.process_setup import add_working_directory_to_path
+from gosgd.launch.supervisor import fork_server as fork_server_module
+from gosgd.launch.supervisor.fork_server import METHOD, ForkServer, ProcessSpec
 
 CRAFT = '''\
 """Says what it is like here, and ends as it is told."""
@@ -220,8 +220,8 @@ def test_one_process_is_started_when_the_launcher_has_given_up_another(tmp_path,
         time.sleep(1.0)
         live(*arguments)
 
-    monkeypatch.setattr("gosgd.launch.job.fork_server._run", late)
-    monkeypatch.setattr("gosgd.launch.job.fork_server._ANSWER_S", 0.5)
+    monkeypatch.setattr("gosgd.launch.supervisor.fork_server._run", late)
+    monkeypatch.setattr("gosgd.launch.supervisor.fork_server._ANSWER_S", 0.5)
     assert count_started(tmp_path, monkeypatch, 1.5) == 1
 
 
@@ -241,7 +241,7 @@ def count_started(folder, monkeypatch, patience_s: float = 0.0) -> int:
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
 def test_processes_start_without_a_fork_server_that_is_killed_or_hangs(tmp_path, monkeypatch, number):
     monkeypatch.syspath_prepend(str(tmp_path))
-    monkeypatch.setattr("gosgd.launch.job.fork_server._ANSWER_S", 0.5)
+    monkeypatch.setattr("gosgd.launch.supervisor.fork_server._ANSWER_S", 0.5)
     (tmp_path / "craft.py").write_text(CRAFT)
     with ForkServer() as server:
         until(lambda: server.ready)

@@ -17,8 +17,8 @@ from torch.distributed import TCPStore
 
 from benchmarks.common.network_namespaces import network
 from gosgd.launch.cli.main import main as in_this_process
-from gosgd.launch.job import job_description
-from gosgd.launch.job.hosts import relay
+from gosgd.launch.placement import relay
+from gosgd.launch.programs import job_description
 from gosgd.launch.tools.report.run_reader import read_all
 
 pytestmark = pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())

@@ -4,7 +4,7 @@ import signal
 
 import pytest
 
-from gosgd.launch.job import interruption
+from gosgd.launch.supervisor import interruption
 
 
 @pytest.mark.parametrize(("second", "requests"), [(signal.SIGINT, 1), (signal.SIGTERM, 1), (signal.SIGUSR2, 0)])

@@ -11,7 +11,7 @@ from support.remote_objects import in_new_process, reaped
 from support.run_files import lines, summary_of
 
 from gosgd.gossip.membership.job_directory import JobDirectory, remove_stale
-from gosgd.launch.load_config import read
+from gosgd.launch.programs.load_config import read
 from gosgd.trainers.run import run_directory
 from gosgd.trainers.run.run_directory import RunDirectory
 

@@ -19,7 +19,7 @@ from gosgd.configs.support.atomic_files import write_atomically
 from gosgd.gossip.lifecycle.shared_memory_space import shared_memory
 from gosgd.launch.cli.main import main
 from gosgd.launch.cluster.kubernetes import name_of, size
-from gosgd.launch.job.plan import make_plan
+from gosgd.launch.programs.yaml_plan import make_plan
 from gosgd.trainers.config import Run
 
 METADATA = models.IoK8sApimachineryPkgApisMetaV1ObjectMeta

@@ -15,8 +15,8 @@ from launching import ROOT, environment, job_directories, processes, steps_made,
 from gosgd import configs
 from gosgd.launch.cli.main import main
 from gosgd.launch.cluster.slurm import seconds
-from gosgd.launch.cluster.torchrun import check_job
-from gosgd.launch.load_config import read
+from gosgd.launch.cluster.yaml_job import check_job
+from gosgd.launch.programs.load_config import read
 from gosgd.trainers.config import Run
 from gosgd.trainers.run.run_directory import RunDirectory
 
@@ -60,7 +60,7 @@ PYTHON = f"""\
 import sys
 sys.path[:0] = {[str(ROOT), str(ROOT / "tests")]}
 import torch._dynamo
-import gosgd.launch.job.worker_training
+import gosgd.launch.workers.yaml_worker
 from support.interpreters import torchrun
 sys.exit(torchrun(sys.argv[3:]))
 """

@@ -3,7 +3,7 @@
 import os
 from pathlib import Path
 
-from gosgd.launch.job.supervised_process import Logs
+from gosgd.launch.supervisor.supervised_process import Logs
 
 
 def test_attempts_are_counted_on_when_early_ones_are_deleted(tmp_path):

@@ -10,9 +10,9 @@ from support.remote_objects import in_new_process, reaped
 from support.run_files import lines, summary_of
 
 from gosgd.configs import dump
-from gosgd.launch.job.job_membership import JobMembership
-from gosgd.launch.job.plan import make_plan
-from gosgd.launch.load_config import read
+from gosgd.launch.programs.load_config import read
+from gosgd.launch.programs.yaml_plan import make_plan
+from gosgd.launch.supervisor.job_membership import JobMembership
 from gosgd.trainers.run.run_directory import RunDirectory
 
 OPTIONS = ("train.steps=300", "run.checkpoint_every=10", "run.eval_every=0")

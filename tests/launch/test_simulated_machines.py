@@ -17,7 +17,7 @@ from gosgd.configs import load
 from gosgd.gossip.devices.device_assignment import find_accelerators
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.launch.job.memory_check import _optimizer_state, check_gpu_memory
+from gosgd.launch.programs.memory_check import _optimizer_state, check_gpu_memory
 from gosgd.trainers.config import Run
 from gosgd.trainers.loop.device_and_threads import describe_devices
 
@@ -176,7 +176,7 @@ def test_workers_that_do_not_fit_into_the_gpus_are_told_what_would(tmp_path, mon
 
 
 def test_a_model_that_is_too_large_for_one_gpu_is_told_to_be_sharded(tmp_path, monkeypatch):
-    monkeypatch.setattr("gosgd.launch.job.memory_check._largest_gpu", lambda: 24 << 30)
+    monkeypatch.setattr("gosgd.launch.programs.memory_check._largest_gpu", lambda: 24 << 30)
     with pytest.raises(ValueError, match=r"expected --workers 4 train\.shard=2$"):
         check_gpu_memory({"weights": 40 << 30}, 8, 1, 8)
     with pytest.raises(ValueError, match=r"expected a smaller model$"):

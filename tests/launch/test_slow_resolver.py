@@ -11,8 +11,8 @@ from support.commands import Command, environment
 from support.interpreters import inside
 
 from benchmarks.common.network_namespaces import network, why_none
-from gosgd.launch.job.hosts import tcp_store
-from gosgd.launch.job.hosts.address import Address
+from gosgd.launch.placement import tcp_store
+from gosgd.launch.placement.address import Address
 
 LOOKUP_S = 1.1
 """The two lookups of the server take longer than torch waits for its first answer."""

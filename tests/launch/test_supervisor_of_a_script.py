@@ -9,9 +9,9 @@ from support.run_files import lines
 
 from gosgd import GoSGD
 from gosgd.launch.errors import RunFailedError
-from gosgd.launch.job.fork_server import ForkServer
-from gosgd.launch.job.job_spec import Command, Limits
-from gosgd.launch.job.supervisor import Supervisor
+from gosgd.launch.supervisor.fork_server import ForkServer
+from gosgd.launch.supervisor.job_spec import Command, Limits
+from gosgd.launch.supervisor.supervisor import Supervisor
 from gosgd.trainers.run.run_directory import RunDirectory
 
 SCRIPT = """

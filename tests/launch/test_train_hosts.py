@@ -220,7 +220,7 @@ def kill_the_server(hosts, net, own):
     (server,) = [
         pid
         for pid in processes(hosts.job)
-        if b"-m\0gosgd.launch.job.server_main" in Path(f"/proc/{pid}/cmdline").read_bytes()
+        if b"-m\0gosgd.launch.workers.server_main" in Path(f"/proc/{pid}/cmdline").read_bytes()
     ]
     kill_all([server])
     until(lambda: "the server of the central variable has died (-9); restart 1 of 3" in hosts.errors(0))

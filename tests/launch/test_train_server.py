@@ -22,9 +22,9 @@ from support.run_files import lines, summary_of
 
 from gosgd.configs import load
 from gosgd.gossip.central import snapshots
-from gosgd.launch.job import fork_server, supervisor
-from gosgd.launch.job.plan import make_plan
-from gosgd.launch.load_config import read
+from gosgd.launch.programs.load_config import read
+from gosgd.launch.programs.yaml_plan import make_plan
+from gosgd.launch.supervisor import fork_server, supervisor
 from gosgd.trainers.config import Run
 
 SLOW = ("train.steps=1500", "run.eval_every=0")

@@ -12,11 +12,11 @@ from gosgd.configs import loader
 from gosgd.configs.loader import dump, flatten
 from gosgd.configs.support.errors import UserError
 from gosgd.launch.cli.main import main
-from gosgd.launch.cluster.torchrun import check_job
-from gosgd.launch.job.job_description import Proposal
-from gosgd.launch.job.plan import make_plan
-from gosgd.launch.job.yaml_program import YamlProgram
-from gosgd.launch.load_config import read
+from gosgd.launch.cluster.yaml_job import check_job
+from gosgd.launch.programs.job_description import Proposal
+from gosgd.launch.programs.load_config import read
+from gosgd.launch.programs.yaml_plan import make_plan
+from gosgd.launch.programs.yaml_program import YamlProgram
 
 pytestmark = pytest.mark.filterwarnings("ignore:server. sharded is deprecated")
 OWN_FILE = """\

@@ -42,7 +42,7 @@ def under_nohup(arguments: Sequence[str]) -> int:
 
 def with_endless_imports(arguments: Sequence[str]) -> int:
     """Run `gosgd` in this process, with a fork server that is never ready."""
-    from gosgd.launch.job import fork_server
+    from gosgd.launch.supervisor import fork_server
 
     fork_server.importlib = SimpleNamespace(import_module=lambda name: time.sleep(600))
     return gosgd(arguments)

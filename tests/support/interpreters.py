@@ -101,7 +101,7 @@ def unshare_mounts() -> None:
 
 def fork_shards() -> None:
     """Let this process and its forks start the further processes of a sharded worker as forks, too."""
-    from gosgd.launch.job import shard_processes
+    from gosgd.launch.workers import shard_processes
 
     shard_processes.subprocess = SimpleNamespace(Popen=Fork, TimeoutExpired=subprocess.TimeoutExpired)
 

@@ -12,7 +12,7 @@ import gosgd
 from gosgd import MuonAdamW
 from gosgd.configs import load
 from gosgd.configs.support.errors import UserError
-from gosgd.launch.job.memory_check import _optimizer_state
+from gosgd.launch.programs.memory_check import _optimizer_state
 from gosgd.trainers.config import Run
 from gosgd.trainers.models.gpt import Gpt, GptConfig
 from gosgd.trainers.optim import orthogonalization

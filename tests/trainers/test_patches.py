@@ -8,7 +8,7 @@ from torch.optim import Optimizer
 
 from gosgd.configs import load
 from gosgd.configs.support.errors import UserError
-from gosgd.launch.job.memory_check import _optimizer_state
+from gosgd.launch.programs.memory_check import _optimizer_state
 from gosgd.trainers.config import Run
 
 HEALTH_CHECK = "_accelerator_graph_capture_health_check"

@@ -18,12 +18,12 @@ from pathlib import Path
 from gosgd.configs import Loaded
 from gosgd.configs.support.errors import UserError
 from gosgd.launch.errors import DONE, FAILED, RunFailedError, say
-from gosgd.launch.job.fork_server import ForkServer
-from gosgd.launch.job.plan import Plan, make_plan
-from gosgd.launch.job.supervised_process import WorkerProcess
-from gosgd.launch.job.supervisor import Supervisor
-from gosgd.launch.load_config import read, supervision_of
 from gosgd.launch.output import complete_or_removed
+from gosgd.launch.programs.load_config import read, supervision_of
+from gosgd.launch.programs.yaml_plan import Plan, make_plan
+from gosgd.launch.supervisor.fork_server import ForkServer
+from gosgd.launch.supervisor.supervised_process import WorkerProcess
+from gosgd.launch.supervisor.supervisor import Supervisor
 from gosgd.launch.tools.chaos.fault_injector import FaultInjector
 from gosgd.launch.tools.chaos.fault_schedule import FaultRates
 from gosgd.launch.tools.chaos.results import JobRecord, figures, report

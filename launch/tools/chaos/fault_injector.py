@@ -17,8 +17,8 @@ from typing import Any, NamedTuple
 from gosgd.gossip.membership.host_members import make_partition
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.membership.job_view import JobView
-from gosgd.launch.job.supervised_process import WorkerProcess
-from gosgd.launch.job.supervisor import SupervisorCallback
+from gosgd.launch.supervisor.supervised_process import WorkerProcess
+from gosgd.launch.supervisor.supervisor import SupervisorCallback
 from gosgd.launch.tools.chaos.fault_schedule import Fault
 
 _SNAPSHOT_PERIOD_S = 0.25

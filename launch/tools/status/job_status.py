@@ -6,7 +6,7 @@ from typing import Literal
 
 from pydantic import BaseModel, computed_field
 
-from gosgd.launch.job.hosts.host_status import HostStatus, WorkerStatus
+from gosgd.launch.placement.host_status import HostStatus, WorkerStatus
 
 JobState = Literal["waiting", "starting", "running", "ending", "silent", "finished", "stopped", "failed"]
 

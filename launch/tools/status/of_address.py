@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import time
 
-from gosgd.launch.job.hosts.address import Address
-from gosgd.launch.job.hosts.host_status import HostStatus
-from gosgd.launch.job.hosts.job_record import JobAddress
-from gosgd.launch.job.hosts.tcp_store import StoreClient
+from gosgd.launch.placement.address import Address
+from gosgd.launch.placement.host_status import HostStatus
+from gosgd.launch.placement.job_address import JobAddress
+from gosgd.launch.placement.tcp_store import StoreClient
 from gosgd.launch.tools.status.job_status import Host, JobStatus, Worker, running_host
 
 _SILENT_S = 5.0

@@ -11,10 +11,10 @@ from gosgd.gossip.membership.host_members import JobMembers
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.membership.job_history import JobHistory
 from gosgd.gossip.membership.job_view import JobView
-from gosgd.launch.job.hosts.address import Address
-from gosgd.launch.job.hosts.host_status import HostStatus, WorkerWatch
-from gosgd.launch.job.hosts.tcp_store import StoreLostError
 from gosgd.launch.output import figure_format
+from gosgd.launch.placement.address import Address
+from gosgd.launch.placement.host_status import HostStatus, WorkerWatch
+from gosgd.launch.placement.tcp_store import StoreLostError
 from gosgd.launch.tools.status.job_status import Host, JobStatus, running_host
 from gosgd.launch.tools.status.of_address import status_of_address
 from gosgd.launch.tools.status.recorded_workers import RecordedWorker, last_failure, recorded_workers

@@ -1,0 +1,123 @@
+"""Checks the job of a YAML file for several nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from gosgd.configs import Loaded, load
+from gosgd.configs.support.errors import UserError
+from gosgd.gossip.lifecycle.supervision import Supervision
+from gosgd.gossip.methods import Exchange
+from gosgd.gossip.methods.method_config import MethodConfig
+from gosgd.launch.cluster.node_job import NodeJob, check_count
+from gosgd.launch.programs.load_config import exchange_options, read, run_folder
+from gosgd.launch.supervisor.job_spec import Limits, limits_of
+from gosgd.trainers.config import Run
+from gosgd.trainers.run.run_directory import RunDirectory
+
+PORT = 29500
+
+
+@dataclass(frozen=True)
+class ClusterJob(NodeJob):
+    """A job for several nodes, checked without its data and model.
+
+    Attributes:
+        loaded: the configuration with the total number of workers.
+        method: exchange class.
+        exchange: options of the method.
+        nodes: number of nodes.
+        workers_per_node: number of workers on each node.
+        gpus: whether each worker has a GPU.
+    """
+
+    _INSTEAD = "a new directory, or more train.steps"
+
+    loaded: Loaded[Run]
+    method: type[Exchange]
+    exchange: MethodConfig
+    nodes: int
+    workers_per_node: int
+    gpus: bool
+
+    @property
+    def run(self) -> Run:
+        """The configuration."""
+        return self.loaded.config
+
+    @property
+    def cpus(self) -> int:
+        """CPUs per node: threads and loader processes of each worker, and one for each GPU."""
+        loader_processes = getattr(self.run.data, "loader_workers", 0) or 0
+        return self.processes_per_node * (self.run.train.threads + loader_processes + self.gpus)
+
+    @property
+    def processes_per_node(self) -> int:
+        """Training processes on each node; each uses a GPU if there are any."""
+        return self.workers_per_node * self.run.train.shard
+
+    @property
+    def supervision(self) -> Supervision:
+        """How the processes of the exchange method are started and restarted."""
+        return self.method.supervision(self.run.exchange.method, self.exchange)
+
+    @property
+    def limits(self) -> Limits:
+        """The limits for the processes."""
+        return limits_of(self.run.run, self.run.train.threads)
+
+    def setting(self, name: str) -> str:
+        """Return the key of the configuration."""
+        return f"run.{name}"
+
+    def _folder_here(self) -> Path:
+        return run_folder(self.loaded, "auto")
+
+    def _repeats(self, directory: RunDirectory) -> bool:
+        train, before = self.run.train, load(directory.resolved, [], Run).config.train
+        return (train.steps, train.epochs) == (before.steps, before.epochs)
+
+    def command(self, file: str, directory: str) -> list[str]:
+        """Return the arguments for `gosgd train`. The file names the run directory."""
+        return ["train", file, "--resume", "auto"]
+
+    def joining_command(self) -> tuple[list[str], str]:
+        """Return `train`, which gets the configuration from the job."""
+        return ["train"], "run.dir="
+
+
+def check_job(
+    config: str,
+    overrides: Sequence[str],
+    nodes: int,
+    workers_per_node: int | None,
+    gpus: int | None = None,
+    resume: str = "auto",
+) -> ClusterJob:
+    """Check a configuration for a number of nodes and workers.
+
+    Args:
+        config: a YAML file or the name of a recipe.
+        overrides: `key=value` each.
+        nodes: number of nodes.
+        workers_per_node: for nodes without GPUs; `run.workers` if neither this nor `gpus` is given.
+        gpus: GPUs per node, with one worker for every `train.shard` of them.
+        resume: see `gosgd train`; the jobs of SLURM and Kubernetes always have `auto`.
+
+    Raises:
+        UserError: the configuration is invalid, or does not allow this number of workers.
+    """
+    check_count(nodes, "nodes")
+    run = read(config, overrides, resume=resume).config
+    if gpus is not None:
+        workers_per_node, rest = divmod(gpus, run.train.shard)
+        if rest:
+            raise UserError(f"got {gpus} GPUs on a node, expected a multiple of train.shard = {run.train.shard}")
+    elif workers_per_node is None:
+        workers_per_node = run.run.workers
+    check_count(workers_per_node, "workers on a node")
+    loaded = read(config, overrides, nodes * workers_per_node, resume)
+    method, exchange = exchange_options(loaded)
+    return ClusterJob(loaded, method, exchange, nodes, workers_per_node, gpus is not None)

@@ -1,1 +1,0 @@
-"""One job on one host: supervisor, worker processes and their restarts."""

@@ -1,0 +1,104 @@
+"""What the workers of a job run: the training of a YAML file, or a user's script.
+
+A program knows its command line, and plans its job for each place in which a job can start. It knows nothing of how
+launchers find each other.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from dataclasses import dataclass
+from typing import ClassVar, Protocol, TypeVar, cast
+
+from gosgd.gossip.job import Job
+from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.launch.programs.job_description import JobRecord, Proposal
+from gosgd.launch.supervisor.fork_server import ForkServer
+from gosgd.launch.supervisor.job_membership import JobMembership
+from gosgd.launch.supervisor.job_spec import JobSpec
+from gosgd.trainers.config import Run
+from gosgd.trainers.run.run_directory import RunDirectory
+from gosgd.trainers.scripts.config import ScriptRun
+
+Configuration = TypeVar("Configuration", bound=Run | ScriptRun)
+
+
+class ProgramPlan(JobSpec, Protocol):
+    """The job of a program, which has passed all checks."""
+
+    @property
+    def run(self) -> Run | ScriptRun:
+        """The configuration."""
+
+    @property
+    def resume(self) -> bool:
+        """Whether the workers continue from checkpoints."""
+
+    @property
+    def description(self) -> str:
+        """What `Program.plan_to_join` needs on another host."""
+
+    def describe_if_finished(self) -> str | None:
+        """Return the line that says that there is nothing to do, or None if there is."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Program(ABC):
+    """The command line of `gosgd train` or `gosgd run`. Its methods raise a `UserError` if the job cannot start.
+
+    Attributes:
+        command: `train` or `run`.
+        workers: the value of `--workers`; under torchrun, the number of its processes.
+        resume: `never`, `auto`, or the directory of an earlier run.
+    """
+
+    command: ClassVar[str]
+    workers: int | None
+    resume: str
+
+    @abstractmethod
+    def plan_new(self, job: Job | None = None) -> ProgramPlan:
+        """Check the job of the command line. Under torchrun, `job` is that of rank 0."""
+
+    @abstractmethod
+    def plan_to_add(self, directory: RunDirectory, job: JobDirectory, workers: int) -> ProgramPlan:
+        """Check that a number of workers can be added to a job that is running on this host."""
+
+    @abstractmethod
+    def plan_to_join(self, job: JobRecord) -> tuple[ProgramPlan, int]:
+        """Return a job of other hosts with the settings of this one, and the number of workers to start here.
+
+        The `workers` of the plan are those of `job`.
+        """
+
+    @abstractmethod
+    def prepare_other_host(self, proposal: Proposal) -> RunDirectory:
+        """Compare the command line with that of torchrun's rank 0, and return the run directory of this host.
+
+        It is prepared here if the hosts do not share one.
+        """
+
+    @abstractmethod
+    def plan_prepared(self, directory: RunDirectory, resume: bool, job: Job) -> ProgramPlan:
+        """Check on this host the job that torchrun's first processes have prepared."""
+
+    def train_unsupervised(
+        self, directory: RunDirectory, resume: bool, job: Job, plan: JobSpec | None, fork_server: ForkServer | None
+    ) -> int | None:
+        """Train in this child of torchrun and return the exit code, or return None if the job has a supervisor.
+
+        Args:
+            plan: only rank 0 has one.
+            fork_server: only the child that would supervise has one.
+        """
+        return None
+
+    @abstractmethod
+    def supervise(self, plan: JobSpec, fork_server: ForkServer, membership: JobMembership) -> int:
+        """Run the workers of this launcher to their end, and return the exit code."""
+
+
+def with_directory(run: Configuration, directory: str | None) -> Configuration:
+    """Return a configuration with another `run.dir`."""
+    options = run.run.model_copy(update={"dir": directory})
+    return cast(Configuration, run.model_copy(update={"run": options}))

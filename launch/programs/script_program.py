@@ -1,0 +1,137 @@
+"""The program of `gosgd run`: a user's script."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from gosgd.configs.support.errors import UserError
+from gosgd.gossip.devices.device_assignment import find_accelerators
+from gosgd.gossip.job import Job
+from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.launch.argument_parser import NOT_RESUMED
+from gosgd.launch.programs.job_description import JobRecord, Proposal
+from gosgd.launch.programs.program import Program
+from gosgd.launch.programs.script_plan import ScriptPlan, check_script, stored_plan
+from gosgd.launch.programs.script_supervisor import ScriptSupervisor
+from gosgd.launch.supervisor.fork_server import ForkServer
+from gosgd.launch.supervisor.job_membership import JobMembership
+from gosgd.launch.supervisor.job_spec import JobSpec
+from gosgd.trainers.run.run_directory import RunDirectory
+from gosgd.trainers.scripts.config import Script, ScriptOptions, ScriptRun
+
+
+@dataclass(frozen=True, kw_only=True)
+class ScriptProgram(Program):
+    """The command line of `gosgd run`.
+
+    Attributes:
+        script: as given. With `--join HOST:PORT` it replaces the job's on this host, for example to name other paths.
+        listens: whether `--listen` is given, with which the script must be that of a running job.
+        folder: the run directory that the user has named.
+        max_workers: number of workers that can be in a new job at once.
+        options: the `ScriptOptions` that concern only this host.
+    """
+
+    command = "run"
+    script: Script | None
+    listens: bool
+    folder: str | None
+    max_workers: int
+    options: Mapping[str, float]
+
+    def plan_new(self, job: Job | None = None) -> ScriptPlan:
+        assert self.script is not None
+        check_script(self.script)
+        directory = self._checked_directory(self.script.name)
+        return ScriptPlan(self._configuration(str(directory.path)), directory)
+
+    def _configuration(self, folder: str) -> ScriptRun:
+        assert self.script is not None
+        workers = self._workers_here()
+        options = ScriptOptions.of(dir=folder, workers=workers, max_workers=self.max_workers, **self.options)
+        if workers > options.max_workers:
+            options = ScriptOptions.of(**options.model_dump() | {"max_workers": workers})
+        return ScriptRun(name=self.script.name, script=self.script, run=options)
+
+    def _workers_here(self) -> int:
+        return self.workers or max(1, len(find_accelerators().names))
+
+    def _named_folder(self) -> str | None:
+        return self.folder if self.resume in (NOT_RESUMED, "auto") else self.resume
+
+    def _checked_directory(self, name: str) -> RunDirectory:
+        resumes = self.resume != NOT_RESUMED
+        directory = RunDirectory(self._named_folder() or _default_folder(name, resumes))
+        if self.resume not in (NOT_RESUMED, "auto") and not directory.resolved.is_file():
+            raise UserError(f"--resume: got {self.resume}, expected auto, never or the directory of an earlier run")
+        if not resumes and directory.path.is_dir() and any(directory.path.iterdir()):
+            raise UserError(
+                f"--run-dir: got {self.folder}, which is not empty; expected a new directory or --resume auto"
+            )
+        directory.check(resumes)
+        if resumes and directory.resolved.exists():
+            stored_plan(directory)
+        return directory
+
+    def plan_to_add(self, directory: RunDirectory, job: JobDirectory, workers: int) -> ScriptPlan:
+        return stored_plan(directory)
+
+    def plan_to_join(self, job: JobRecord) -> tuple[ScriptPlan, int]:
+        of_job = Script.model_validate_json(job.description)
+        if self.listens and self.script != of_job:
+            raise UserError(
+                f"--listen: got an address whose job runs {' '.join([of_job.path, *of_job.arguments])}; expected the"
+                " same command, another address, or --join"
+            )
+        earlier = self._earlier_folder(job)
+        in_job = replace(
+            self,
+            script=self.script or of_job,
+            folder=earlier or self._named_folder(),
+            resume="auto" if earlier else NOT_RESUMED,
+            workers=job.workers,
+            max_workers=job.capacity,
+        )
+        return in_job.plan_new(), self._workers_here()
+
+    def _earlier_folder(self, job: JobRecord) -> str | None:
+        """Return the run directory with which this host has been in the run before, if there is one."""
+        if (named := self._named_folder()) is not None:
+            return named if job.has_used(RunDirectory(named)) else None
+        for path in sorted(Path("runs").glob("*")):
+            directory = RunDirectory(path)
+            if job.has_used(directory) and not directory.locked():
+                return str(path)
+        return None
+
+    def prepare_other_host(self, proposal: Proposal) -> RunDirectory:
+        """Without a shared run directory, the script and the directory may have other paths on this host."""
+        directory = RunDirectory(proposal.directory)
+        is_shared = directory.identity == proposal.identity
+        plan = stored_plan(directory) if is_shared else self.plan_new()
+        check_script(plan.run.script)
+        plan.supervision.check_network()
+        proposal.check_settings(self._configuration(proposal.directory), "gosgd run", may_differ=["script.path"])
+        if not is_shared:
+            plan.prepare_directory()
+        return plan.directory
+
+    def plan_prepared(self, directory: RunDirectory, resume: bool, job: Job) -> ScriptPlan:
+        return stored_plan(directory)
+
+    def supervise(self, plan: JobSpec, fork_server: ForkServer, membership: JobMembership) -> int:
+        return ScriptSupervisor(plan, fork_server, membership=membership).run()
+
+
+def _default_folder(name: str, resumes: bool) -> Path:
+    """Return the first free one of runs/NAME, runs/NAME-2 ..., or the last one that exists to resume it."""
+    folder = Path("runs", name)
+    for number in itertools.count(2):
+        following = Path("runs", f"{name}-{number}")
+        if not (following if resumes else folder).exists():
+            break
+        folder = following
+    return folder

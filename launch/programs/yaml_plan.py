@@ -1,0 +1,338 @@
+"""Checks a job completely before anything is written or started."""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
+
+import torch
+from torch import nn
+from torch.nn.parameter import is_lazy
+from typing_extensions import Self
+
+from gosgd.configs import Loaded, dump
+from gosgd.configs.support.errors import UserError, one_line
+from gosgd.gossip.lifecycle.shared_memory_space import check_room, shared_memory
+from gosgd.gossip.lifecycle.supervision import Supervision
+from gosgd.gossip.membership import open_file_limit
+from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.membership.memory_fence import load as load_fence
+from gosgd.gossip.methods import Exchange
+from gosgd.gossip.methods.method_config import MethodConfig
+from gosgd.gossip.weights.flat_parameters import FlatParameters
+from gosgd.launch.argument_parser import NOT_RESUMED
+from gosgd.launch.errors import say
+from gosgd.launch.process_setup import may_have_own_gpu
+from gosgd.launch.programs.load_config import (
+    custom_components,
+    exchange_options,
+    for_resuming,
+    locate_errors,
+    planned_model,
+    run_folder,
+    stored_config,
+)
+from gosgd.launch.programs.memory_check import (
+    check_gpu_memory,
+    check_memory,
+    memory_per_worker,
+)
+from gosgd.launch.programs.program import with_directory
+from gosgd.launch.programs.stored_settings import changed_settings
+from gosgd.launch.supervisor.job_spec import Command, Fallback, Limits, limits_of
+from gosgd.trainers import data as datasets
+from gosgd.trainers import tasks
+from gosgd.trainers.checkpoints.model_folder import has_adapter, tokenizer_warning
+from gosgd.trainers.checkpoints.selection import check_size, find_common_step
+from gosgd.trainers.config import Run
+from gosgd.trainers.loop import regularizer_setup
+from gosgd.trainers.loop.train_step import LocalTrainer, needs_check, step_count
+from gosgd.trainers.models.pretrained import PretrainedConfig
+from gosgd.trainers.optim.learning_rate_schedule import check_warmup
+from gosgd.trainers.run import loggers
+from gosgd.trainers.run.run_directory import RunDirectory
+from gosgd.trainers.runtime.precision import Precision
+from gosgd.trainers.tasks.base import check_model
+
+_CUDA_ERROR = re.compile(r"CUDA (driver |runtime )?error|CUDA out of memory|\bCUDA_ERROR_", re.IGNORECASE)
+
+
+@dataclass(frozen=True)
+class Plan:
+    """A YAML job that has been checked. It is a `ProgramPlan`, so a supervisor can run it.
+
+    Attributes:
+        loaded: the configuration with its text.
+        directory: run directory, not yet created.
+        resume: whether the workers continue from checkpoints.
+        method: exchange class.
+        parameters: elements of a weight vector.
+        steps: steps of each worker if all are equally fast.
+        samples: samples in one local step.
+        shared_memory: bytes of shared memory that the job needs on this host.
+        accelerators: whether the workers may use accelerators; found without initializing the driver.
+    """
+
+    loaded: Loaded[Run]
+    directory: RunDirectory
+    resume: bool
+    method: type[Exchange]
+    parameters: int
+    steps: int
+    samples: int
+    shared_memory: int
+    accelerators: bool
+
+    @property
+    def run(self) -> Run:
+        """The configuration."""
+        return self.loaded.config
+
+    @property
+    def workers(self) -> int:
+        """Number of workers with which the job starts."""
+        return self.run.run.workers
+
+    @property
+    def description(self) -> str:
+        """The configuration with all defaults, without the run directory of this host."""
+        return dump(with_directory(self.run, None))
+
+    @cached_property
+    def exchange(self) -> MethodConfig:
+        """The options of the exchange method."""
+        return exchange_options(self.loaded)[1]
+
+    @cached_property
+    def supervision(self) -> Supervision:
+        """How the processes of the exchange method are started and restarted."""
+        return self.method.supervision(self.run.exchange.method, self.exchange)
+
+    @property
+    def limits(self) -> Limits:
+        """The limits for the processes."""
+        return limits_of(self.run.run, self.run.train.threads)
+
+    def setting(self, name: str) -> str:
+        """Return the YAML key of a limit."""
+        return f"run.{name}"
+
+    def prepare_directory(self) -> None:
+        """Create the run directory, and write the configuration that the workers read."""
+        self.directory.prepare(self.loaded, self.workers)
+
+    def worker_command(self, further_arguments: Sequence[str]) -> Command:
+        """Return `gosgd train` with the stored configuration. In the environment of a worker it trains that worker."""
+        arguments = ["train", str(self.directory.resolved.absolute()), *further_arguments]
+        if self.resume:
+            arguments += ["--resume", "auto"]
+        return Command("gosgd.__main__", arguments)
+
+    def fallback(self, output: Sequence[str]) -> Fallback | None:
+        """Return the override that moves a worker's messages to host memory, if it has failed with a CUDA error."""
+        if self.exchange.message_memory() == "host" or not _CUDA_ERROR.search("\n".join(output)):
+            return None
+        return Fallback(["exchange.memory=host"], "with messages in host memory after a CUDA error")
+
+    def newest_common_step(self) -> int | None:
+        """Return the newest step of which all workers have a checkpoint, or None if there is none."""
+        found = find_common_step(self.directory.checkpoints, self.workers)
+        return None if found is None else found.step
+
+    def resumed(self) -> Self:
+        """Return the job that continues this one from its checkpoints."""
+        return replace(self, resume=True)
+
+    def is_finished(self) -> bool:
+        """Return whether the run that this job would continue has made all its steps."""
+        summary = self.directory.stored_summary()
+        made = summary.get("steps", 0)
+        epochs = self.run.train.epochs
+        if epochs and summary.get("epochs"):  # an epoch may have another number of steps now
+            made = round(self.steps * summary["epochs"] / epochs)
+        return self.resume and summary.get("interrupted") is False and made >= self.steps
+
+    def describe_if_finished(self) -> str | None:
+        """Return the line that says that there is nothing to do, or None if there is."""
+        if not self.is_finished():
+            return None
+        length = "train.epochs" if self.run.train.epochs else "train.steps"
+        return f"{self.directory.path}: the run is finished; raise {length} to continue it"
+
+    def describe(self) -> str:
+        """Return one line for `gosgd train --dry-run`."""
+        return (
+            f"{self.run.name}: {self.workers} workers, {self.run.exchange.method}, {self.parameters:,} parameters,"
+            f" {self.steps:,} steps each, {self.shared_memory:,} bytes of shared memory, into {self.directory.path}"
+        )
+
+
+def make_plan(
+    loaded: Loaded[Run],
+    resume: str,
+    workers: int | None = None,
+    here: int | None = None,
+    job: JobDirectory | None = None,
+) -> Plan:
+    """Check a job by building the data, model and regularizers of its workers.
+
+    A job that resumes a run keeps its stored settings, except those that the user has set. These changes are printed,
+    and so is what was read from the data files.
+
+    Args:
+        resume: `never`, `auto`, or the directory of an earlier run.
+        workers: number of workers to start; `run.workers` by default.
+        here: number of workers on this host; `run.workers` by default.
+        job: shared-memory directory of the job, if it exists already.
+
+    Raises:
+        UserError: a component cannot be built, an option is out of range, the run directory cannot be used, or the
+            shared memory or the limit of open files is too small.
+    """
+    loaded = for_resuming(loaded, resume)
+    run = loaded.config
+    directory = RunDirectory(run_folder(loaded, resume))
+    if resume not in (NOT_RESUMED, "auto") and not directory.resolved.is_file():
+        raise UserError(f"--resume: got {resume}, expected auto, never, or the directory of an earlier run")
+    directory.check(resume != NOT_RESUMED)
+    method, exchange = exchange_options(loaded)
+    with locate_errors(loaded, "run"):
+        loggers.check(run.run.loggers)
+    with locate_errors(loaded, "data"):
+        data = datasets.build(run.data)
+        batches = data.batches(rank=0, world_size=run.run.workers, seed=run.seed, sampling=run.train.sampling)
+    with locate_errors(loaded, "train"):
+        _check_shard(run, method, exchange, batches.batch_size)
+    gpus = torch.accelerator.device_count() if run.run.device == "auto" else 0
+    accelerators = gpus > 0
+    with locate_errors(loaded, "task" if run.task else "data"):
+        task = tasks.build(run.task, data)
+    with locate_errors(loaded, "model"):
+        model = planned_model(run, data)
+        # A custom model may need the accelerator. Lazy layers get their shapes in the first forward pass.
+        if needs_check(run) and (not accelerators or any(map(is_lazy, model.parameters()))):
+            with Precision(run.train.precision, torch.device("cpu")).forward():  # some kernels accept only 16 bits
+                check_model(task, model, data.example())
+    with locate_errors(loaded, "regularizers" if run.regularizers else "model"):
+        regularizers = regularizer_setup.build(run, model, data)
+        flat = FlatParameters(regularizer_setup.exchanged_modules(run, model, regularizers))
+    if resume != NOT_RESUMED:
+        check_size(directory.checkpoints, flat.dimension)
+    with locate_errors(loaded):
+        steps = step_count(run, batches)
+        # Building the optimizer takes a second and cannot fail for built-in components.
+        if run.regularizers or any(custom_components(run)):
+            LocalTrainer(run, model, model, batches, torch.device("cpu"), regularizers)
+    with locate_errors(loaded, "optimizer"):
+        check_warmup(run.optimizer.schedule, steps)
+    supervision = method.supervision(run.exchange.method, exchange)
+    workers_here = here or run.run.workers
+    started = workers or supervision.members_on_first_host(workers_here, run.run.workers)
+    needed = _shared_memory_of(run, exchange, flat, supervision.servers, started, workers_here, accelerators, job)
+    if warning := check_room(needed, job):
+        say(warning)
+    _check_memory_of(run, exchange, flat, model, workers_here, gpus)
+    open_file_limit.check(workers_here, exchange.message_slots(flat.dimension))
+    load_fence()  # refuses processors for which a library is missing
+    supervision.check_host()
+    going_on = resume != NOT_RESUMED
+    plan = Plan(
+        loaded,
+        directory,
+        resume=going_on,
+        method=method,
+        parameters=flat.dimension,
+        steps=steps,
+        samples=batches.batch_size * run.train.grad_accum_steps,
+        shared_memory=needed,
+        accelerators=accelerators,
+    )
+    if not plan.is_finished():
+        directory.check_room(_bytes_of_final_model(run, model, flat), "run.dir")
+    if going_on and not plan.is_finished() and (stored := stored_config(directory)):
+        for change in changed_settings(stored, run):
+            print(f"{directory.path}: {change}", file=sys.stderr)
+    _report_reading(data)
+    if warning := tokenizer_warning(model, data):
+        say(f"warning: {one_line(warning)}")
+    return plan
+
+
+def _bytes_of_final_model(run: Run, model: nn.Module, flat: FlatParameters) -> int:
+    """Return the size of the weights in final/. An adapter is saved without its pretrained base."""
+    only_adapter = isinstance(run.model, PretrainedConfig) and has_adapter(model)
+    return sum(weight.nbytes for weight in model.parameters() if weight in flat or not only_adapter)
+
+
+def _report_reading(data: datasets.Data) -> None:
+    """Print what was read from the user's files, and the warnings of the reader."""
+    if data.summary is not None:
+        say(f"data: {one_line(data.summary)}")
+    for warning in data.warnings:
+        say(f"warning: {one_line(warning)}")
+
+
+def _shared_memory_of(
+    run: Run,
+    exchange: MethodConfig,
+    flat: FlatParameters,
+    servers: int,
+    started: int,
+    here: int,
+    accelerators: bool,
+    job: JobDirectory | None,
+) -> int:
+    """Return the bytes of shared memory that `started` workers need, on a host that has `here` workers in all."""
+    memory = exchange.message_memory()
+    # Pods have no spare shared memory. If GPU memory turns out to be unusable, the workers refuse the job.
+    tries_gpu_only = memory == "auto" and job is not None and here == run.run.workers
+    on_gpu = accelerators and (memory == "device" or tries_gpu_only)
+    slots = 0 if on_gpu else exchange.message_slots(flat.dimension)
+    blocks = exchange.blocks_of(flat.dimension)
+    return shared_memory(started, run.run.max_workers, flat.vector.nbytes, slots, servers, blocks)
+
+
+def _check_memory_of(
+    run: Run, exchange: MethodConfig, flat: FlatParameters, model: nn.Module, here: int, gpus: int
+) -> None:
+    """Check that the workers of this host fit into its memory and into its GPUs."""
+    memory = memory_per_worker(run, exchange, flat, model.parameters(), model)
+    has_slots = exchange.message_slots(flat.dimension) > 0
+    if here != run.run.workers:
+        received = exchange.receive_buffers(flat.dimension, run.run.workers)
+        memory["messages of other hosts"] = received * flat.vector.nbytes // exchange.blocks_of(flat.dimension)
+    if gpus:
+        on_gpu = 0 if has_slots else memory["exchange"]  # slots may be in the memory of the host
+        sharing = 1 if may_have_own_gpu() else here
+        check_gpu_memory(memory | {"weights": memory["weights"] + on_gpu}, sharing, run.train.shard, gpus)
+    # After a join, more workers are here than the job began with.
+    elsewhere = max(0, run.run.workers - here) if has_slots and run.run.eval_every else 0
+    check_memory(memory, here, gpus > 0, elsewhere)
+
+
+def _check_shard(run: Run, method: type[Exchange], exchange: MethodConfig, batch_size: int) -> None:
+    """Check that the processes of a worker can train together.
+
+    Raises:
+        UserError: the method, the regularizers or the batch size do not allow it.
+    """
+    count = run.train.shard
+    if count > 1 and not method.shards:
+        raise UserError(
+            f"got shard {count} with exchange.method {run.exchange.method}, expected gosgd, fully_sync, persyn or easgd"
+        )
+    if count > 1 and run.regularizers:
+        raise UserError(
+            f"got shard {count} with regularizers, which need the activations of a whole batch; remove them"
+        )
+    if count > 1 and run.train.channels_last:
+        raise UserError(f"got shard {count} with channels_last, which FSDP2 does not support; remove one of them")
+    if count > 1 and exchange.trace != "off":
+        raise UserError(
+            f"got shard {count} with exchange.trace, expected off: a trace holds the weights of one process"
+        )
+    if batch_size % count:
+        raise UserError(f"got shard {count} with data.batch_size {batch_size}, expected a multiple of {count}")

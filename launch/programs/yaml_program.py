@@ -1,0 +1,109 @@
+"""The program of `gosgd train`: the training that a YAML file or a recipe describes."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from gosgd.configs import Loaded, load
+from gosgd.gossip.job import Job
+from gosgd.gossip.lifecycle.shared_memory_space import make_room
+from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.launch.argument_parser import NOT_RESUMED
+from gosgd.launch.process_setup import add_working_directory_to_path, is_child_of_torchrun
+from gosgd.launch.programs.host_settings import plan_with_host_settings
+from gosgd.launch.programs.job_description import JobRecord, Proposal
+from gosgd.launch.programs.load_config import read, run_folder, supervision_of
+from gosgd.launch.programs.program import Program, with_directory
+from gosgd.launch.programs.stored_settings import assignment
+from gosgd.launch.programs.yaml_plan import Plan, make_plan
+from gosgd.launch.supervisor.fork_server import ForkServer
+from gosgd.launch.supervisor.job_membership import JobMembership
+from gosgd.launch.supervisor.job_spec import JobSpec
+from gosgd.launch.supervisor.supervisor import Supervisor, SupervisorCallback
+from gosgd.launch.workers.yaml_worker import train_under_torchrun
+from gosgd.trainers.config import Run
+from gosgd.trainers.run.run_directory import RunDirectory
+
+
+@dataclass(frozen=True, kw_only=True)
+class YamlProgram(Program):
+    """The command line of `gosgd train`.
+
+    Attributes:
+        config: a YAML file or a recipe; None with `--join`.
+        overrides: `key=value` each.
+        callback: runs beside the supervisor.
+    """
+
+    command = "train"
+    config: str | None
+    overrides: Sequence[str]
+    callback: SupervisorCallback | None = None
+
+    def read(self) -> Loaded[Run]:
+        """Load the configuration of the command line."""
+        assert self.config is not None
+        return read(self.config, self.overrides, self.workers, self.resume)
+
+    def plan_new(self, job: Job | None = None) -> Plan:
+        if job is None:
+            return make_plan(self.read(), self.resume)
+        plan = make_plan(self.read(), self.resume, here=len(job.local_ranks), job=job.directory)
+        make_room(plan.shared_memory, job.directory)  # the job may have no supervisor that does
+        return plan
+
+    def plan_to_add(self, directory: RunDirectory, job: JobDirectory, workers: int) -> Plan:
+        loaded = read(str(directory.resolved), [assignment("run.dir", str(directory.path))])
+        here = len(job.ranks_in_use()) + workers
+        plan = make_plan(loaded, str(directory.path), workers=workers, here=here, job=job)
+        plan.supervision.check_joining()
+        return replace(plan, resume=False)
+
+    def plan_to_join(self, job: JobRecord) -> tuple[Plan, int]:
+        whole, workers = None, self.workers or 1
+        if self.config is not None:
+            loaded = self.read()
+            whole = with_directory(loaded.config, str(run_folder(loaded, self.resume)))
+            workers = whole.run.workers
+        return plan_with_host_settings(job, self.overrides, workers, whole), workers
+
+    def prepare_other_host(self, proposal: Proposal) -> RunDirectory:
+        """The run directory has the same path on all hosts."""
+        directory = RunDirectory(proposal.directory)
+        if proposal.resume:  # as on worker 0's host, the keys that are not set have their stored values
+            overrides = [*self.overrides, assignment("run.dir", proposal.directory)]
+            loaded = replace(self, overrides=overrides, resume="auto").read()
+        else:
+            loaded = replace(self, resume=NOT_RESUMED).read()
+        supervision_of(loaded).check_network()
+        proposal.check_settings(loaded.config, str(loaded.path))
+        if directory.resolved.is_file() and directory.resolved.read_text() == proposal.config:
+            directory.check_owner()
+        else:
+            directory.check(proposal.resume)
+            directory.prepare(loaded, loaded.config.run.workers)
+        return directory
+
+    def plan_prepared(self, directory: RunDirectory, resume: bool, job: Job) -> Plan:
+        plan = make_plan(_stored(directory), str(directory.path), here=len(job.local_ranks), job=job.directory)
+        return replace(plan, resume=resume)
+
+    def train_unsupervised(
+        self, directory: RunDirectory, resume: bool, job: Job, plan: JobSpec | None, fork_server: ForkServer | None
+    ) -> int | None:
+        """Only a job that survives the loss of any worker gains from a supervisor. torchrun restarts the others."""
+        loaded = _stored(directory)
+        if is_child_of_torchrun() and supervision_of(loaded).survives_any_loss:
+            return None
+        if fork_server is not None:
+            fork_server.close()
+        return train_under_torchrun(loaded.config, directory, job, resume, plan)
+
+    def supervise(self, plan: JobSpec, fork_server: ForkServer, membership: JobMembership) -> int:
+        return Supervisor(plan, fork_server, self.callback, membership).run()
+
+
+def _stored(directory: RunDirectory) -> Loaded[Run]:
+    add_working_directory_to_path()
+    return load(directory.resolved, [assignment("run.dir", str(directory.path))], Run)

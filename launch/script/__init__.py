@@ -1,1 +1,0 @@
-"""Jobs that run a user's script (`gosgd run`)."""

@@ -1,0 +1,77 @@
+"""Final message and exit code of `gosgd train`."""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Sequence
+
+from gosgd.launch.errors import DONE, RunFailedError, say
+from gosgd.launch.supervisor.job_spec import JobSpec
+from gosgd.launch.supervisor.progress import format_summary
+
+_PREEMPTION_SIGNALS = (signal.SIGTERM, signal.SIGUSR2)
+"""Sent by schedulers before they end a job. If the workers have saved, the exit code is 0."""
+
+
+def describe_exit(code: int) -> str:
+    """Describe how a process ended."""
+    return f"was killed by {signal.Signals(-code).name}" if code < 0 else f"failed with exit code {code}"
+
+
+def describe_ranks(ranks: Sequence[int]) -> str:
+    """Name workers in a message."""
+    noun = "workers" if len(ranks) > 1 else "worker"
+    return f"{noun} {', '.join(map(str, ranks))}"
+
+
+def report_interrupted_start(interrupted: int) -> int:
+    """Report a signal that was received before the job was created. Returns the exit code."""
+    say("interrupted before any worker was started")
+    return _code(interrupted)
+
+
+def _code(interrupted: int) -> int:
+    return DONE if interrupted in _PREEMPTION_SIGNALS else 128 + interrupted
+
+
+def report_end(plan: JobSpec, step: int, others: Sequence[int], interrupted: int, unsaved: Sequence[str]) -> int:
+    """Print how the job ended.
+
+    Args:
+        step: step that all workers have reached.
+        others: ranks of other launchers' workers that are still running.
+        interrupted: the signal that ended the job, or 0.
+        unsaved: why processes have not saved after the signal.
+
+    Returns:
+        The exit code.
+
+    Raises:
+        RunFailedError: no worker has written the final model.
+    """
+    directory = plan.directory
+    summary = directory.read_summary()
+    remaining = f"{describe_ranks(others)} of another launcher"
+    if interrupted:
+        after = f"the job continues with {remaining}" if others else "continue with --resume auto"
+        say(f"interrupted after step {step}; {after} (run directory {directory.path})")
+        for reason in unsaved:
+            say(reason)
+        return 128 + interrupted if unsaved else _code(interrupted)
+    if summary is None and others:
+        print(f"done; {remaining} will write {directory.summary}")
+        return DONE
+    if summary is None:
+        stopped = not plan.supervision.ends_with_final_model(complete=step >= plan.steps)
+    else:
+        stopped = summary["interrupted"]
+    if stopped:
+        say(f"stopped after step {step} by a signal to a worker; continue with --resume auto ({directory.path})")
+        return DONE
+    if summary is None:
+        raise RunFailedError(
+            f"all workers ended and none of them wrote {directory.summary}, see {directory.logs};"
+            " continue with --resume auto"
+        )
+    print(format_summary(summary, directory.path))
+    return DONE

@@ -1,0 +1,301 @@
+"""Starts worker processes quickly, as forks of a process that has imported torch.
+
+A fresh interpreter takes seconds to import torch, at the start of a job and at every restart. A fork takes hundredths
+of a second and shares the memory of the imported modules.
+
+The server is itself a fork of the launcher, created before the launcher reads the configuration. So it has imported no
+module of the user, and only its standard streams are open. Workers are children of the launcher: an intermediate
+process ends at once, and the kernel reassigns its child to the launcher. So the launcher receives the exit code of each
+worker, and no worker is affected if the server is killed. The worker itself answers the launcher, and ends if the
+launcher no longer waits for the answer: no worker is started twice.
+
+The standard library's fork server was measured as an alternative: the first worker starts 3.5 s later, because the
+server imports torch in an interpreter of its own, and all exit codes are lost if the server is killed.
+
+Drivers of accelerators do not survive a fork. The supervisor closes the server if workers may use accelerators, and the
+workers start in fresh interpreters.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import dataclasses
+import gc
+import importlib
+import json
+import logging
+import multiprocessing
+import os
+import select
+import signal
+import socket
+import sys
+import time
+import warnings
+import weakref
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, NoReturn
+
+import numpy as np
+import torch
+from typing_extensions import Self
+
+from gosgd.configs.support.errors import UserError
+from gosgd.launch.process_setup import PR_SET_PDEATHSIG, SIGNALS, prctl, python_path
+
+METHOD = "GOSGD_START_METHOD"
+"""Environment variable: with `spawn` all workers start in fresh interpreters."""
+
+# torch._dynamo is imported by the first step of any optimizer.
+_IMPORTS = (
+    "gosgd.launch.cli.train",
+    "gosgd.launch.workers.yaml_worker",
+    "gosgd.launch.workers.server_main",
+    "gosgd.gossip.central.server_process",
+    "torch._dynamo",
+)
+_ANSWER_S = 10.0
+_IMPORT_S = 60.0
+_LONGEST_MESSAGE = 1 << 18
+_PR_SET_NAME, _PR_SET_CHILD_SUBREAPER = 15, 36
+
+
+@dataclass(frozen=True)
+class ProcessSpec:
+    """Describes a process to start, in a session of its own and with empty standard input.
+
+    Attributes:
+        name: shown by `ps` and `top` for a forked process; at most 15 bytes.
+        module: its `main(arguments)` is called and returns the exit code.
+        arguments: words of a command line.
+        environment: variables in addition to those of this process.
+        stdout, stderr: files for the output.
+    """
+
+    name: str
+    module: str
+    arguments: Sequence[str]
+    environment: Mapping[str, str]
+    stdout: Path
+    stderr: Path
+
+
+def spawn(spec: ProcessSpec) -> int:
+    """Start a process in a fresh interpreter and return its id."""
+    flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND  # the user may truncate the log
+    return os.posix_spawn(
+        sys.executable,
+        [sys.executable, "-m", spec.module, *spec.arguments],
+        {**os.environ, **spec.environment, **python_path()},
+        file_actions=[
+            (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0),
+            (os.POSIX_SPAWN_OPEN, 1, str(spec.stdout), flags, 0o666),
+            (os.POSIX_SPAWN_OPEN, 2, str(spec.stderr), flags, 0o666),
+        ],
+        setsid=True,
+    )
+
+
+class ForkServer:
+    """Starts processes by forking where possible, otherwise in fresh interpreters.
+
+    A launcher creates it before it reads the configuration.
+
+    Attributes:
+        pid: of the server; None without a running one.
+    """
+
+    def __init__(self) -> None:
+        self.pid: int | None = None
+        self._imported = False
+        if sys.platform != "linux" or os.environ.get(METHOD) == "spawn":
+            return
+        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        sys.stdout.flush()
+        sys.stderr.flush()
+        _adopt_orphans(True)  # Linux before 4.11 applies this to processes that are forked afterwards only
+        pid = _fork()
+        if not pid:
+            _serve(theirs)
+        _adopt_orphans(False)
+        theirs.close()
+        ours.settimeout(_ANSWER_S)
+        self.pid, self._socket = pid, ours
+        self._deadline = time.monotonic() + _IMPORT_S
+
+    @property
+    def ready(self) -> bool:
+        """Whether `start` returns at once, because the server has finished its imports or there is none."""
+        if self.pid is None or self._imported:
+            return True
+        if select.select([self._socket], [], [], 0)[0]:
+            self._imported = self._answer() is not None
+            return True
+        return time.monotonic() > self._deadline
+
+    def start(self, spec: ProcessSpec) -> int:
+        """Start a child of this process and return its id."""
+        pid = None if self.pid is None else self._request(spec)
+        if pid is None:
+            self.close()  # the server was killed or hangs
+            try:
+                pid = spawn(spec)
+            except BlockingIOError:
+                raise UserError(
+                    f"{spec.name}: got no further process from the system, expected room for all workers, their threads"
+                    " and loader processes; raise the limit (docker run --pids-limit, ulimit -u) or use fewer workers"
+                ) from None
+        return pid
+
+    def close(self) -> None:
+        """End the server. The processes that it has started are not affected."""
+        if self.pid is not None:
+            self._socket.close()
+            with contextlib.suppress(ProcessLookupError, ChildProcessError):
+                os.kill(self.pid, signal.SIGKILL)
+                os.waitpid(self.pid, 0)
+            self.pid = None
+
+    def _request(self, spec: ProcessSpec) -> int | None:
+        """Ask the server for a process. Returns its id, or None if the server does not answer."""
+        if not self._imported and self._answer() is None:
+            return None
+        self._imported = True
+        here = {"cwd": str(Path.cwd()), "path": sys.path, "environment": {**os.environ, **spec.environment}}
+        _adopt_orphans(True)
+        try:
+            self._socket.send(json.dumps(dataclasses.asdict(spec) | here, default=str).encode())
+            pid = self._answer()
+            if pid is None:
+                self._socket.shutdown(socket.SHUT_RD)  # a process that can no longer answer ends
+                pid = self._answer()
+        except OSError:
+            return None
+        finally:
+            _adopt_orphans(False)
+        return None if pid is None else int(pid)
+
+    def _answer(self) -> Any:
+        """The next message from the server or a new process; None after a timeout or the end of the server."""
+        try:
+            message = self._socket.recv(_LONGEST_MESSAGE)
+        except OSError:
+            return None
+        return json.loads(message) if message else None
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+
+def _fork() -> int:
+    with warnings.catch_warnings():  # about threads of libraries, which have their own fork handlers
+        warnings.simplefilter("ignore", DeprecationWarning)
+        return os.fork()
+
+
+def _adopt_orphans(adopt: bool) -> None:
+    """Choose whether descendants of this process become its children when their parent ends."""
+    prctl(_PR_SET_CHILD_SUBREAPER, int(adopt))
+
+
+def _serve(requests: socket.socket) -> NoReturn:
+    """Run the server in this process."""
+    launcher = os.getppid()
+    try:
+        prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+        prctl(_PR_SET_NAME, b"gosgd-forks")
+        os.setsid()
+        for number in SIGNALS:  # ignored signals, as under nohup, stay ignored
+            if signal.getsignal(number) is not signal.SIG_IGN:
+                signal.signal(number, signal.SIG_DFL)
+        opened = [int(path.name) for path in Path("/proc/self/fd").iterdir()]
+        for descriptor in opened:  # the highest possible descriptor may be huge
+            if descriptor > 2 and descriptor != requests.fileno():
+                with contextlib.suppress(OSError):  # the descriptor of the listing itself
+                    os.close(descriptor)
+        for descriptor in range(3):
+            _redirect(descriptor, os.devnull, os.O_RDWR)
+        gc.disable()  # a collection here would copy the pages that this process shares with the launcher
+        for name in _IMPORTS:
+            importlib.import_module(name)
+        gc.freeze()  # and one in a child those of this process
+        gc.enable()
+        requests.send(b"{}")
+        while request := requests.recv(_LONGEST_MESSAGE):
+            _start_for_launcher(requests, launcher, json.loads(request))
+    finally:
+        os._exit(0)
+
+
+def _start_for_launcher(requests: socket.socket, launcher: int, request: dict[str, Any]) -> None:
+    """Fork a process that becomes a child of the launcher and sends its id to it."""
+    intermediate = _fork()
+    if not intermediate:
+        code = 1
+        try:
+            target = (requests, launcher, os.getpid(), request)
+            multiprocessing.get_context("fork").Process(target=_run, args=target).start()
+            code = 0
+        finally:
+            os._exit(code)
+    if os.waitpid(intermediate, 0)[1]:
+        raise RuntimeError("no process could be started")
+
+
+def _run(requests: socket.socket, launcher: int, intermediate: int, request: dict[str, Any]) -> NoReturn:
+    """Run the requested process: answer the launcher, then call the module's `main`."""
+    while os.getppid() == intermediate:
+        time.sleep(0.001)
+    os.setsid()
+    try:
+        requests.send(str(os.getpid()).encode())
+    except OSError:
+        if os.getppid() == launcher:  # it no longer waits; a dead launcher needs this process to clean up
+            os._exit(1)
+    requests.close()
+    os.chdir(request["cwd"])
+    sys.path[:] = request["path"]
+    os.environ.clear()
+    os.environ.update(request["environment"])
+    _reset_interpreter()
+    flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND
+    _redirect(1, request["stdout"], flags)
+    _redirect(2, request["stderr"], flags)
+    sys.stdout = open(1, "w", buffering=1, closefd=False)  # noqa: SIM115
+    sys.stderr = open(2, "w", buffering=1, closefd=False, errors="backslashreplace")  # noqa: SIM115
+    prctl(_PR_SET_NAME, request["name"].encode())
+    if signal.getsignal(signal.SIGINT) is not signal.SIG_IGN:
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+    arguments: Sequence[str] = request["arguments"]
+    sys.argv = [request["module"], *arguments]
+    try:
+        sys.exit(importlib.import_module(request["module"]).main(arguments))
+    finally:
+        atexit._run_exitfuncs()
+
+
+def _reset_interpreter() -> None:
+    """Reset state that a fresh interpreter would not have."""
+    multiprocessing.set_start_method(None, force=True)  # the user's choice
+    atexit._clear()  # functions that the launcher registered
+    finalizers: Any = weakref.finalize
+    finalizers._registry.clear()
+    if finalizers._registered_with_atexit:  # unlike an assignment, this fails if a later Python renames the flag
+        finalizers._registered_with_atexit = False
+    atexit.register(logging.shutdown)
+    np.random.seed()  # otherwise all workers draw the same numbers
+    threads = os.environ.get("OMP_NUM_THREADS", "").partition(",")[0]
+    if threads.isdecimal() and int(threads):  # torch reads the variable only when it is imported
+        torch.set_num_threads(int(threads))
+
+
+def _redirect(number: int, path: str, flags: int) -> None:
+    descriptor = os.open(path, flags, 0o666)
+    os.dup2(descriptor, number)
+    os.close(descriptor)

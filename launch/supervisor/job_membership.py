@@ -1,0 +1,100 @@
+"""The part of a job that one launcher runs: the whole of a new job, or further ranks of a running one."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from gosgd.configs.support.errors import UserError
+from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.launch.supervisor.job_spec import JobSpec
+
+
+class Placement(NamedTuple):
+    """Where on its host a worker runs.
+
+    Attributes:
+        environment: `LOCAL_RANK`, and other variables that choose its devices.
+        processors: on which it may run; without any, those of the supervisor.
+    """
+
+    environment: Mapping[str, str]
+    processors: Sequence[int] = ()
+
+
+class JobMembership:
+    """The part of a job that one launcher runs.
+
+    Args:
+        plan: the job.
+        running: shared-memory directory of the running job to join. By default a new job is created.
+        added: number of workers to add to the running job.
+
+    Attributes:
+        ranks: ranks of this launcher's workers, which are known after `enter`.
+        servers: number of server processes that this launcher runs.
+    """
+
+    def __init__(self, plan: JobSpec, running: JobDirectory | None = None, added: int = 0) -> None:
+        self._plan = plan
+        self._running = running
+        self._added = added
+        self._job: JobDirectory | None = None
+        self.ranks: Sequence[int] = range(plan.workers) if running is None else []
+        self.servers = plan.supervision.servers if running is None else 0
+
+    def enter(self) -> JobDirectory:
+        """Create the shared-memory directory and the run directory, or reserve ranks in the running job.
+
+        Raises:
+            UserError: the run directory cannot be used, the running job has too few free ranks, or it has just ended.
+        """
+        plan = self._plan
+        if self._running is not None:
+            self._job = self._running
+            self.ranks = self._reserve(self._running)
+        else:
+            self._job = JobDirectory.create(plan.limits.max_workers, plan.workers)
+            plan.prepare_directory()
+            plan.directory.write_job_file(self._job)
+        return self._job
+
+    def _reserve(self, job: JobDirectory) -> list[int]:
+        """Lock free ranks, so that launchers which join at the same time get different ranks."""
+        ranks: list[int] = []
+        try:
+            for rank in range(job.founders, job.capacity):
+                if len(ranks) < self._added and job.reserve_rank(rank):
+                    ranks.append(rank)
+        except FileNotFoundError:
+            raise UserError(f"--join: got {self._plan.directory.path}, whose job has just ended") from None
+        if len(ranks) < self._added:
+            raise UserError(
+                f"--join: got --workers {self._added}, expected at most {len(ranks)}: of the job's {job.capacity}"
+                f" ranks ({self._plan.setting('max_workers')}) {len(job.ranks_in_use()) - len(ranks)} are taken"
+            )
+        return ranks
+
+    def placement(self, rank: int) -> Placement:
+        """Return where the worker with one of this launcher's ranks runs."""
+        return Placement({"LOCAL_RANK": str(rank)})
+
+    def news(self) -> list[str]:
+        """Return lines for the user about the rest of the job. This is called about twenty times a second."""
+        return []
+
+    def leave(self) -> list[int]:
+        """Leave the job after this launcher's workers have ended. The last launcher removes the shared memory.
+
+        Returns:
+            Ranks of other launchers' workers that are still running.
+        """
+        if self._job is None:
+            return []
+        others = sorted(self._job.ranks_in_use() - set(self.ranks))
+        if others or self._running is not None:
+            self._job.release()
+        else:  # even if a worker of this launcher could not be killed
+            self._job.remove()
+        self._plan.directory.remove_job_file(self._job)
+        return others

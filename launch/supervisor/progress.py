@@ -1,0 +1,208 @@
+"""Progress bar of a running job, and the table of results at its end.
+
+The bar shows counters that the workers keep in shared memory, and the evaluations in `metrics.jsonl`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import sys
+import textwrap
+import threading
+import time
+from collections import deque
+from pathlib import Path
+from typing import Any
+
+from tqdm import tqdm
+from typing_extensions import Self
+
+from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.membership.job_history import JobHistory
+from gosgd.gossip.membership.job_view import JobView
+from gosgd.launch.output import figure_format, number, table
+from gosgd.launch.supervisor.job_spec import JobSpec
+from gosgd.trainers.run.run_summary import task_figures
+
+_PERIOD_S = 0.5
+_LINE_PERIOD_S = 30.0
+_RATE_OVER_S = 10.0
+
+
+class Progress:
+    """Progress bar over the steps of all workers; without a terminal, a line every 30 seconds.
+
+    Args:
+        plan: the job.
+        job: its shared-memory directory.
+        workers: number of workers on this host, whose steps are shown; all by default.
+    """
+
+    def __init__(self, plan: JobSpec, job: JobDirectory, workers: int | None = None) -> None:
+        self._plan = plan
+        self._workers = workers or plan.workers
+        self._where = "" if self._workers == plan.workers else " on this host"
+        self._total = self._workers * plan.steps
+        self._job = job
+        self._view = JobView.open(job)
+        self._bar: tqdm[Any] | None = None
+        if sys.stderr.isatty():
+            wide = os.get_terminal_size(sys.stderr.fileno()).columns  # 0 in terminals of unknown size
+            self._bar = tqdm(
+                total=self._total or None,
+                unit="step",
+                desc=f"{plan.supervision.method} x{self._workers}{self._where}",
+                dynamic_ncols=wide > 0,
+                ncols=None if wide else 80,
+                nrows=None if wide else 20,
+            )
+        self._last_drawn = time.monotonic()
+        self._history: deque[tuple[float, int]] = deque()
+        self._metrics = plan.directory.metrics
+        self._read = self._metrics.stat().st_size if self._metrics.exists() else 0
+        self._newest = ""
+        self._shown = set(plan.directory.read_environment())  # a launcher that joins a job does not repeat them
+        self._last_read = 0.0
+        self._stop = threading.Event()
+        self._thread: threading.Thread | None = None
+
+    def follow(self, job: JobDirectory) -> None:
+        """Show another job directory, after a restart of all workers."""
+        self._job = job
+        self._view = JobView.open(job)
+        self._history.clear()
+
+    def step(self) -> int:
+        """Return the step of the job: the steps of all workers together, divided by their number."""
+        return self._position() // self._workers
+
+    def update(self) -> None:
+        """Redraw if the display is older than its period."""
+        now = time.monotonic()
+        if now - self._last_read >= _PERIOD_S:
+            self._show_news()
+        if now - self._last_drawn >= (_LINE_PERIOD_S if self._bar is None else _PERIOD_S):
+            self._last_drawn = now
+            with contextlib.suppress(OSError):  # the terminal may have been closed
+                self._draw(now)
+
+    def _show_news(self) -> None:
+        """Show what the workers have added to `env.json`: their devices, if they have accelerators, and their rate."""
+        self._last_read = time.monotonic()
+        self._total = self._workers * self._plan.steps  # a script tells its length when it has started
+        known = self._plan.directory.read_environment()
+        has_accelerators = known.get("devices") or known.get("unusable_devices")
+        for key in ("setup", "rate") if has_accelerators else ("rate",):
+            if known.get(key) and key not in self._shown:
+                self._shown.add(key)
+                self.say(known[key])
+
+    def _position(self) -> int:
+        completed = self._plan.supervision.completed_steps(self._view, self._workers, self._plan.workers)
+        on_all_hosts = JobHistory.read(self._job).contained_steps  # only gossip on several hosts has a history
+        completed = max(completed, on_all_hosts)
+        return min(completed, self._total) if self._total else completed
+
+    def _draw(self, now: float) -> None:
+        made = max(self._view.total_steps(), JobHistory.read(self._job).steps)
+        if self._history and not self._history[-1][1]:  # a host that joins learns of all earlier steps at once
+            self._history.clear()
+        self._history.append((now, made))
+        while now - self._history[0][0] > _RATE_OVER_S and len(self._history) > 2:
+            self._history.popleft()
+        then, before = self._history[0]
+        _, after = self._history[-1]
+        rate = (after - before) * self._plan.samples / (now - then) if now > then else 0.0
+        figures = ", ".join(part for part in (f"{rate:,.0f} samples/s" if rate else "", self._evaluation()) if part)
+        position = self._position()
+        if self._bar is None:
+            of_all = f" of {self._total:,}" if self._total else ""
+            self.say(f"{position:,}{of_all} steps{self._where}, {figures}".rstrip(", "))
+            return
+        self._bar.total = self._total or None
+        self._bar.n = position
+        self._bar.set_postfix_str(figures, refresh=True)
+
+    def _evaluation(self) -> str:
+        """Return the newest evaluation of this job, without those of an earlier job in the same file."""
+        try:
+            with self._metrics.open("rb") as file:
+                file.seek(self._read)
+                whole, _, _ = file.read().rpartition(b"\n")
+            if whole:
+                self._read += len(whole) + 1
+                line: dict[str, Any] = json.loads(whole.rpartition(b"\n")[2])
+                self._newest = format_evaluation(line)
+        except (OSError, ValueError, KeyError):  # no file yet, or an incomplete line
+            pass
+        return self._newest
+
+    def say(self, text: str) -> None:
+        """Print a line above the bar."""
+        with contextlib.suppress(OSError):
+            tqdm.write(text, file=sys.stderr)
+
+    def in_background(self) -> Self:
+        """Update the display from a thread."""
+        self._thread = threading.Thread(target=self._keep_drawing, name="gosgd-progress", daemon=True)
+        self._thread.start()
+        return self
+
+    def _keep_drawing(self) -> None:
+        while not self._stop.wait(_PERIOD_S):
+            self.update()
+
+    def close(self) -> None:
+        """Draw the final state and stop the thread."""
+        self._stop.set()
+        if self._thread is not None:
+            self._thread.join()
+        self._show_news()
+        if self._bar is None:
+            return
+        with contextlib.suppress(OSError):
+            self._draw(time.monotonic())
+            summary = self._plan.directory.read_summary()
+            if summary is not None and not summary["interrupted"] and self._total:
+                self._bar.n = self._total  # the counters may have been removed with the job's directory
+                self._bar.refresh()
+            self._bar.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+
+def format_evaluation(line: dict[str, Any]) -> str:
+    """Format one line of `metrics.jsonl`."""
+    figures = {name.removeprefix("test_"): value for name, value in line.items() if name.startswith("test_")}
+    return "test " + ", ".join(
+        f"{name.replace('_', ' ')} {'not finite' if value is None else format(value, figure_format(name))}"
+        for name, value in figures.items()
+    )
+
+
+def format_summary(summary: dict[str, Any], where: Path) -> str:
+    """Format the contents of `final/summary.json`."""
+    figures = {
+        name.replace("_", " "): number(value, figure_format(name)) for name, value in task_figures(summary).items()
+    }
+    if summary.get("diverged"):
+        figures["loss"] = "not finite: training has diverged; lower optimizer.lr or set train.clip"
+    rows = [
+        ("method", summary["method"]),
+        ("workers", str(summary["workers"])),
+        ("steps/worker", f"{summary['steps']:,}"),
+        *figures.items(),
+        ("samples/s", number(summary["samples_per_second"] or None, ",.0f")),
+        ("seconds", f"{summary['seconds']:.1f}"),
+        ("mass", number(summary["mass_total"], ".6f")),
+        ("consensus error", number(summary["consensus_error"], ".3e")),
+        ("run directory", str(where)),
+    ]
+    title = "consensus model on held-out data" if figures else "consensus model"
+    return f"{title}\n" + textwrap.indent(table(rows, left=2), "  ")

@@ -1,0 +1,185 @@
+"""Process of one worker, or of the server: start, exit code, signals and logs."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import time
+from pathlib import Path
+
+from gosgd.configs.support.atomic_files import write_atomically
+from gosgd.gossip.job import JOB
+from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.launch.process_setup import GRACE, SUPERVISOR
+from gosgd.launch.supervisor.fork_server import ForkServer, ProcessSpec
+from gosgd.launch.supervisor.job_membership import Placement
+from gosgd.launch.supervisor.job_spec import Command, Fallback, JobSpec
+from gosgd.launch.supervisor.restart_policy import RestartPolicy
+
+_KILL_S = 5.0
+_READ = 1 << 20
+"""Bytes that are read from the end of a log. The whole log of a long job may not fit into the memory."""
+
+
+class Logs:
+    """Log files of one start of a process: `logs/{worker-K,server}/attempt-N/{stdout,stderr}.log`.
+
+    Args:
+        folder: all logs of the run.
+        name: `worker-K` or `server`.
+
+    Attributes:
+        stdout, stderr: the files; the null device if none can be created.
+    """
+
+    def __init__(self, folder: Path, name: str) -> None:
+        # A resumed run continues the count; the user may have deleted some folders.
+        numbers = [path.name.removeprefix("attempt-") for path in (folder / name).glob("attempt-*")]
+        attempt = max((int(number) for number in numbers if number.isdecimal()), default=-1) + 1
+        self.folder = folder / name / f"attempt-{attempt}"
+        self.stdout = self.folder / "stdout.log"
+        self.stderr = self.folder / "stderr.log"
+        try:
+            self.folder.mkdir(parents=True)
+            for path in (self.stdout, self.stderr):
+                path.touch()
+        except OSError:  # the job continues on a full disk
+            self.stdout = Path(os.devnull)
+            self.stderr = Path(os.devnull)
+
+    def errors(self) -> list[str]:
+        """Return the last lines that the process wrote to stderr."""
+        if not self.stderr.exists():
+            return []
+        with self.stderr.open("rb") as file:
+            file.seek(max(0, self.stderr.stat().st_size - _READ))
+            text = file.read().decode(errors="replace")
+        return [line for line in text.splitlines() if line.strip()]
+
+
+class WorkerProcess:
+    """One worker, or the server, across its restarts.
+
+    Args:
+        rank: of the worker, or None for the server.
+        plan: the job.
+        job: shared-memory directory of the job.
+        fork_server: starts the processes.
+        placement: of a worker on its host. By default its local rank is its rank.
+
+    Attributes:
+        name: used in messages.
+        attempt: number of restarts. It is -1 before the first start.
+        due: time of the next start, on the monotonic clock.
+        done: whether the process will not be started again.
+        began: time of the last start, on the clock of `time.time`.
+        pid: id of the running process. It is None after `poll` has returned the exit code.
+        fallback: the change of the command since an earlier failure, if any.
+    """
+
+    def __init__(
+        self,
+        rank: int | None,
+        plan: JobSpec,
+        job: JobDirectory,
+        fork_server: ForkServer,
+        placement: Placement | None = None,
+    ) -> None:
+        self.rank = rank
+        self._placement = placement or Placement({})
+        self._plan = plan
+        self._job = job
+        self._fork_server = fork_server
+        self.restart_policy = RestartPolicy(plan.limits.restarts)
+        self.name = "the server" if rank is None else f"worker {rank}"
+        self.attempt = -1
+        self.due = 0.0
+        self.done = False
+        self.began = 0.0
+        self.logs: Logs | None = None
+        self.pid: int | None = None
+        self.fallback: Fallback | None = None
+
+    @property
+    def running(self) -> bool:
+        """Whether the process had not ended at the last `poll`."""
+        return self.pid is not None
+
+    def reassign(self, plan: JobSpec, job: JobDirectory, due: float) -> None:
+        """Schedule a start in a new job, regardless of the previous process."""
+        self._plan = plan
+        self._job = job
+        self.due = due
+        self.done = False
+        self.pid = None
+
+    def start(self) -> None:
+        """Start a process in a session of its own, with new log files."""
+        directory = self._plan.directory
+        name = "server" if self.rank is None else f"worker-{self.rank}"
+        self.attempt += 1
+        self.began = time.time()
+        self.logs = Logs(directory.logs, name)
+        module, arguments = self._command()
+        spec = ProcessSpec(f"gosgd-{name}", module, arguments, self._environment(), self.logs.stdout, self.logs.stderr)
+        self.pid = self._fork_server.start(spec)
+        if self._placement.processors:
+            with contextlib.suppress(ProcessLookupError):
+                os.sched_setaffinity(self.pid, self._placement.processors)
+        self.restart_policy.started(time.monotonic())
+        with contextlib.suppress(OSError):  # the job continues on a full disk
+            path = directory.pid_file(self.rank)
+            write_atomically(path, lambda draft: draft.write_text(f"{self.pid}\n"), flush=False)
+
+    def _command(self) -> Command:
+        if self.rank is None:
+            return Command("gosgd.launch.workers.server_main", [str(self._plan.directory.path), str(self._job.path)])
+        return self._plan.worker_command([] if self.fallback is None else self.fallback.arguments)
+
+    def _environment(self) -> dict[str, str]:
+        limits = self._plan.limits
+        environment = {
+            "OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", str(limits.threads)),
+            "MKL_NUM_THREADS": os.environ.get("MKL_NUM_THREADS", str(limits.threads)),
+            JOB: str(self._job.path),
+            SUPERVISOR: str(os.getpid()),
+            GRACE: str(limits.grace_s),
+        }
+        if self.rank is not None:
+            environment["RANK"] = str(self.rank)
+            environment["LOCAL_RANK"] = str(self.rank)
+            environment["WORLD_SIZE"] = str(self._plan.workers)
+        return {**environment, **self._placement.environment}
+
+    def poll(self) -> int | None:
+        """Return the exit code if the process has ended, negative for a signal, and end its loader processes."""
+        if self.pid is None or os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:
+            return None
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            os.killpg(self.pid, signal.SIGKILL)  # before the process is reaped and its id can be reused
+        code = os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1])
+        self.pid = None
+        with contextlib.suppress(OSError):
+            self._plan.directory.pid_file(self.rank).unlink(missing_ok=True)
+        return code
+
+    def terminate(self) -> None:
+        """Ask the process to save and leave. Its loader processes continue: it needs them to end its step."""
+        if self.pid is not None:
+            os.kill(self.pid, signal.SIGTERM)
+            os.kill(self.pid, signal.SIGCONT)  # a stopped process handles no signal
+
+    def kill(self, wait: bool = True) -> None:
+        """End the process and its loader processes at once; without `wait`, return before they have ended."""
+        if self.pid is None:
+            return
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(self.pid, signal.SIGKILL)
+        deadline = time.monotonic() + _KILL_S
+        while wait and self.poll() is None and self.running and time.monotonic() < deadline:
+            time.sleep(0.01)
+
+    def output(self) -> list[str]:
+        """Return the last lines that the last process wrote to stderr."""
+        return [] if self.logs is None else self.logs.errors()

@@ -1,0 +1,434 @@
+"""Runs the commands of a job on one host, restarts those that fail, and ends the job.
+
+The supervisor knows neither what its processes compute nor how they are configured. The commands come from a `JobSpec`,
+and the exchange method decides how to react to a failure.
+"""
+
+from __future__ import annotations
+
+import gc
+import json
+import os
+import signal
+import time
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import torch
+
+from gosgd.configs.support.atomic_files import append_line
+from gosgd.configs.support.errors import UserError
+from gosgd.gossip.health.recovery import reported_divergence
+from gosgd.gossip.lifecycle.shared_memory_space import make_room
+from gosgd.gossip.lifecycle.supervision import Failure, JobCannotContinueError, Reaction
+from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.membership.job_view import JobView
+from gosgd.gossip.membership.member import Member
+from gosgd.launch.errors import DONE, INVALID_INPUT, UNSAVED, RunFailedError, last_message
+from gosgd.launch.process_setup import reap_orphans
+from gosgd.launch.supervisor.exit_message import describe_exit, report_end, report_interrupted_start
+from gosgd.launch.supervisor.fork_server import ForkServer
+from gosgd.launch.supervisor.interruption import Interruption
+from gosgd.launch.supervisor.job_membership import JobMembership
+from gosgd.launch.supervisor.job_spec import JobSpec
+from gosgd.launch.supervisor.progress import Progress
+from gosgd.launch.supervisor.supervised_process import WorkerProcess
+
+_POLL_S = 0.05
+_STOP_MESSAGE_S = 5.0
+"""Time after which the user is told which processes are still saving."""
+_STOP_S = 10.0
+"""Time that processes have to end after an error of the job."""
+_SNAPSHOT_S = 600.0
+"""Time in which the server can write the central variable after the last worker has left."""
+_SHOWN_LOG_LINES = 12
+_OTHER_FILES = 2**20
+"""Bytes that a run without checkpoints writes in addition to the final model."""
+_REPEATABLE_S = 60.0
+"""A job without checkpoints starts again from the beginning only if it has run for less than this."""
+
+
+class Exit(NamedTuple):
+    """A process that has ended, and its exit code, which is negative for a signal."""
+
+    process: WorkerProcess
+    code: int
+
+    def __str__(self) -> str:
+        return f"{self.process.name} {describe_exit(self.code)}"
+
+
+class SupervisorCallback:
+    """Runs beside the supervisor of a job, for example to inject faults. This one does nothing."""
+
+    def follow(self, plan: JobSpec) -> None:
+        """Take note of the job, before its directories exist."""
+
+    def prepare(self, job: JobDirectory) -> None:
+        """Prepare for a job. This is called before the workers start, and before all of them restart."""
+
+    def poll(self, workers: Sequence[WorkerProcess]) -> None:
+        """Look at the workers. This is called about twenty times a second."""
+
+    def finish(self) -> None:
+        """Clean up. This is called before the supervisor ends the remaining workers."""
+
+
+class Supervisor:
+    """Runs a job to its end.
+
+    Args:
+        plan: the job.
+        fork_server: starts the processes.
+        callback: is called while the job runs.
+        membership: the part of the job that this launcher runs. By default it creates the job.
+    """
+
+    def __init__(
+        self,
+        plan: JobSpec,
+        fork_server: ForkServer,
+        callback: SupervisorCallback | None = None,
+        membership: JobMembership | None = None,
+    ) -> None:
+        self.plan = plan
+        self._fork_server = fork_server
+        self._callback = callback or SupervisorCallback()
+        self._membership = JobMembership(plan) if membership is None else membership
+        self._interruption = Interruption()
+        self._not_restarted: list[WorkerProcess] = []
+        self._failed_members: set[Member] = set()
+        self._unsaved: list[str] = []
+        self._refused = False
+
+    @property
+    def interrupted(self) -> int:
+        """The first signal received, or 0."""
+        return self._interruption.signal
+
+    def run(self) -> int:
+        """Start the processes, restart those that fail, and clean up at the end.
+
+        Returns:
+            The exit code. It is 0 after training, and after SIGTERM or SIGUSR2 if all workers have saved. After other
+            signals it is 128 plus the number of the signal.
+
+        Raises:
+            UserError: a worker found a mistake of the user.
+            RunFailedError: the job cannot continue.
+        """
+        self._callback.follow(self.plan)
+        with self._interruption:
+            try:
+                self._wait_for_fork_server()
+                if self.interrupted:
+                    return report_interrupted_start(self.interrupted)
+                step = self._run_processes()
+            finally:
+                others = self._membership.leave()
+                if self._refused:
+                    self.plan.directory.discard()
+                self.plan.directory.release()
+        return report_end(self.plan, step, others, self.interrupted, self._unsaved)
+
+    def _wait_for_fork_server(self) -> None:
+        """Wait until workers can start. If this process is killed, only they remove the job's files."""
+        if self.plan.accelerators:
+            self._fork_server.close()
+            # The check of the job has built the user's model on the GPU, and torch keeps its memory.
+            if torch.cuda.is_initialized():  # type: ignore[no-untyped-call, unused-ignore]
+                gc.collect()
+                torch.cuda.empty_cache()
+        while not (self._fork_server.ready or self.interrupted):
+            time.sleep(_POLL_S)
+
+    def _enter_job(self) -> None:
+        self._job = self._membership.enter()
+        if self.plan.shared_memory:  # the check of the job has warned if this is the temporary directory
+            make_room(self.plan.shared_memory, self._job)
+        self._view = JobView.open(self._job)
+
+    def _run_processes(self) -> int:
+        """Create or join the job, and run its processes until all have ended. Return the step of the job."""
+        self._enter_job()
+        self._workers = [self._process(rank) for rank in self._membership.ranks]
+        servers = [self._process(None) for _ in range(self._membership.servers)]
+        # Servers come last: if one fails and a worker fails as a result, one poll finds both.
+        self._processes = [*self._workers, *servers]
+        self._callback.prepare(self._job)
+        with Progress(self.plan, self._job) as self._progress:
+            try:
+                self._watch()
+            except Exception:
+                self._stop(_STOP_S)
+                raise
+            finally:
+                self._callback.finish()
+                self._stop(0.0)
+            return self._progress.step()
+
+    def _process(self, rank: int | None) -> WorkerProcess:
+        placement = None if rank is None else self._membership.placement(rank)
+        return WorkerProcess(rank, self.plan, self._job, self._fork_server, placement)
+
+    # ---- while the job runs
+
+    def _watch(self) -> None:
+        while not self._has_ended():
+            for line in self._membership.news():
+                self._progress.say(line)
+            self._start_due_processes()
+            if self.interrupted:
+                self._let_workers_save()
+                return
+            failures = self._collect_exits()
+            if failures:
+                self._handle_failures(failures)
+            self._progress.update()
+            self._callback.poll(self._workers)
+            time.sleep(_POLL_S)
+        self._stop(_SNAPSHOT_S)  # the server ends by itself when all workers have left
+
+    def _start_due_processes(self) -> None:
+        for process in self._processes:
+            waiting = not (process.done or process.running or self.interrupted)
+            if waiting and time.monotonic() >= process.due:
+                process.start()
+                if process.attempt:
+                    self._log_event("restart", process)
+
+    def _collect_exits(self) -> list[Exit]:
+        """Mark the processes that have ended in order as done, and return those that have failed."""
+        exits = [Exit(process, code) for process in self._processes if (code := process.poll()) is not None]
+        if os.getpid() == 1:
+            reap_orphans({self._fork_server.pid, *(process.pid for process in self._processes)})
+        for process, code in exits:
+            process.done = code in (DONE, UNSAVED)
+            if code == UNSAVED:
+                self._progress.say(f"{process.name} could not save its last steps, see its log")
+            if process.done and process.rank is not None:
+                self._check_departure(process, process.rank)
+        return [one for one in exits if not one.process.done]
+
+    def _check_departure(self, worker: WorkerProcess, rank: int) -> None:
+        """Report a worker that left on a signal before the job ended."""
+        joined = self._view.has_joined(rank)
+        if joined and not self._view.left_early(rank):
+            return
+        self._log_event("leave", worker)
+        self._progress.say(f"{worker.name} left")
+        if not joined:
+            self._continue_without_founder(rank)
+
+    def _continue_without_founder(self, rank: int) -> None:
+        if not self.plan.supervision.continue_without_founder(self._job, rank):
+            self._interruption.record(signal.SIGTERM)
+
+    def _has_final_model(self) -> bool:
+        return self.plan.directory.read_summary() is not None
+
+    def _has_ended(self) -> bool:
+        """Return whether all workers are done. If none wrote the final model, one is started again to do so."""
+        if not all(worker.done for worker in self._workers):
+            return False
+        if self._not_restarted and not self._has_final_model():
+            worker = self._not_restarted.pop()
+            worker.done = False
+            worker.due = time.monotonic()
+            self._progress.say(f"no worker has written the final model; {worker.name} is started again")
+            return False
+        return True
+
+    # ---- failures
+
+    def _handle_failures(self, failures: list[Exit]) -> None:
+        """Restart the processes that failed, or end the job."""
+        for process, code in failures:
+            cause = {"signal": -code} if code < 0 else {"exit_code": code}
+            self._log_event("failure", process, **cause)
+        self._check_refusals(failures)
+        if divergence := reported_divergence(self._job):  # a restart would diverge again
+            raise RunFailedError(divergence)
+        first = min(failures, key=_order_of_causes)
+        servers = [one for one in failures if one.process.rank is None]
+        situation = Failure(
+            of_server=bool(servers),
+            others_run=any(worker.running for worker in self._workers),
+            job_is_ending=self._view.is_ending(),
+            has_final_model=self._has_final_model(),
+        )
+        try:
+            reaction = self.plan.supervision.react(situation)
+        except JobCannotContinueError as error:
+            raise self._run_failed(servers[0] if servers else first, str(error)) from None
+        if reaction is Reaction.FINISH:
+            self._finish(first)
+        elif reaction is Reaction.RESTART_ALL:
+            self._restart_all(first)
+        elif reaction is Reaction.CONTINUE:
+            for failure in failures:
+                self._postpone_restart(failure)
+        else:
+            for failure in failures:
+                self._restart(failure)
+
+    def _check_refusals(self, failures: list[Exit]) -> None:
+        """End the job if a process has found a mistake of the user at its first start."""
+        for process, code in failures:
+            if code == INVALID_INPUT and process.attempt == 0:  # later attempts had valid input before
+                reason = last_message("\n".join(process.output()))
+                self._refused = bool(reason) and not self._progress.step()  # the corrected job can use the directory
+                raise UserError(reason or f"{process.name} refused to start")
+
+    def _finish(self, failure: Exit) -> None:
+        self._progress.say(f"{failure} after the end of training")
+        self._stop(_STOP_S)
+        for process in self._processes:
+            process.done = True
+
+    def _postpone_restart(self, failure: Exit) -> None:
+        failure.process.done = True
+        self._not_restarted.append(failure.process)
+        self._progress.say(f"{failure} while the job was ending; it is not restarted")
+
+    def _restart_all(self, failure: Exit) -> None:
+        """Restart all workers from the newest step of which all have a checkpoint, or from the beginning."""
+        policy = self._workers[0].restart_policy
+        now = time.monotonic()
+        ends = f"a {self.plan.supervision.method} job cannot continue without it"
+        delay = policy.failed(now, self._progress.step())
+        if delay is None:
+            raise self._run_failed(failure, f"{ends}, and {self._no_restart_left()}")
+        step = self.plan.newest_common_step()
+        if step is None and time.time() - self._workers[0].began > _REPEATABLE_S:
+            raise self._run_failed(failure, f"{ends}, and has no checkpoints ({self.plan.setting('checkpoint_every')})")
+        self._log_event("restart_all", failure.process)
+        since = "from the beginning" if step is None else f"from step {step}"
+        self._progress.say(f"{failure}; all workers restart {since}, {policy.used}{_describe_delay(delay)}")
+        self._stop(0.0)
+        self._membership.leave()
+        self._enter_job()
+        self.plan = self.plan.resumed()
+        for worker in self._workers:
+            worker.reassign(self.plan, self._job, now + delay)
+        self._progress.follow(self._job)
+        self._callback.prepare(self._job)
+
+    def _restart(self, failure: Exit) -> None:
+        """Schedule the restart of one process, unless it has failed too often."""
+        process = failure.process
+        now = time.monotonic()
+        delay = process.restart_policy.failed(now, self._progress.step(), self._was_killed_in_training(failure))
+        if delay is None and failure.code == INVALID_INPUT and self._is_dispensable(process):
+            self._give_up(process)
+            return
+        if delay is None:
+            raise self._run_failed(failure, self._no_restart_left())
+        process.due = now + delay
+        text = f"{failure}; {process.restart_policy.used}{_describe_delay(delay)}"
+        if process.fallback is None:
+            process.fallback = self.plan.fallback(process.output())
+            if process.fallback is not None:
+                text += f", {process.fallback.description}"
+        self._progress.say(text)
+
+    def _was_killed_in_training(self, failure: Exit) -> bool:
+        """Return whether a signal has ended a worker's process after it had made steps. Call it once for a failure."""
+        rank = failure.process.rank
+        member = None if rank is None else self._view.newest(rank)
+        if member is None or member in self._failed_members:  # this process has not joined the job
+            return False
+        self._failed_members.add(member)
+        return failure.code < 0 and self._view.status(member).steps_made > 0
+
+    def _no_restart_left(self) -> str:
+        return f"no restart is left ({self.plan.setting('restarts')} = {self.plan.limits.restarts})"
+
+    def _is_dispensable(self, process: WorkerProcess) -> bool:
+        """Return whether the job can continue, or has ended, without this process."""
+        if not self.plan.supervision.can_spare_a_worker():
+            return False
+        others_train = any(not other.done for other in self._workers if other is not process)
+        return others_train or self._has_final_model()
+
+    def _give_up(self, worker: WorkerProcess) -> None:
+        """Continue without a worker that refuses to start, for example because its model was changed."""
+        worker.done = True
+        if worker.rank is not None and not self._view.has_joined(worker.rank):
+            self._continue_without_founder(worker.rank)
+        why = " ".join(last_message("\n".join(worker.output())).split())
+        self._progress.say(f"{worker.name} refused to start, the others continue without it: {why}")
+
+    def _run_failed(self, failure: Exit, why: str) -> RunFailedError:
+        """Show the end of a process's log, and return the error that ends the job."""
+        process = failure.process
+        assert process.logs is not None
+        for line in process.output()[-_SHOWN_LOG_LINES:]:
+            self._progress.say(f"{process.name} | {line}")
+        text = f"{failure}; {why}; its log: {process.logs.stderr}"
+        free = self.plan.directory.free_bytes()
+        if free is not None and free < 4 * self.plan.parameters + _OTHER_FILES:
+            text += f"; {free:,} bytes are free on the disk of {self.plan.directory.path}"
+        return RunFailedError(text)
+
+    def _log_event(self, event: str, process: WorkerProcess, **figures: int) -> None:
+        who = {"server": 0} if process.rank is None else {"worker": process.rank}
+        line: dict[str, Any] = {"time": time.time(), "event": event, **who, "attempt": process.attempt}
+        try:
+            append_line(self.plan.directory.path / "events.jsonl", json.dumps(line | figures))
+        except OSError as error:  # the job continues on a full disk
+            self._progress.say(f"events.jsonl: {event} of {process.name} not written: {error.strerror}")
+
+    # ---- stopping
+
+    def _let_workers_save(self) -> None:
+        """Stop all processes after a signal, and record which have not saved."""
+        grace_s = self.plan.limits.grace_s
+        codes = self._stop(grace_s)
+        killed = ", ".join(process.name for process, code in codes.items() if code is None)
+        if killed:
+            limit = f"{self.plan.setting('grace_s')} = {grace_s:g} s"
+            self._unsaved.append(f"{killed}: killed, no exit within {limit} after the signal")
+        for process, code in codes.items():
+            joined = process.rank is not None and self._view.has_joined(process.rank)  # others have nothing to save
+            if joined and code and code != -signal.SIGTERM:
+                self._unsaved.append(f"{Exit(process, code)} before it had saved, see its log")
+
+    def _stop(self, timeout_s: float) -> dict[WorkerProcess, int | None]:
+        """Send SIGTERM to all processes, then SIGKILL to those still running after the timeout or a second signal.
+
+        Returns:
+            The exit code of each process that was running, or None if it was killed.
+        """
+        running = [process for process in self._processes if process.running]
+        codes: dict[WorkerProcess, int | None] = dict.fromkeys(running)
+        for process in running:
+            process.terminate()
+        began = time.monotonic()
+        repeated = self._interruption.repeated
+        told = False
+        while running and time.monotonic() - began < timeout_s and self._interruption.repeated == repeated:
+            time.sleep(0.02)
+            codes |= {process: process.poll() for process in running}
+            running = [process for process in running if codes[process] is None]
+            if running and self.interrupted and not told and time.monotonic() - began > _STOP_MESSAGE_S:
+                told = True
+                names = ", ".join(process.name for process in running)
+                self._progress.say(f"{names}: up to {timeout_s:.0f} s to save; a second signal ends them at once")
+        # All are killed before the first wait, because the system needs a while to free the memory of each.
+        for process in running:
+            process.kill(wait=False)
+        for process in running:
+            process.kill(wait=True)
+        return codes
+
+
+def _order_of_causes(failure: Exit) -> tuple[bool, float]:
+    """Order failures so that the likely cause comes first: killed processes, then those whose log ends earliest."""
+    logs = failure.process.logs
+    last_output = logs.stderr.stat().st_mtime if logs is not None and logs.stderr.exists() else 0.0
+    return failure.code > 0, last_output
+
+
+def _describe_delay(seconds: float) -> str:
+    return f" in {seconds:.0f} s" if seconds else ""

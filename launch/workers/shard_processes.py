@@ -1,0 +1,142 @@
+"""Processes of a worker whose model is sharded (`train.shard`).
+
+The worker is the first process and starts the others. All of them end together, so the launcher or torchrun restarts
+them as one worker, and they are always on one host.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import logging
+import os
+import signal
+import subprocess
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from gosgd.configs import load
+from gosgd.gossip.devices.sharded_replicas import Shard
+from gosgd.gossip.job import JOB, REPLICA, Job
+from gosgd.gossip.membership.job_directory import remove_stale
+from gosgd.launch.errors import DONE, FAILED
+from gosgd.launch.process_setup import (
+    PR_SET_PDEATHSIG,
+    SIGNALS,
+    SUPERVISOR,
+    add_working_directory_to_path,
+    end_process,
+    orphaned,
+    prctl,
+    python_path,
+    restore_python_path,
+)
+from gosgd.trainers.config import Run
+from gosgd.trainers.run.run_directory import RunDirectory
+from gosgd.trainers.trainer import Worker
+
+_SHARD = "GOSGD_SHARD"
+"""Environment variable with the place of a process in its worker."""
+_END_S = 60.0
+_ERROR_S = 10.0
+"""After the death of another process, time for this one to fail by itself, with a traceback."""
+_log = logging.getLogger("gosgd")
+
+
+@contextlib.contextmanager
+def shard_processes(
+    run: Run, overrides: Sequence[str], directory: RunDirectory, job: Job, resume: bool
+) -> Iterator[Job]:
+    """Start the other processes of this worker; after the block, or the death of one of them, all end.
+
+    Args:
+        overrides: of the configuration in the run directory.
+
+    Returns:
+        The job, with the shard of this process.
+    """
+    count = run.train.shard
+    if count == 1:
+        yield job
+        return
+    start = f"{job.rank}-{os.getpid()}"
+    command = [sys.executable, "-m", "gosgd.launch.workers.shard_processes", str(directory.resolved), str(int(resume))]
+    processes = []
+    for index in range(1, count):
+        environment = os.environ | {
+            "RANK": str(job.rank * count + index),
+            "LOCAL_RANK": str(job.local_rank * count + index),
+            "WORLD_SIZE": str(job.workers * count),
+            **python_path(),
+            SUPERVISOR: str(os.getpid()),
+            _SHARD: f"{index} {count} {start}",
+        }
+        environment[JOB if job.hosts is None or job.supervised else REPLICA] = str(job.directory.path)
+        processes.append(subprocess.Popen([*command, *overrides], env=environment))
+    ending = threading.Event()
+    for index, process in enumerate(processes, 1):
+        watched = (index, process, ending, job)
+        threading.Thread(target=_watch, args=watched, name="gosgd-shard", daemon=True).start()
+    try:
+        others = tuple(process.pid for process in processes)
+        yield dataclasses.replace(job, shard=Shard(0, count, start=start, others=others))
+        deadline = time.monotonic() + _END_S
+        for process in processes:
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                process.wait(max(0.0, deadline - time.monotonic()))
+    finally:
+        ending.set()
+        for process in processes:
+            process.kill()
+            process.wait()
+        if job.hosts is not None and not job.supervised:
+            remove_stale()  # the directories of the other shards
+
+
+def _watch(index: int, process: subprocess.Popen[bytes], ending: threading.Event, job: Job) -> None:
+    """End this process if another process of the worker fails: a collective operation may wait for it forever."""
+    code = process.wait()
+    if code and not ending.is_set():
+        _log.error("process %d of this worker ended with exit code %d", index, code)
+        if not ending.wait(_ERROR_S):
+            if not job.supervised:
+                job.directory.release()
+            os._exit(FAILED)
+
+
+def main(resolved: str, resume: str, *overrides: str) -> None:
+    """Train as a process that `shard_processes` has started, then end it."""
+    code = FAILED
+    restore_python_path()
+    with contextlib.suppress(OSError, AttributeError):  # not Linux
+        prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+    try:
+        if not orphaned():
+            for number in SIGNALS:  # until the training handles them; the first process passes its own on
+                if signal.getsignal(number) is not signal.SIG_IGN:  # as under nohup
+                    signal.signal(number, lambda *_: None)
+            # The first process reports what concerns the worker.
+            logging.basicConfig(
+                format="%(asctime)s %(levelname)s %(message)s", level=logging.WARNING, stream=sys.stderr
+            )
+            add_working_directory_to_path()
+            index, count, start = os.environ[_SHARD].split()
+            job = Job.from_environment(Shard(int(index), int(count), start=start))
+            # Data sets that split themselves must return the same samples in all processes of a worker.
+            place = {"RANK": job.rank, "LOCAL_RANK": job.local_rank, "WORLD_SIZE": job.workers}
+            os.environ.update({name: str(number) for name, number in place.items()})
+            Worker(
+                load(resolved, overrides, Run).config, RunDirectory(Path(resolved).parent), job, resume == "1"
+            ).work()
+            code = DONE
+    except Exception:
+        traceback.print_exc()
+    end_process(code)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,94 @@
+"""Trains one worker of a YAML job whose run directory has been prepared, under a supervisor or under torchrun."""
+
+from __future__ import annotations
+
+import dataclasses
+import logging
+import time
+import traceback
+from collections.abc import Sequence
+from pathlib import Path
+
+from gosgd.configs import load
+from gosgd.configs.support.errors import UserError
+from gosgd.configs.user_code_location import is_mistake, message
+from gosgd.gossip.health.recovery import DivergedError
+from gosgd.gossip.job import Job
+from gosgd.gossip.membership.job_view import JobView
+from gosgd.gossip.queue.joining_and_leaving import JobOverError
+from gosgd.launch.errors import DONE, FAILED, INVALID_INPUT, UNSAVED, convert_path_errors, report, say
+from gosgd.launch.process_setup import exit_on_signals, log_to_stderr
+from gosgd.launch.supervisor.job_spec import JobSpec
+from gosgd.launch.supervisor.progress import Progress, format_summary
+from gosgd.launch.workers.shard_processes import shard_processes
+from gosgd.trainers.config import Run
+from gosgd.trainers.run.run_directory import RunDirectory
+from gosgd.trainers.trainer import Worker
+
+
+def train_worker(config: str, overrides: Sequence[str], resume: bool) -> int:
+    """Train as the worker that a supervisor has started, and return the exit code. Only defects raise.
+
+    Args:
+        config: the `config.resolved.yaml` of the run directory.
+    """
+    log_to_stderr()
+    try:
+        with convert_path_errors():
+            job = Job.from_environment()
+    except UserError as error:
+        return report(error)
+    run = load(config, overrides, Run).config
+    return _train(run, RunDirectory(Path(config).parent), job, resume, overrides)[0]
+
+
+def train_under_torchrun(run: Run, directory: RunDirectory, job: Job, resume: bool, plan: JobSpec | None) -> int:
+    """Train without a supervisor, and return the exit code. Rank 0 has the plan, and shows progress and results."""
+    if plan is None:
+        return _train(run, directory, job, resume)[0]
+    view = JobView.open(job.directory)
+    job = dataclasses.replace(job, server=("-m", "gosgd.launch.workers.server_main", str(directory.path)))
+    here = plan.supervision.members_on_first_host(len(job.local_ranks), plan.workers)
+    with Progress(plan, job.directory, here).in_background():
+        code, completed = _train(run, directory, job, resume)
+        if code != DONE or not completed:
+            return code
+        exit_on_signals()
+        while not all(view.dead(member) for member in view.members() if member.rank != job.rank):
+            time.sleep(0.05)
+    summary = directory.read_summary()  # the last worker has written it
+    if summary is None and job.hosts is None:
+        say(f"all workers ended and none of them wrote {plan.directory.summary}; continue with --resume auto")
+        return FAILED
+    if summary is not None and not summary["interrupted"]:
+        print(format_summary(summary, plan.directory.path))
+    return DONE
+
+
+def _train(
+    run: Run, directory: RunDirectory, job: Job, resume: bool, overrides: Sequence[str] = ()
+) -> tuple[int, bool]:
+    """Train. Returns the exit code, and whether training was completed."""
+    worker: Worker | None = None
+    completed = True
+    try:
+        with shard_processes(run, overrides, directory, job, resume) as job:
+            worker = Worker(run, directory, job, resume)
+            completed = worker.work()
+    except JobOverError as error:
+        logging.getLogger("gosgd").info("%s", error)
+    except DivergedError as error:
+        say(str(error))
+        return FAILED, False
+    except Exception as error:
+        trained = worker is not None and worker.exchange.status.steps_made > 0
+        if trained or not is_mistake(error):
+            raise
+        if job.supervised:
+            traceback.print_exc()
+        if job.supervised or job.directory.claim("said"):
+            say(message(error))
+        job.abort()
+        return INVALID_INPUT, False
+    unsaved = job.supervised and worker is not None and worker.unsaved
+    return UNSAVED if unsaved else DONE, completed
