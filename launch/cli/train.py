@@ -124,13 +124,13 @@ def _program(given: Namespace, place: Place, callback: SupervisorCallback | None
 def _show(given: Namespace, place: Place) -> int:
     """Print the configuration or the plan of the job."""
     from gosgd.launch.placement.same_host import plan_on_this_host
-    from gosgd.launch.programs.yaml_plan import Plan
+    from gosgd.launch.programs.yaml_plan import YamlPlan
 
     program = _program(given, place)
     if given.print_config and given.join is None:
         print(dump(program.read().config), end="")
         return 0
     plan, _ = plan_on_this_host(program, place.running_in)
-    assert isinstance(plan, Plan)
+    assert isinstance(plan, YamlPlan)
     print(dump(plan.run) if given.print_config else f"{plan.describe()}\n", end="")
     return 0

@@ -8,7 +8,7 @@ from typing import ClassVar
 
 from gosgd.configs.support.errors import UserError
 from gosgd.launch.cluster.node_job import NodeJob
-from gosgd.launch.cluster.yaml_job import ClusterJob
+from gosgd.launch.cluster.yaml_job import YamlJob
 from gosgd.launch.errors import say
 
 
@@ -51,6 +51,6 @@ def check_elastic(job: NodeJob) -> None:
 
 def explain_length(job: NodeJob) -> None:
     """Tell the length of an elastic job if it differs from that of a job with fixed nodes."""
-    if isinstance(job, ClusterJob) and job.nodes > 1 and (steps := job.run.train.steps):
+    if isinstance(job, YamlJob) and job.nodes > 1 and (steps := job.run.train.steps):
         total = steps * job.workers_per_node
         say(f"with --elastic all workers together make {total:,} steps: train.steps for each worker of one node")

@@ -16,7 +16,7 @@ from gosgd.gossip.lifecycle.shared_memory_space import shared_memory
 from gosgd.launch.cluster.elastic import ElasticCommands, explain_length
 from gosgd.launch.cluster.job_of_command import job_of_command
 from gosgd.launch.cluster.node_job import NodeJob
-from gosgd.launch.cluster.yaml_job import PORT, ClusterJob
+from gosgd.launch.cluster.yaml_job import PORT, YamlJob
 from gosgd.launch.errors import DONE
 from gosgd.launch.output import fill_template
 from gosgd.launch.programs.load_config import exchanged_weights, locate_errors
@@ -99,17 +99,17 @@ def manifest(job: NodeJob, kind: str, given: argparse.Namespace, shared_mib: int
     )
     comments, documents = text.split("---\n", 1)
     found = yaml.safe_load_all(documents)
-    return comments + yaml.dump_all(found, Dumper=_Dumper, sort_keys=False, explicit_start=True, width=1 << 16)
+    return comments + yaml.dump_all(found, Dumper=_ManifestDumper, sort_keys=False, explicit_start=True, width=1 << 16)
 
 
-class _Dumper(yaml.SafeDumper):
+class _ManifestDumper(yaml.SafeDumper):
     """Writes strings with several lines as blocks."""
 
     def text(self, value: str) -> yaml.ScalarNode:
         return self.represent_scalar("tag:yaml.org,2002:str", value, style="|" if "\n" in value else None)
 
 
-_Dumper.add_representer(str, _Dumper.text)
+_ManifestDumper.add_representer(str, _ManifestDumper.text)
 
 
 def name_of(run: str) -> str:
@@ -136,7 +136,7 @@ def node_memory(job: NodeJob) -> int:
     Raises:
         UserError: the data or the model cannot be built on this machine, or the job is that of a script.
     """
-    if not isinstance(job, ClusterJob):
+    if not isinstance(job, YamlJob):
         raise UserError(
             "got a script, whose model is unknown here; expected --shared-memory, such as 8Gi (about 10 copies of the"
             " trained weights for each worker of a pod)"

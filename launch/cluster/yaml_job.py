@@ -21,7 +21,7 @@ PORT = 29500
 
 
 @dataclass(frozen=True)
-class ClusterJob(NodeJob):
+class YamlJob(NodeJob):
     """A job for several nodes, checked without its data and model.
 
     Attributes:
@@ -95,7 +95,7 @@ def check_job(
     workers_per_node: int | None,
     gpus: int | None = None,
     resume: str = "auto",
-) -> ClusterJob:
+) -> YamlJob:
     """Check a configuration for a number of nodes and workers.
 
     Args:
@@ -120,4 +120,4 @@ def check_job(
     check_count(workers_per_node, "workers on a node")
     loaded = read(config, overrides, nodes * workers_per_node, resume)
     method, exchange = exchange_options(loaded)
-    return ClusterJob(loaded, method, exchange, nodes, workers_per_node, gpus is not None)
+    return YamlJob(loaded, method, exchange, nodes, workers_per_node, gpus is not None)

@@ -15,7 +15,7 @@ from gosgd.launch.placement.host_status import HostStatus
 from gosgd.launch.placement.relay import CHALLENGES, ROSTER, status_record
 from gosgd.launch.placement.roster import Roster
 from gosgd.launch.placement.tcp_store import StoreClient, StoreLostError
-from gosgd.launch.programs.job_description import JobRecord, check_versions
+from gosgd.launch.programs.job_description import JobDescription, check_versions
 
 _PREFIX = "gosgd-job"
 _JOB = "job"
@@ -53,7 +53,7 @@ class JobAddress:
         self._key = key_for("records at the address of a job", secret)
         check_encryption()
 
-    def announce(self, job: JobRecord) -> None:
+    def announce(self, job: JobDescription) -> None:
         """Make a new job the one at this address.
 
         Raises:
@@ -61,7 +61,7 @@ class JobAddress:
         """
         self.client.use(lambda store: self._records(store).put(_JOB, job.model_dump(mode="json")))
 
-    def records_of(self, job: JobRecord, store: Store) -> Records:
+    def records_of(self, job: JobDescription, store: Store) -> Records:
         """Return the records of a job that this host is a part of, and announce the job again if the store is new.
 
         Raises:
@@ -75,7 +75,7 @@ class JobAddress:
             raise StoreLostError("it serves another job")
         return self._records(store, job)
 
-    def find_job(self, patience_s: float) -> JobRecord:
+    def find_job(self, patience_s: float) -> JobDescription:
         """Return the job at this address, after one of its hosts has proven that it is running now.
 
         Args:
@@ -99,7 +99,7 @@ class JobAddress:
             time.sleep(_POLL_S)
         return job
 
-    def read_hosts(self) -> tuple[JobRecord, Roster, dict[str, HostStatus]]:
+    def read_hosts(self) -> tuple[JobDescription, Roster, dict[str, HostStatus]]:
         """Return the job at this address, its roster, and the last status of each host by its id.
 
         Raises:
@@ -108,7 +108,7 @@ class JobAddress:
             StoreLostError: the store does not answer.
         """
 
-        def read(store: Store) -> tuple[JobRecord, Roster, dict[str, HostStatus]]:
+        def read(store: Store) -> tuple[JobDescription, Roster, dict[str, HostStatus]]:
             job = self._read_job(store)
             records = self._records(store, job)
             if job is None or (stored := records.read(ROSTER)) is None:
@@ -119,10 +119,10 @@ class JobAddress:
 
         return self.client.use(read)
 
-    def _records(self, store: Store, job: JobRecord | None = None) -> Records:
+    def _records(self, store: Store, job: JobDescription | None = None) -> Records:
         return EncryptedRecords(store, self._key, _PREFIX if job is None else f"{_PREFIX}/{job.id}")
 
-    def _read_job(self, store: Store) -> JobRecord | None:
+    def _read_job(self, store: Store) -> JobDescription | None:
         records = self._records(store)
         if not records.exists(_JOB):
             return None
@@ -131,7 +131,7 @@ class JobAddress:
             source = SECRET if SECRET in os.environ else f"{secret_file()} (or set {SECRET})"
             raise UserError(f"got {self.client.address}, whose job has another secret; expected its secret in {source}")
         check_versions(stored["versions"], "in the job")  # first, because other versions may have other records
-        return JobRecord.model_validate(stored)
+        return JobDescription.model_validate(stored)
 
     def _is_answered(self, records: Records, challenge: str) -> bool:
         """Return whether a host has repeated a random number. Old records that somebody has copied cannot."""

@@ -20,7 +20,7 @@ from gosgd.launch.placement.job_address import JobAddress, NoJobError, key_for
 from gosgd.launch.placement.relay import Relay
 from gosgd.launch.placement.roster import Roster
 from gosgd.launch.placement.tcp_store import AddressTakenError, StoreClient, StoreLostError, serve
-from gosgd.launch.programs.job_description import JobRecord, earlier_part, own_versions
+from gosgd.launch.programs.job_description import JobDescription, earlier_part, own_versions
 from gosgd.launch.programs.program import Program, ProgramPlan
 from gosgd.launch.supervisor.exit_message import describe_ranks
 from gosgd.launch.supervisor.fork_server import ForkServer
@@ -86,7 +86,7 @@ def _open(address: Address) -> JobAddress:
     return JobAddress(StoreClient(address))
 
 
-def _find_job(place: JobAddress) -> JobRecord:
+def _find_job(place: JobAddress) -> JobDescription:
     try:
         return place.find_job(_REFILL_S)
     except StoreLostError as error:
@@ -99,8 +99,8 @@ def _unreachable(address: Address, error: StoreLostError) -> UserError:
     )
 
 
-def _record(plan: ProgramPlan, command: str) -> JobRecord:
-    return JobRecord(
+def _record(plan: ProgramPlan, command: str) -> JobDescription:
+    return JobDescription(
         id=secrets.token_hex(8),
         run=earlier_part(plan.directory).get("run") or secrets.token_hex(8),
         versions=own_versions(),
@@ -114,7 +114,7 @@ def _record(plan: ProgramPlan, command: str) -> JobRecord:
     )
 
 
-def _take_part(place: JobAddress, job: JobRecord, program: Program, fork_server: ForkServer) -> int:
+def _take_part(place: JobAddress, job: JobDescription, program: Program, fork_server: ForkServer) -> int:
     """Run workers in a running job. If their ranks are given away while this host is cut off, run others."""
     while True:
         if job.command != program.command:
@@ -137,7 +137,7 @@ class ElasticMembership(HostMembership):
         joining: number of workers with which this host joins. With 0 it begins the job, with its founders.
     """
 
-    def __init__(self, plan: JobSpec, place: JobAddress, job: JobRecord, joining: int = 0) -> None:
+    def __init__(self, plan: JobSpec, place: JobAddress, job: JobDescription, joining: int = 0) -> None:
         self._own_relay = Relay(place.client, partial(place.records_of, job), lambda: plan.steps)
         super().__init__(plan, self._own_relay)
         self._place = place

@@ -13,10 +13,10 @@ from gosgd.configs import Loaded
 from gosgd.configs.loader import flatten
 from gosgd.configs.support.errors import UserError
 from gosgd.launch.argument_parser import NOT_RESUMED
-from gosgd.launch.programs.job_description import JobRecord
+from gosgd.launch.programs.job_description import JobDescription
 from gosgd.launch.programs.load_config import read, run_folder
 from gosgd.launch.programs.stored_settings import assignment
-from gosgd.launch.programs.yaml_plan import Plan, make_plan
+from gosgd.launch.programs.yaml_plan import YamlPlan, make_plan
 from gosgd.trainers.config import Run
 from gosgd.trainers.run.run_directory import RunDirectory
 
@@ -42,7 +42,7 @@ HOST_SETTINGS = (
 _PATH_KEY = re.compile(r"(data|model|task)\.(.*[._])?(path|root|dir|folder|file|tokenizer)s?")
 
 
-def plan_with_host_settings(job: JobRecord, overrides: Sequence[str], workers: int, whole: Run | None) -> Plan:
+def plan_with_host_settings(job: JobDescription, overrides: Sequence[str], workers: int, whole: Run | None) -> YamlPlan:
     """Check a running job with the settings of this host.
 
     Args:
@@ -102,7 +102,7 @@ def _refuse_settings_of_job(differences: dict[str, Any], of_job: Run) -> None:
             )
 
 
-def _same_samples_per_step(own: Run, of_job: Run, job: JobRecord) -> list[str]:
+def _same_samples_per_step(own: Run, of_job: Run, job: JobDescription) -> list[str]:
     """Return the overrides with which a host that has another batch size makes the steps of the job."""
     batch_size = _values(own).get("data.batch_size")
     if batch_size == _values(of_job).get("data.batch_size"):
@@ -122,7 +122,7 @@ def _same_samples_per_step(own: Run, of_job: Run, job: JobRecord) -> list[str]:
     return overrides
 
 
-def _plan_in_own_directory(loaded: Loaded[Run], job: JobRecord, workers: int) -> Plan:
+def _plan_in_own_directory(loaded: Loaded[Run], job: JobDescription, workers: int) -> YamlPlan:
     """Check the job on this host. Its run directory must be new, or that of an earlier part in the same run."""
     directory = RunDirectory(run_folder(loaded, NOT_RESUMED))
     returns = job.has_used(directory)

@@ -16,7 +16,7 @@ from gosgd.trainers.run.run_directory import RunDirectory, packages
 _COMPARED_PACKAGES = ("gosgd", "torch")
 
 
-class JobRecord(BaseModel):
+class JobDescription(BaseModel):
     """A job that hosts can join. It does not change while the job runs.
 
     Attributes:

@@ -12,7 +12,7 @@ from typing import ClassVar, Protocol, TypeVar, cast
 
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.launch.programs.job_description import JobRecord, Proposal
+from gosgd.launch.programs.job_description import JobDescription, Proposal
 from gosgd.launch.supervisor.fork_server import ForkServer
 from gosgd.launch.supervisor.job_membership import JobMembership
 from gosgd.launch.supervisor.job_spec import JobSpec
@@ -65,7 +65,7 @@ class Program(ABC):
         """Check that a number of workers can be added to a job that is running on this host."""
 
     @abstractmethod
-    def plan_to_join(self, job: JobRecord) -> tuple[ProgramPlan, int]:
+    def plan_to_join(self, job: JobDescription) -> tuple[ProgramPlan, int]:
         """Return a job of other hosts with the settings of this one, and the number of workers to start here.
 
         The `workers` of the plan are those of `job`.

@@ -12,7 +12,7 @@ from gosgd.gossip.devices.device_assignment import find_accelerators
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.launch.argument_parser import NOT_RESUMED
-from gosgd.launch.programs.job_description import JobRecord, Proposal
+from gosgd.launch.programs.job_description import JobDescription, Proposal
 from gosgd.launch.programs.program import Program
 from gosgd.launch.programs.script_plan import ScriptPlan, check_script, stored_plan
 from gosgd.launch.programs.script_supervisor import ScriptSupervisor
@@ -79,7 +79,7 @@ class ScriptProgram(Program):
     def plan_to_add(self, directory: RunDirectory, job: JobDirectory, workers: int) -> ScriptPlan:
         return stored_plan(directory)
 
-    def plan_to_join(self, job: JobRecord) -> tuple[ScriptPlan, int]:
+    def plan_to_join(self, job: JobDescription) -> tuple[ScriptPlan, int]:
         of_job = Script.model_validate_json(job.description)
         if self.listens and self.script != of_job:
             raise UserError(
@@ -97,7 +97,7 @@ class ScriptProgram(Program):
         )
         return in_job.plan_new(), self._workers_here()
 
-    def _earlier_folder(self, job: JobRecord) -> str | None:
+    def _earlier_folder(self, job: JobDescription) -> str | None:
         """Return the run directory with which this host has been in the run before, if there is one."""
         if (named := self._named_folder()) is not None:
             return named if job.has_used(RunDirectory(named)) else None

@@ -61,7 +61,7 @@ _CUDA_ERROR = re.compile(r"CUDA (driver |runtime )?error|CUDA out of memory|\bCU
 
 
 @dataclass(frozen=True)
-class Plan:
+class YamlPlan:
     """A YAML job that has been checked. It is a `ProgramPlan`, so a supervisor can run it.
 
     Attributes:
@@ -176,7 +176,7 @@ def make_plan(
     workers: int | None = None,
     here: int | None = None,
     job: JobDirectory | None = None,
-) -> Plan:
+) -> YamlPlan:
     """Check a job by building the data, model and regularizers of its workers.
 
     A job that resumes a run keeps its stored settings, except those that the user has set. These changes are printed,
@@ -239,7 +239,7 @@ def make_plan(
     load_fence()  # refuses processors for which a library is missing
     supervision.check_host()
     going_on = resume != NOT_RESUMED
-    plan = Plan(
+    plan = YamlPlan(
         loaded,
         directory,
         resume=going_on,

@@ -12,11 +12,11 @@ from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.launch.argument_parser import NOT_RESUMED
 from gosgd.launch.process_setup import add_working_directory_to_path, is_child_of_torchrun
 from gosgd.launch.programs.host_settings import plan_with_host_settings
-from gosgd.launch.programs.job_description import JobRecord, Proposal
+from gosgd.launch.programs.job_description import JobDescription, Proposal
 from gosgd.launch.programs.load_config import read, run_folder, supervision_of
 from gosgd.launch.programs.program import Program, with_directory
 from gosgd.launch.programs.stored_settings import assignment
-from gosgd.launch.programs.yaml_plan import Plan, make_plan
+from gosgd.launch.programs.yaml_plan import YamlPlan, make_plan
 from gosgd.launch.supervisor.fork_server import ForkServer
 from gosgd.launch.supervisor.job_membership import JobMembership
 from gosgd.launch.supervisor.job_spec import JobSpec
@@ -46,21 +46,21 @@ class YamlProgram(Program):
         assert self.config is not None
         return read(self.config, self.overrides, self.workers, self.resume)
 
-    def plan_new(self, job: Job | None = None) -> Plan:
+    def plan_new(self, job: Job | None = None) -> YamlPlan:
         if job is None:
             return make_plan(self.read(), self.resume)
         plan = make_plan(self.read(), self.resume, here=len(job.local_ranks), job=job.directory)
         make_room(plan.shared_memory, job.directory)  # the job may have no supervisor that does
         return plan
 
-    def plan_to_add(self, directory: RunDirectory, job: JobDirectory, workers: int) -> Plan:
+    def plan_to_add(self, directory: RunDirectory, job: JobDirectory, workers: int) -> YamlPlan:
         loaded = read(str(directory.resolved), [assignment("run.dir", str(directory.path))])
         here = len(job.ranks_in_use()) + workers
         plan = make_plan(loaded, str(directory.path), workers=workers, here=here, job=job)
         plan.supervision.check_joining()
         return replace(plan, resume=False)
 
-    def plan_to_join(self, job: JobRecord) -> tuple[Plan, int]:
+    def plan_to_join(self, job: JobDescription) -> tuple[YamlPlan, int]:
         whole, workers = None, self.workers or 1
         if self.config is not None:
             loaded = self.read()
@@ -85,7 +85,7 @@ class YamlProgram(Program):
             directory.prepare(loaded, loaded.config.run.workers)
         return directory
 
-    def plan_prepared(self, directory: RunDirectory, resume: bool, job: Job) -> Plan:
+    def plan_prepared(self, directory: RunDirectory, resume: bool, job: Job) -> YamlPlan:
         plan = make_plan(_stored(directory), str(directory.path), here=len(job.local_ranks), job=job.directory)
         return replace(plan, resume=resume)
 

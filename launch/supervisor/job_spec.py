@@ -1,6 +1,6 @@
 """What the supervisor needs to know of a job: its commands, its size and its limits.
 
-`Plan` describes a YAML job in this way. Any other program that joins the job directory can be described likewise.
+`YamlPlan` describes a YAML job in this way. Any other program that joins the job directory can be described likewise.
 """
 
 from __future__ import annotations

@@ -22,7 +22,7 @@ from gosgd.launch.programs.yaml_plan import make_plan
 from gosgd.launch.supervisor.fork_server import ForkServer
 from gosgd.launch.supervisor.supervisor import Supervisor
 from gosgd.launch.tools.chaos.comparison import changed
-from gosgd.launch.tools.chaos.fault_injector import FaultInjector, Recovery, Snapshot
+from gosgd.launch.tools.chaos.fault_injector import FaultInjector, JobState, WorkerRestart
 from gosgd.launch.tools.chaos.fault_schedule import Fault, FaultRates
 from gosgd.launch.tools.chaos.results import JobRecord, figures
 from gosgd.trainers.config import Run
@@ -186,7 +186,7 @@ def test_a_schedule_is_in_order_within_its_time_and_repeatable(workers, seconds,
 
 
 def told(steps, down=(), waits=(), recoveries=(), workers=2) -> JobRecord:
-    snapshots = [Snapshot(100.0 + second, made, workers, second == len(steps) - 1) for second, made in enumerate(steps)]
+    snapshots = [JobState(100.0 + second, made, workers, second == len(steps) - 1) for second, made in enumerate(steps)]
     summary = {"mass_total": 1.0, "mass_lost": 0.0, "accuracy": 0.9, "consensus_error": 0.0}
     return JobRecord(workers, 100.0, snapshots, [], list(recoveries), list(down), list(waits), [True], summary)
 
@@ -196,7 +196,7 @@ def test_the_metrics_of_a_comparison_equal_those_computed_by_hand():
     undisturbed = told([20 * second for second in range(11)], waits=[(0, 100.0, 101.0, 3.0)])
     steps = [0, 20, 40, 50, 60, 70, 80, 100, 120, 140, 160]
     waits = [(1, 101.0, 103.0, 9000.0), (0, 103.0, 104.0, 4.0), (1, 108.0, 109.0, 5.0)]
-    recoveries = [Recovery(1, 102.0, 1, 105.0, 106.0), Recovery(1, 109.0, 2, killed_again=True)]
+    recoveries = [WorkerRestart(1, 102.0, 1, 105.0, 106.0), WorkerRestart(1, 109.0, 2, killed_again=True)]
     found = figures(undisturbed, told(steps, [(1, 102.0, 106.0)], waits, recoveries))
     assert (found["seconds"], found["steps"], found["steps_undisturbed"]) == (10.0, 160.0, 200.0)
     assert found["kept"] == pytest.approx(0.8)

@@ -13,7 +13,7 @@ from support.remote_objects import ask_all, in_new_process, reaped
 
 from gosgd.launch.cli.main import main
 from gosgd.launch.tools.doctor import checks, exchange_test, summary
-from gosgd.launch.tools.doctor.checks import Finding
+from gosgd.launch.tools.doctor.checks import CheckResult
 
 
 def test_a_working_machine_passes_and_the_output_has_no_secret_or_user_name(tmp_path, monkeypatch, capsys):
@@ -131,7 +131,7 @@ def test_only_the_home_directory_itself_is_hidden(monkeypatch, home):
 
 
 def test_broken_things_are_marked_and_come_with_advice():
-    text = summary.text({"a": [Finding("one", "fine"), Finding("two", "bad", True, "mend it")]})
+    text = summary.text({"a": [CheckResult("one", "fine"), CheckResult("two", "bad", True, "mend it")]})
     assert text.splitlines() == [
         "a",
         "  one                  fine",

@@ -9,7 +9,7 @@ from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.launch.tools.doctor import exchange_test
 
 
-class Prober(exchange_test.Probe):
+class Prober(exchange_test.ExchangeTester):
     def __init__(self, folder: Path, rank: int, late: bool) -> None:
         super().__init__(rank, [JobDirectory(folder, 2, 2)])
         store = self.jobs[0].store("nixl")

@@ -20,7 +20,7 @@ from gosgd.configs.support.errors import UserError
 from gosgd.launch.errors import DONE, FAILED, RunFailedError, say
 from gosgd.launch.output import complete_or_removed
 from gosgd.launch.programs.load_config import read, supervision_of
-from gosgd.launch.programs.yaml_plan import Plan, make_plan
+from gosgd.launch.programs.yaml_plan import YamlPlan, make_plan
 from gosgd.launch.supervisor.fork_server import ForkServer
 from gosgd.launch.supervisor.supervised_process import WorkerProcess
 from gosgd.launch.supervisor.supervisor import Supervisor
@@ -134,7 +134,7 @@ def _steps(loaded: Loaded[Run], duration_s: float, fork_server: ForkServer) -> i
     say(f"measuring the speed of the job for {for_s:.0f} s")
     with tempfile.TemporaryDirectory(prefix="gosgd-pace-") as folder:
         job = changed(loaded, _MANY * 1000, Path(folder) / "run", loaded.config.run.restarts)
-        plan: Plan = make_plan(job, "never")
+        plan: YamlPlan = make_plan(job, "never")
         pace = _Pace(for_s)
         supervisor = Supervisor(plan, fork_server, pace)
         hidden = io.StringIO()

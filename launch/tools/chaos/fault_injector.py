@@ -24,7 +24,7 @@ from gosgd.launch.tools.chaos.fault_schedule import Fault
 _SNAPSHOT_PERIOD_S = 0.25
 
 
-class Snapshot(NamedTuple):
+class JobState(NamedTuple):
     """State of the job at one time.
 
     Attributes:
@@ -41,7 +41,7 @@ class Snapshot(NamedTuple):
 
 
 @dataclass
-class Recovery:
+class WorkerRestart:
     """Recovery of a killed worker. Times are those of `time.time`, None until they are reached.
 
     Attributes:
@@ -85,8 +85,8 @@ class FaultInjector(SupervisorCallback):
         self._generator = random.Random(seed)
         self.began: float | None = None
         self.events: list[dict[str, Any]] = []
-        self.snapshots: list[Snapshot] = []
-        self.recoveries: list[Recovery] = []
+        self.snapshots: list[JobState] = []
+        self.recoveries: list[WorkerRestart] = []
         self.down: list[tuple[int, float, float]] = []
         self._down_since: dict[int, float] = {}
         self._stopped: dict[int, tuple[int, float]] = {}
@@ -156,7 +156,7 @@ class FaultInjector(SupervisorCallback):
                 for one in self.recoveries:
                     one.killed_again = one.killed_again or (one.rank == rank and one.first_step is None)
                 killed = view.newest(rank)
-                self.recoveries.append(Recovery(rank, now, 0 if killed is None else killed.generation + 1))
+                self.recoveries.append(WorkerRestart(rank, now, 0 if killed is None else killed.generation + 1))
             if fault.kind == "kill_again":
                 self._again[rank] = fault.for_s
         if victims:
@@ -201,9 +201,9 @@ class FaultInjector(SupervisorCallback):
             if self.snapshots and len(view.members()) < len(workers):  # all restart, and some have not joined yet
                 steps = self.snapshots[-1].steps
             finished = sum(view.status(member).finished for member in view.members())
-            self.snapshots.append(Snapshot(now, steps, len(workers) - len(self._down_since), finished))
+            self.snapshots.append(JobState(now, steps, len(workers) - len(self._down_since), finished))
 
-    def _follow(self, one: Recovery, view: JobView, worker: WorkerProcess, now: float) -> None:
+    def _follow(self, one: WorkerRestart, view: JobView, worker: WorkerProcess, now: float) -> None:
         member = view.newest(one.rank)
         if worker.began <= one.killed or member is None or member.generation < one.generation:
             return

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from gosgd.launch.output import figure_format, number, table
-from gosgd.launch.tools.chaos.fault_injector import FaultInjector, Recovery, Snapshot
+from gosgd.launch.tools.chaos.fault_injector import FaultInjector, JobState, WorkerRestart
 from gosgd.launch.tools.report.run_reader import read_lines
 from gosgd.trainers.run.run_directory import RunDirectory
 from gosgd.trainers.run.run_summary import task_figures
@@ -33,9 +33,9 @@ class JobRecord:
 
     workers: int
     began: float
-    snapshots: list[Snapshot]
+    snapshots: list[JobState]
     events: list[dict[str, Any]]
-    recoveries: list[Recovery]
+    recoveries: list[WorkerRestart]
     down: list[tuple[int, float, float]]
     waits: list[tuple[int, float, float, float]]
     ledgers: list[bool]

@@ -50,7 +50,7 @@ _SETTINGS = (
 """Reported environment variables; none contains a secret."""
 
 
-class Finding(NamedTuple):
+class CheckResult(NamedTuple):
     """Result of one check.
 
     Attributes:
@@ -66,85 +66,85 @@ class Finding(NamedTuple):
     advice: str = ""
 
 
-def check_everything(timeout_s: float) -> dict[str, list[Finding]]:
+def check_everything(timeout_s: float) -> dict[str, list[CheckResult]]:
     """All findings by section.
 
     Args:
         timeout_s: of each part of the exchange between two processes.
     """
-    sections: dict[str, Callable[[], Iterator[Finding]]] = {
+    sections: dict[str, Callable[[], Iterator[CheckResult]]] = {
         "versions": versions,
         "machine": machine,
         "devices": devices,
         "shared memory": shared_memory,
         "two processes": lambda: exchange(timeout_s),
     }
-    findings: dict[str, list[Finding]] = {}
+    findings: dict[str, list[CheckResult]] = {}
     for section, check in sections.items():
         findings[section] = []
         try:
             findings[section].extend(check())
         except Exception as error:  # such as a broken driver
             reason = str(error).partition("\n")[0]
-            findings[section].append(Finding("the rest", f"not checked: {type(error).__name__}: {reason}", True))
+            findings[section].append(CheckResult("the rest", f"not checked: {type(error).__name__}: {reason}", True))
     return findings
 
 
-def versions() -> Iterator[Finding]:
+def versions() -> Iterator[CheckResult]:
     """Versions of Python, of the required packages and of the optional ones."""
-    yield Finding("gosgd", __version__)
-    yield Finding("python", f"{platform.python_version()} ({platform.python_implementation()})")
+    yield CheckResult("gosgd", __version__)
+    yield CheckResult("python", f"{platform.python_version()} ({platform.python_implementation()})")
     for line in importlib.metadata.requires("gosgd") or []:
         wanted = Requirement(line)
         if wanted.marker is None or wanted.marker.evaluate({"extra": ""}):
             yield _version(wanted)
     for name in _EXTRAS:
         found = installed_version(name)
-        yield Finding(name, found or "not installed (optional)")
+        yield CheckResult(name, found or "not installed (optional)")
 
 
-def _version(wanted: Requirement) -> Finding:
+def _version(wanted: Requirement) -> CheckResult:
     found = installed_version(wanted.name)
     if found is None:
-        return Finding(wanted.name, "not installed", True, f"pip install '{wanted}'")
+        return CheckResult(wanted.name, "not installed", True, f"pip install '{wanted}'")
     if not wanted.specifier.contains(found, prereleases=True):
-        return Finding(wanted.name, f"{found}, expected {wanted.specifier}", True, f"pip install '{wanted}'")
-    return Finding(wanted.name, found)
+        return CheckResult(wanted.name, f"{found}, expected {wanted.specifier}", True, f"pip install '{wanted}'")
+    return CheckResult(wanted.name, found)
 
 
-def machine() -> Iterator[Finding]:
+def machine() -> Iterator[CheckResult]:
     """Operating system, processors, memory and limits."""
-    yield Finding("system", platform.platform())
-    yield Finding("processors", f"{os.cpu_count()}, {usable_processors()} of them for this process")
-    yield Finding("memory", size(available_memory()))
+    yield CheckResult("system", platform.platform())
+    yield CheckResult("processors", f"{os.cpu_count()}, {usable_processors()} of them for this process")
+    yield CheckResult("memory", size(available_memory()))
     files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    yield Finding("open files", f"up to {files:,} a process")
+    yield CheckResult("open files", f"up to {files:,} a process")
     try:
         load_fence()
-        yield Finding("memory fence", f"{platform.machine()}: in order")
+        yield CheckResult("memory fence", f"{platform.machine()}: in order")
     except ValueError as error:
-        yield Finding("memory fence", str(error), True, "install libatomic1 (Debian) or libatomic (Fedora)")
+        yield CheckResult("memory fence", str(error), True, "install libatomic1 (Debian) or libatomic (Fedora)")
     settings = [f"{name}={os.environ[name]}" for name in _SETTINGS if name in os.environ]
     settings += ["GOSGD_SECRET is set"] if "GOSGD_SECRET" in os.environ else []
-    yield Finding("settings", ", ".join(settings) or "none in the environment")
+    yield CheckResult("settings", ", ".join(settings) or "none in the environment")
 
 
-def devices() -> Iterator[Finding]:
+def devices() -> Iterator[CheckResult]:
     """Accelerators, access to each other's memory, and communication libraries."""
     count = torch.cuda.device_count() if torch.cuda.is_available() else 0
     if torch.version.cuda is None:
-        yield Finding("CUDA", "not in this build of torch: workers train on the CPU")
+        yield CheckResult("CUDA", "not in this build of torch: workers train on the CPU")
     elif not count:
         hidden = Path("/proc/driver/nvidia/version").exists() and os.environ.get("CUDA_VISIBLE_DEVICES") != ""
         advice = "a driver is installed: is it too old for this torch, or has the container no access to the device?"
-        yield Finding("CUDA", f"{torch.version.cuda}, no device found", hidden, advice if hidden else "")
+        yield CheckResult("CUDA", f"{torch.version.cuda}, no device found", hidden, advice if hidden else "")
     else:
-        yield Finding("CUDA", f"{torch.version.cuda}, {count} device{'s' * (count > 1)}")
+        yield CheckResult("CUDA", f"{torch.version.cuda}, {count} device{'s' * (count > 1)}")
     for index in range(count):
         about = torch.cuda.get_device_properties(index)
         free, total = torch.cuda.mem_get_info(index)
         shown = f"{about.name}, capability {about.major}.{about.minor}, {size(free)} of {size(total)} free"
-        yield Finding(f"device {index}", shown)
+        yield CheckResult(f"device {index}", shown)
     if count > 1:
         apart = [
             f"{one}-{other}"
@@ -152,51 +152,51 @@ def devices() -> Iterator[Finding]:
             for other in range(count)
             if one != other and not torch.cuda.can_device_access_peer(one, other)
         ]
-        yield Finding("peer access", f"not between {', '.join(apart)}" if apart else "between all devices")
+        yield CheckResult("peer access", f"not between {', '.join(apart)}" if apart else "between all devices")
     gloo = dist.is_available() and dist.is_gloo_available()
-    yield Finding("gloo", "in this build of torch" if gloo else "not in this build of torch", not gloo)
+    yield CheckResult("gloo", "in this build of torch" if gloo else "not in this build of torch", not gloo)
     if dist.is_nccl_available():
         version = torch.cuda.nccl.version()  # type: ignore[no-untyped-call]
-        yield Finding("NCCL", ".".join(map(str, version)))
+        yield CheckResult("NCCL", ".".join(map(str, version)))
     else:
-        yield Finding("NCCL", "not in this build of torch", count > 0, "install torch for CUDA" * (count > 0))
+        yield CheckResult("NCCL", "not in this build of torch", count > 0, "install torch for CUDA" * (count > 0))
     yield _between_hosts()
 
 
-def _between_hosts() -> Finding:
+def _between_hosts() -> CheckResult:
     """Whether messages between hosts can use RDMA, which requires locked memory."""
     if not rdma():
-        return Finding("RDMA", "no device is up: messages between hosts go over TCP")
+        return CheckResult("RDMA", "no device is up: messages between hosts go over TCP")
     most, _ = resource.getrlimit(resource.RLIMIT_MEMLOCK)
     if most == resource.RLIM_INFINITY:
-        return Finding("RDMA", "a device is up")
-    return Finding("RDMA", f"a device is up, but only {size(most)} can be locked", True, "ulimit -l unlimited")
+        return CheckResult("RDMA", "a device is up")
+    return CheckResult("RDMA", f"a device is up, but only {size(most)} can be locked", True, "ulimit -l unlimited")
 
 
-def shared_memory() -> Iterator[Finding]:
+def shared_memory() -> Iterator[CheckResult]:
     """The directory for memory that the workers of a host share, and its free space."""
     where = root()
     kind = _file_system(where)
     if not where.is_dir() or not os.access(where, os.W_OK | os.X_OK):
         advice = "set GOSGD_SHM_DIR to a writable directory in memory"
-        yield Finding("where", f"{where}: not a writable directory", True, advice)
+        yield CheckResult("where", f"{where}: not a writable directory", True, advice)
         return
-    yield Finding("where", f"{where} ({kind})")
+    yield CheckResult("where", f"{where} ({kind})")
     usage = shutil.disk_usage(where)
     few = usage.total <= _SMALL
     advice = "docker run --shm-size=SIZE; a job that needs more tells its SIZE" if few else ""
-    yield Finding("size", f"{size(usage.free)} of {size(usage.total)} free", False, advice)
+    yield CheckResult("size", f"{size(usage.free)} of {size(usage.total)} free", False, advice)
     if kind not in ("tmpfs", "ramfs", "hugetlbfs", "unknown"):
         advice = "set GOSGD_SHM_DIR to a directory in memory (tmpfs): messages are written to a disk"
-        yield Finding("kind", f"{kind} is not a file system in memory", False, advice)
+        yield CheckResult("kind", f"{kind} is not a file system in memory", False, advice)
     if _removed_at_logout(where):
         advice = "loginctl enable-linger, or RemoveIPC=no in /etc/systemd/logind.conf"
-        yield Finding(
+        yield CheckResult(
             "logout", "systemd deletes the files of running jobs when your last login here ends", False, advice
         )
     mine = [path for path in where.glob(f"{PREFIX}*") if path.is_dir() and path.stat().st_uid == os.getuid()]
     running = sum(map(in_use, mine))
-    yield Finding("jobs", f"{running} running, {len(mine) - running} left by killed processes")
+    yield CheckResult("jobs", f"{running} running, {len(mine) - running} left by killed processes")
 
 
 def _removed_at_logout(where: Path) -> bool:
@@ -225,7 +225,7 @@ def _file_system(where: Path) -> str:
     return max(over)[1] if over else "unknown"
 
 
-def exchange(timeout_s: float) -> Iterator[Finding]:
+def exchange(timeout_s: float) -> Iterator[CheckResult]:
     """Whether two processes can exchange weights."""
     for part, result, failed in exchange_test.run(timeout_s):
-        yield Finding(part, result, failed, exchange_test.ADVICE[part] if failed else "")
+        yield CheckResult(part, result, failed, exchange_test.ADVICE[part] if failed else "")

@@ -49,7 +49,7 @@ def run(timeout_s: float) -> Iterator[tuple[str, str, bool]]:
                 yield "gossip", str(error), True
                 return
             stack.callback(directories[-1].remove)
-        pool = stack.enter_context(WorkerPool(WORKERS, Probe, directories))
+        pool = stack.enter_context(WorkerPool(WORKERS, ExchangeTester, directories))
         for part in ADVICE:
             if failed:
                 yield part, "not tested, because the previous test failed", False
@@ -61,7 +61,7 @@ def run(timeout_s: float) -> Iterator[tuple[str, str, bool]]:
             yield part, result, failed
 
 
-class Probe:
+class ExchangeTester:
     """One of the two processes; each method is a part of the test and returns a description of the result.
 
     Args:

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from gosgd.launch.errors import DONE, FAILED
-from gosgd.launch.tools.doctor.checks import Finding, check_everything
+from gosgd.launch.tools.doctor.checks import CheckResult, check_everything
 
 _WIDTH = 20
 
@@ -35,7 +35,7 @@ def run(timeout_s: float, as_json: bool) -> int:
     return FAILED if broken else DONE
 
 
-def text(findings: Mapping[str, Sequence[Finding]]) -> str:
+def text(findings: Mapping[str, Sequence[CheckResult]]) -> str:
     """The findings for a bug report."""
     lines = []
     for section, ones in findings.items():

@@ -11,7 +11,7 @@ from gosgd.launch.placement.host_status import HostStatus, WorkerStatus
 JobState = Literal["waiting", "starting", "running", "ending", "silent", "finished", "stopped", "failed"]
 
 
-class Worker(BaseModel):
+class WorkerRow(BaseModel):
     """The newest process of a rank.
 
     Attributes:
@@ -42,7 +42,7 @@ class Host(BaseModel):
     name: str | None
     state: Literal["running", "silent", "ended", "unknown"]
     last_sign_s: float | None = None
-    workers: list[Worker] = []
+    workers: list[WorkerRow] = []
 
 
 class JobStatus(BaseModel):
@@ -87,9 +87,9 @@ def running_host(name: str, before: HostStatus | None, after: HostStatus) -> Hos
     return Host(name=name, state="running", last_sign_s=0.0, workers=workers)
 
 
-def _worker(before: WorkerStatus | None, after: WorkerStatus, seconds: float) -> Worker:
+def _worker(before: WorkerStatus | None, after: WorkerStatus, seconds: float) -> WorkerRow:
     state = "finished" if after.finished and after.state == "active" else after.state
-    worker = Worker(rank=after.rank, state=state, steps=after.steps, mass=after.mass, last_sign_s=after.quiet_s)
+    worker = WorkerRow(rank=after.rank, state=state, steps=after.steps, mass=after.mass, last_sign_s=after.quiet_s)
     if before is not None and seconds > 0:
         worker.steps_per_second = (after.steps - before.steps) / seconds
         worker.messages_per_second = (after.messages - before.messages) / seconds

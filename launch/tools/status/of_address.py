@@ -8,7 +8,7 @@ from gosgd.launch.placement.address import Address
 from gosgd.launch.placement.host_status import HostStatus
 from gosgd.launch.placement.job_address import JobAddress
 from gosgd.launch.placement.tcp_store import StoreClient
-from gosgd.launch.tools.status.job_status import Host, JobStatus, Worker, running_host
+from gosgd.launch.tools.status.job_status import Host, JobStatus, WorkerRow, running_host
 
 _SILENT_S = 5.0
 """Time without a new record after which a host counts as silent. A host writes one every 0.5 to 2 seconds."""
@@ -78,7 +78,7 @@ def _silent_host(name: str, record: HostStatus | None) -> Host:
         return Host(name=name, state="silent")
     age_s = max(_SILENT_S, time.time() - record.time)
     workers = [
-        Worker(rank=one.rank, state="unknown", steps=one.steps, mass=one.mass, last_sign_s=age_s + one.quiet_s)
+        WorkerRow(rank=one.rank, state="unknown", steps=one.steps, mass=one.mass, last_sign_s=age_s + one.quiet_s)
         for one in record.workers
     ]
     return Host(name=name, state="silent", last_sign_s=age_s, workers=workers)

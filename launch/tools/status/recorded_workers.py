@@ -8,7 +8,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from gosgd.launch.tools.status.job_status import Worker
+from gosgd.launch.tools.status.job_status import WorkerRow
 from gosgd.trainers.run.run_directory import RunDirectory, timed_objects
 
 _TAIL_BYTES = 1 << 16
@@ -25,7 +25,7 @@ class RecordedWorker(NamedTuple):
         job_step: the step of the job that it knew then.
     """
 
-    worker: Worker
+    worker: WorkerRow
     job_step: int
 
 
@@ -53,11 +53,11 @@ def last_failure(directory: RunDirectory) -> str | None:
     return None
 
 
-def _worker(rank: int, lines: list[dict[str, Any]], has_process: bool) -> Worker:
+def _worker(rank: int, lines: list[dict[str, Any]], has_process: bool) -> WorkerRow:
     last = lines[-1]
     exchange = last.get("exchange", {})
     age_s = max(0.0, time.time() - last["time"])
-    worker = Worker(rank=rank, state="ended", steps=last["step"], mass=exchange.get("mass"), last_sign_s=age_s)
+    worker = WorkerRow(rank=rank, state="ended", steps=last["step"], mass=exchange.get("mass"), last_sign_s=age_s)
     if not has_process:
         return worker
     before = lines[-2] if len(lines) > 1 else last
