@@ -5,9 +5,8 @@ from __future__ import annotations
 import os
 import signal
 from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
-
-from typing_extensions import Self
 
 from benchmarks.time_to_loss import language_model, worker
 from benchmarks.time_to_loss.trial import KILLS, WORKERS, Trial
@@ -15,27 +14,31 @@ from gosgd import GoSGD
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.membership.job_view import JobView
 from gosgd.launch.supervisor.fork_server import ForkServer
-from gosgd.launch.supervisor.job_spec import Command, Limits
+from gosgd.launch.supervisor.job_spec import Command, JobSpec, Limits
 from gosgd.launch.supervisor.supervised_process import WorkerProcess
 from gosgd.launch.supervisor.supervisor import Supervisor, SupervisorCallback
 from gosgd.trainers.run.run_directory import RunDirectory
 
 
-class _TrialJob:
-    """A trial as a `JobSpec`."""
+@dataclass(frozen=True, kw_only=True)
+class _TrialJob(JobSpec):
+    """A trial as a job of the supervisor."""
 
-    supervision = GoSGD.supervision("gosgd", GoSGD.Options())
-    limits = Limits(max_workers=WORKERS, restarts=KILLS, grace_s=1.0, threads=1)
-    workers = WORKERS
-    shared_memory = 0
-    accelerators = False
+    arguments: Sequence[str]
 
-    def __init__(self, trial: Trial, folder: Path) -> None:
-        self.directory = RunDirectory(folder / "run")
-        self.steps = trial.steps
-        self.samples = trial.task.batch
-        self.parameters = language_model.count_parameters(trial.task)
-        self._arguments = [trial.to_json(), str(folder), str(self.directory.summary)]
+    @classmethod
+    def of(cls, trial: Trial, folder: Path) -> _TrialJob:
+        directory = RunDirectory(folder / "run")
+        return cls(
+            arguments=[trial.to_json(), str(folder), str(directory.summary)],
+            directory=directory,
+            supervision=GoSGD.supervision("gosgd", GoSGD.Options()),
+            limits=Limits(max_workers=WORKERS, restarts=KILLS, grace_s=1.0, threads=1),
+            workers=WORKERS,
+            steps=trial.steps,
+            samples=trial.task.batch,
+            parameters=language_model.count_parameters(trial.task),
+        )
 
     def setting(self, name: str) -> str:
         return name
@@ -44,16 +47,7 @@ class _TrialJob:
         self.directory.path.mkdir()
 
     def worker_command(self, further_arguments: Sequence[str]) -> Command:
-        return Command(worker.__name__, self._arguments)
-
-    def fallback(self, output: Sequence[str]) -> None:
-        return None
-
-    def newest_common_step(self) -> None:
-        return None
-
-    def resumed(self) -> Self:
-        return self
+        return Command(worker.__name__, self.arguments)
 
 
 class _Killer(SupervisorCallback):
@@ -78,7 +72,7 @@ def train_with_kills(trial: Trial, folder: Path) -> int:
     """Run a trial, and return the number of kills."""
     killer = _Killer(WORKERS * trial.steps)
     with ForkServer() as fork_server:
-        code = Supervisor(_TrialJob(trial, folder), fork_server, killer).run()
+        code = Supervisor(_TrialJob.of(trial, folder), fork_server, killer).run()
     if code:
         raise SystemExit(code)
     return killer.kills

@@ -9,7 +9,7 @@ from pathlib import Path
 from gosgd.gossip.lifecycle.supervision import GossipSupervision, Supervision
 from gosgd.launch.cluster.control_characters import refuse_control_characters
 from gosgd.launch.cluster.node_job import NodeJob, check_count
-from gosgd.launch.programs.script_plan import OPTIONS, stored_plan
+from gosgd.launch.programs.script_plan import OPTIONS, stored_run
 from gosgd.launch.supervisor.job_spec import Limits, limits_of
 from gosgd.trainers.run.run_directory import RunDirectory
 from gosgd.trainers.scripts.config import Script, ScriptOptions, ScriptRun
@@ -60,7 +60,7 @@ class ScriptJob(NodeJob):
         return Path(self.folder)
 
     def _repeats(self, directory: RunDirectory) -> bool:
-        return stored_plan(directory).run.script == self.run.script
+        return stored_run(directory).script == self.run.script
 
     def command(self, file: str, directory: str) -> list[str]:
         """Return the arguments for `gosgd run`."""

@@ -138,7 +138,7 @@ class ElasticMembership(HostMembership):
     """
 
     def __init__(self, plan: JobSpec, place: JobAddress, job: JobDescription, joining: int = 0) -> None:
-        self._own_relay = Relay(place.client, partial(place.records_of, job), lambda: plan.steps)
+        self._own_relay = Relay(place.client, partial(place.records_of, job), plan.known_steps)
         super().__init__(plan, self._own_relay)
         self._place = place
         self._record = job

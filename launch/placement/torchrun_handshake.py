@@ -151,7 +151,7 @@ def _plan_as_rank_0(program: Program, job: Job) -> ProgramPlan:
 def _propose(plan: ProgramPlan, hosts: Hosts) -> str:
     """Return the first objection of another host, which is empty if all agree."""
     proposal = Proposal(
-        config=dump(plan.run),
+        config=dump(plan.loaded.config),
         versions=own_versions(),
         directory=str(plan.directory.path.absolute()),
         identity=plan.directory.identity,

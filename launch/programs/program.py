@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
-from typing import ClassVar, Protocol, TypeVar, cast
+from typing import Any, ClassVar, TypeVar, cast
 
+from gosgd.configs import Loaded
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.launch.programs.job_description import JobDescription, Proposal
@@ -23,23 +24,25 @@ from gosgd.trainers.scripts.config import ScriptRun
 Configuration = TypeVar("Configuration", bound=Run | ScriptRun)
 
 
-class ProgramPlan(JobSpec, Protocol):
-    """The job of a program, which has passed all checks."""
+@dataclass(frozen=True, kw_only=True)
+class ProgramPlan(JobSpec):
+    """The job of a program, which has passed all checks.
 
-    @property
-    def run(self) -> Run | ScriptRun:
-        """The configuration."""
+    Attributes:
+        loaded: the configuration with its text.
+        description: what `Program.plan_to_join` needs on another host.
+    """
 
-    @property
-    def resume(self) -> bool:
-        """Whether the workers continue from checkpoints."""
+    loaded: Loaded[Any]
+    description: str
 
-    @property
-    def description(self) -> str:
-        """What `Program.plan_to_join` needs on another host."""
+    def prepare_directory(self) -> None:
+        """Create the run directory, and write the configuration that the workers read."""
+        self.directory.prepare(self.loaded, self.workers)
 
     def describe_if_finished(self) -> str | None:
         """Return the line that says that there is nothing to do, or None if there is."""
+        return None
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -14,7 +14,7 @@ from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.launch.argument_parser import NOT_RESUMED
 from gosgd.launch.programs.job_description import JobDescription, Proposal
 from gosgd.launch.programs.program import Program
-from gosgd.launch.programs.script_plan import ScriptPlan, check_script, stored_plan
+from gosgd.launch.programs.script_plan import ScriptPlan, check_script, stored_run
 from gosgd.launch.programs.script_supervisor import ScriptSupervisor
 from gosgd.launch.supervisor.fork_server import ForkServer
 from gosgd.launch.supervisor.job_membership import JobMembership
@@ -46,7 +46,7 @@ class ScriptProgram(Program):
         assert self.script is not None
         check_script(self.script)
         directory = self._checked_directory(self.script.name)
-        return ScriptPlan(self._configuration(str(directory.path)), directory)
+        return ScriptPlan.of(self._configuration(str(directory.path)), directory)
 
     def _configuration(self, folder: str) -> ScriptRun:
         assert self.script is not None
@@ -73,11 +73,11 @@ class ScriptProgram(Program):
             )
         directory.check(resumes)
         if resumes and directory.resolved.exists():
-            stored_plan(directory)
+            stored_run(directory)
         return directory
 
     def plan_to_add(self, directory: RunDirectory, job: JobDirectory, workers: int) -> ScriptPlan:
-        return stored_plan(directory)
+        return ScriptPlan.of(stored_run(directory), directory)
 
     def plan_to_join(self, job: JobDescription) -> tuple[ScriptPlan, int]:
         of_job = Script.model_validate_json(job.description)
@@ -111,8 +111,8 @@ class ScriptProgram(Program):
         """Without a shared run directory, the script and the directory may have other paths on this host."""
         directory = RunDirectory(proposal.directory)
         is_shared = directory.identity == proposal.identity
-        plan = stored_plan(directory) if is_shared else self.plan_new()
-        check_script(plan.run.script)
+        plan = ScriptPlan.of(stored_run(directory), directory) if is_shared else self.plan_new()
+        check_script(plan.loaded.config.script)
         plan.supervision.check_network()
         proposal.check_settings(self._configuration(proposal.directory), "gosgd run", may_differ=["script.path"])
         if not is_shared:
@@ -120,7 +120,7 @@ class ScriptProgram(Program):
         return plan.directory
 
     def plan_prepared(self, directory: RunDirectory, resume: bool, job: Job) -> ScriptPlan:
-        return stored_plan(directory)
+        return ScriptPlan.of(stored_run(directory), directory)
 
     def supervise(self, plan: JobSpec, fork_server: ForkServer, membership: JobMembership) -> int:
         return ScriptSupervisor(plan, fork_server, membership=membership).run()

@@ -5,18 +5,15 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
-from functools import cached_property
+from dataclasses import dataclass
 
 import torch
 from torch import nn
 from torch.nn.parameter import is_lazy
-from typing_extensions import Self
 
 from gosgd.configs import Loaded, dump
 from gosgd.configs.support.errors import UserError, one_line
 from gosgd.gossip.lifecycle.shared_memory_space import check_room, shared_memory
-from gosgd.gossip.lifecycle.supervision import Supervision
 from gosgd.gossip.membership import open_file_limit
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.membership.memory_fence import load as load_fence
@@ -40,9 +37,9 @@ from gosgd.launch.programs.memory_check import (
     check_memory,
     memory_per_worker,
 )
-from gosgd.launch.programs.program import with_directory
+from gosgd.launch.programs.program import ProgramPlan, with_directory
 from gosgd.launch.programs.stored_settings import changed_settings
-from gosgd.launch.supervisor.job_spec import Command, Fallback, Limits, limits_of
+from gosgd.launch.supervisor.job_spec import Command, Fallback, limits_of
 from gosgd.trainers import data as datasets
 from gosgd.trainers import tasks
 from gosgd.trainers.checkpoints.model_folder import has_adapter, tokenizer_warning
@@ -60,69 +57,25 @@ from gosgd.trainers.tasks.base import check_model
 _CUDA_ERROR = re.compile(r"CUDA (driver |runtime )?error|CUDA out of memory|\bCUDA_ERROR_", re.IGNORECASE)
 
 
-@dataclass(frozen=True)
-class YamlPlan:
-    """A YAML job that has been checked. It is a `ProgramPlan`, so a supervisor can run it.
+@dataclass(frozen=True, kw_only=True)
+class YamlPlan(ProgramPlan):
+    """A YAML job that has been checked.
 
     Attributes:
-        loaded: the configuration with its text.
-        directory: run directory, not yet created.
-        resume: whether the workers continue from checkpoints.
-        method: exchange class.
-        parameters: elements of a weight vector.
-        steps: steps of each worker if all are equally fast.
-        samples: samples in one local step.
-        shared_memory: bytes of shared memory that the job needs on this host.
-        accelerators: whether the workers may use accelerators; found without initializing the driver.
+        exchange: the options of the exchange method.
     """
 
     loaded: Loaded[Run]
-    directory: RunDirectory
-    resume: bool
-    method: type[Exchange]
-    parameters: int
-    steps: int
-    samples: int
-    shared_memory: int
-    accelerators: bool
+    exchange: MethodConfig
 
     @property
     def run(self) -> Run:
         """The configuration."""
         return self.loaded.config
 
-    @property
-    def workers(self) -> int:
-        """Number of workers with which the job starts."""
-        return self.run.run.workers
-
-    @property
-    def description(self) -> str:
-        """The configuration with all defaults, without the run directory of this host."""
-        return dump(with_directory(self.run, None))
-
-    @cached_property
-    def exchange(self) -> MethodConfig:
-        """The options of the exchange method."""
-        return exchange_options(self.loaded)[1]
-
-    @cached_property
-    def supervision(self) -> Supervision:
-        """How the processes of the exchange method are started and restarted."""
-        return self.method.supervision(self.run.exchange.method, self.exchange)
-
-    @property
-    def limits(self) -> Limits:
-        """The limits for the processes."""
-        return limits_of(self.run.run, self.run.train.threads)
-
     def setting(self, name: str) -> str:
         """Return the YAML key of a limit."""
         return f"run.{name}"
-
-    def prepare_directory(self) -> None:
-        """Create the run directory, and write the configuration that the workers read."""
-        self.directory.prepare(self.loaded, self.workers)
 
     def worker_command(self, further_arguments: Sequence[str]) -> Command:
         """Return `gosgd train` with the stored configuration. In the environment of a worker it trains that worker."""
@@ -141,10 +94,6 @@ class YamlPlan:
         """Return the newest step of which all workers have a checkpoint, or None if there is none."""
         found = find_common_step(self.directory.checkpoints, self.workers)
         return None if found is None else found.step
-
-    def resumed(self) -> Self:
-        """Return the job that continues this one from its checkpoints."""
-        return replace(self, resume=True)
 
     def is_finished(self) -> bool:
         """Return whether the run that this job would continue has made all its steps."""
@@ -240,10 +189,14 @@ def make_plan(
     supervision.check_host()
     going_on = resume != NOT_RESUMED
     plan = YamlPlan(
-        loaded,
-        directory,
+        loaded=loaded,
+        description=dump(with_directory(run, None)),
+        exchange=exchange,
+        directory=directory,
+        supervision=supervision,
+        limits=limits_of(run.run, run.train.threads),
+        workers=run.run.workers,
         resume=going_on,
-        method=method,
         parameters=flat.dimension,
         steps=steps,
         samples=batches.batch_size * run.train.grad_accum_steps,

@@ -26,7 +26,6 @@ class JobMembership:
     """The part of a job that one launcher runs.
 
     Args:
-        plan: the job.
         running: shared-memory directory of the running job to join. By default a new job is created.
         added: number of workers to add to the running job.
 

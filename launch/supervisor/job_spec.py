@@ -1,14 +1,11 @@
-"""What the supervisor needs to know of a job: its commands, its size and its limits.
-
-`YamlPlan` describes a YAML job in this way. Any other program that joins the job directory can be described likewise.
-"""
+"""What the supervisor needs to know of a job: its commands, its size and its limits."""
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import NamedTuple, Protocol
-
-from typing_extensions import Self
 
 from gosgd.gossip.lifecycle.supervision import Supervision
 from gosgd.trainers.run.run_directory import RunDirectory
@@ -65,59 +62,57 @@ def limits_of(options: _RunOptions, threads: int) -> Limits:
     return Limits(options.max_workers, options.restarts, options.grace_s, threads)
 
 
-class JobSpec(Protocol):
-    """A job that a supervisor can run."""
+@dataclass(frozen=True, kw_only=True)
+class JobSpec(ABC):
+    """A job that a supervisor can run. A size is 0 if only the workers know it, as with a script.
 
-    @property
-    def directory(self) -> RunDirectory:
-        """The run directory, which gets the logs and events, and in which the last worker writes the summary."""
+    Attributes:
+        directory: gets the logs and events, and the summary of the last worker.
+        supervision: how the processes of the exchange method are started and restarted.
+        workers: number of workers with which the job starts.
+        resume: whether the workers continue from checkpoints.
+        accelerators: whether the workers may use accelerators, whose drivers do not work in a forked process.
+        steps: steps of each worker if all are equally fast.
+        samples: samples in one local step.
+        parameters: elements of a weight vector.
+        shared_memory: bytes that the job needs on this host.
+    """
 
-    @property
-    def supervision(self) -> Supervision:
-        """How the processes of the exchange method are started and restarted."""
+    directory: RunDirectory
+    supervision: Supervision
+    limits: Limits
+    workers: int
+    resume: bool = False
+    accelerators: bool = False
+    steps: int = 0
+    samples: int = 0
+    parameters: int = 0
+    shared_memory: int = 0
 
-    @property
-    def limits(self) -> Limits:
-        """The limits for the processes."""
+    def known_steps(self) -> int:
+        """Return `steps`, or what the workers have told since they started."""
+        return self.steps or int(self.directory.read_environment().get("steps", 0))
 
-    @property
-    def workers(self) -> int:
-        """The number of workers with which the job starts."""
+    def known_samples(self) -> int:
+        """Return `samples`, or what the workers have told since they started."""
+        return self.samples or int(self.directory.read_environment().get("samples_per_step", 0))
 
-    @property
-    def steps(self) -> int:
-        """The steps of each worker if all are equally fast."""
-
-    @property
-    def samples(self) -> int:
-        """The samples in one local step."""
-
-    @property
-    def parameters(self) -> int:
-        """The number of weights in the final model."""
-
-    @property
-    def shared_memory(self) -> int:
-        """The bytes of shared memory that the job needs on this host, or 0 if only its workers know them."""
-
-    @property
-    def accelerators(self) -> bool:
-        """Whether the workers may use accelerators. Their drivers do not work in a forked process."""
-
+    @abstractmethod
     def setting(self, name: str) -> str:
         """Return the name under which the user sets a limit, or `checkpoint_every`, for messages."""
 
+    @abstractmethod
     def prepare_directory(self) -> None:
         """Create the run directory, or begin another job in it."""
 
+    @abstractmethod
     def worker_command(self, further_arguments: Sequence[str]) -> Command:
         """Return the command of every worker. Its rank and its job directory are in the environment."""
 
     def fallback(self, output: Sequence[str]) -> Fallback | None:
         """Return how to restart a worker that has failed with these last lines, or None to restart it as it was."""
+        return None
 
     def newest_common_step(self) -> int | None:
         """Return the newest step from which all workers can resume, or None if there is none."""
-
-    def resumed(self) -> Self:
-        """Return the job that continues this one from its checkpoints."""
+        return None

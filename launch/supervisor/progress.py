@@ -35,8 +35,7 @@ class Progress:
     """Progress bar over the steps of all workers; without a terminal, a line every 30 seconds.
 
     Args:
-        plan: the job.
-        job: its shared-memory directory.
+        job: the shared-memory directory.
         workers: number of workers on this host, whose steps are shown; all by default.
     """
 
@@ -44,7 +43,7 @@ class Progress:
         self._plan = plan
         self._workers = workers or plan.workers
         self._where = "" if self._workers == plan.workers else " on this host"
-        self._total = self._workers * plan.steps
+        self._total = self._workers * plan.known_steps()
         self._job = job
         self._view = JobView.open(job)
         self._bar: tqdm[Any] | None = None
@@ -91,7 +90,7 @@ class Progress:
     def _show_news(self) -> None:
         """Show what the workers have added to `env.json`: their devices, if they have accelerators, and their rate."""
         self._last_read = time.monotonic()
-        self._total = self._workers * self._plan.steps  # a script tells its length when it has started
+        self._total = self._workers * self._plan.known_steps()  # a script tells its length when it has started
         known = self._plan.directory.read_environment()
         has_accelerators = known.get("devices") or known.get("unusable_devices")
         for key in ("setup", "rate") if has_accelerators else ("rate",):
@@ -114,7 +113,7 @@ class Progress:
             self._history.popleft()
         then, before = self._history[0]
         _, after = self._history[-1]
-        rate = (after - before) * self._plan.samples / (now - then) if now > then else 0.0
+        rate = (after - before) * self._plan.known_samples() / (now - then) if now > then else 0.0
         figures = ", ".join(part for part in (f"{rate:,.0f} samples/s" if rate else "", self._evaluation()) if part)
         position = self._position()
         if self._bar is None:

@@ -63,7 +63,6 @@ class WorkerProcess:
 
     Args:
         rank: of the worker, or None for the server.
-        plan: the job.
         job: shared-memory directory of the job.
         fork_server: starts the processes.
         placement: of a worker on its host. By default its local rank is its rank.

@@ -6,6 +6,7 @@ and the exchange method decides how to react to a failure.
 
 from __future__ import annotations
 
+import dataclasses
 import gc
 import json
 import os
@@ -78,7 +79,6 @@ class Supervisor:
     """Runs a job to its end.
 
     Args:
-        plan: the job.
         fork_server: starts the processes.
         callback: is called while the job runs.
         membership: the part of the job that this launcher runs. By default it creates the job.
@@ -308,7 +308,7 @@ class Supervisor:
         self._stop(0.0)
         self._membership.leave()
         self._enter_job()
-        self.plan = self.plan.resumed()
+        self.plan = dataclasses.replace(self.plan, resume=True)
         for worker in self._workers:
             worker.reassign(self.plan, self._job, now + delay)
         self._progress.follow(self._job)

@@ -10,7 +10,7 @@ from support.run_files import lines
 from gosgd import GoSGD
 from gosgd.launch.errors import RunFailedError
 from gosgd.launch.supervisor.fork_server import ForkServer
-from gosgd.launch.supervisor.job_spec import Command, Limits
+from gosgd.launch.supervisor.job_spec import Command, JobSpec, Limits
 from gosgd.launch.supervisor.supervisor import Supervisor
 from gosgd.trainers.run.run_directory import RunDirectory
 
@@ -52,13 +52,9 @@ if __name__ == "__main__":
 """
 
 
-@dataclasses.dataclass
-class ScriptJob:
-    directory: RunDirectory
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class JobOfScript(JobSpec):
     fault: str
-    supervision = GoSGD.supervision("gosgd", GoSGD.Options())
-    limits = Limits(max_workers=2, restarts=2, grace_s=10.0, threads=1)
-    workers, steps, samples, parameters, accelerators = 2, 1000, 1, 5, False
 
     def setting(self, name):
         return f"--{name}"
@@ -69,15 +65,20 @@ class ScriptJob:
     def worker_command(self, further_arguments):
         return Command("users_script", [str(self.directory.path), self.fault, *further_arguments])
 
-    def fallback(self, output):
-        return None
-
 
 def supervise(folder: Path, fault: str, monkeypatch) -> int:
     (folder / "users_script.py").write_text(SCRIPT)
     monkeypatch.syspath_prepend(folder)
+    job = JobOfScript(
+        fault=fault,
+        directory=RunDirectory(folder / "run"),
+        supervision=GoSGD.supervision("gosgd", GoSGD.Options()),
+        limits=Limits(max_workers=2, restarts=2, grace_s=10.0, threads=1),
+        workers=2,
+        steps=1000,
+    )
     with ForkServer() as fork_server:
-        return Supervisor(ScriptJob(RunDirectory(folder / "run"), fault), fork_server).run()
+        return Supervisor(job, fork_server).run()
 
 
 @pytest.mark.slow
