@@ -7,6 +7,7 @@ With c10d all workers restart together, as collective methods require, and get n
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from dataclasses import dataclass
 from pathlib import Path
 from typing import ClassVar
 
@@ -26,51 +27,34 @@ JOIN_S = 600
 """Seconds for which torchrun waits for the other nodes."""
 
 
+@dataclass(frozen=True, kw_only=True)
 class NodeJob(ABC):
     """A job for several equal nodes.
 
     Attributes:
-        nodes: number of nodes.
-        workers_per_node: number of workers on each node.
-        gpus: whether each worker has a GPU.
+        run: the configuration with the total number of workers.
+        supervision: how the processes of the exchange method are started and restarted.
+        processes_per_node: training processes on each node.
+        gpus: whether each of these has a GPU.
+        cpus: number of CPUs that a node needs.
     """
 
     _INSTEAD: ClassVar[str] = "a new directory"
     """What the user can give in place of a finished run."""
 
+    run: Run | ScriptRun
+    supervision: Supervision
+    limits: Limits
     nodes: int
     workers_per_node: int
+    processes_per_node: int
     gpus: bool
-
-    @property
-    @abstractmethod
-    def run(self) -> Run | ScriptRun:
-        """The configuration with the total number of workers."""
+    cpus: int
 
     @property
     def name(self) -> str:
         """The name of the run."""
         return self.run.name
-
-    @property
-    @abstractmethod
-    def limits(self) -> Limits:
-        """The limits for the processes."""
-
-    @property
-    @abstractmethod
-    def cpus(self) -> int:
-        """The number of CPUs that a node needs."""
-
-    @property
-    @abstractmethod
-    def processes_per_node(self) -> int:
-        """The number of training processes on each node. Each uses a GPU if there are any."""
-
-    @property
-    @abstractmethod
-    def supervision(self) -> Supervision:
-        """How the processes of the exchange method are started and restarted."""
 
     @property
     def folder(self) -> str:

@@ -6,11 +6,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from gosgd.gossip.lifecycle.supervision import GossipSupervision, Supervision
+from gosgd.gossip.lifecycle.supervision import GossipSupervision
 from gosgd.launch.cluster.control_characters import refuse_control_characters
 from gosgd.launch.cluster.node_job import NodeJob, check_count
 from gosgd.launch.programs.script_plan import OPTIONS, stored_run
-from gosgd.launch.supervisor.job_spec import Limits, limits_of
+from gosgd.launch.supervisor.job_spec import limits_of
 from gosgd.trainers.run.run_directory import RunDirectory
 from gosgd.trainers.scripts.config import Script, ScriptOptions, ScriptRun
 
@@ -18,39 +18,11 @@ _CPUS_PER_GPU = 4
 """One for the training loop, and three for the device's driver and the script's data loader."""
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class ScriptJob(NodeJob):
-    """A job of `gosgd run` for several nodes."""
+    """A job of `gosgd run` for several nodes. They get it by `command`, so its `configuration` is only a record."""
 
-    script_run: ScriptRun
-    nodes: int
-    workers_per_node: int
-    gpus: bool
-
-    @property
-    def run(self) -> ScriptRun:
-        """The configuration. The nodes get it by `command`, so its file is only a record."""
-        return self.script_run
-
-    @property
-    def limits(self) -> Limits:
-        """The limits for the processes. As under torchrun, each worker has one thread."""
-        return limits_of(self.run.run, threads=1)
-
-    @property
-    def cpus(self) -> int:
-        """An estimate, because the threads and loader processes of a script are unknown."""
-        return self.workers_per_node * (_CPUS_PER_GPU if self.gpus else 1)
-
-    @property
-    def processes_per_node(self) -> int:
-        """One for each worker."""
-        return self.workers_per_node
-
-    @property
-    def supervision(self) -> Supervision:
-        """Scripts always gossip."""
-        return GossipSupervision("gosgd")
+    run: ScriptRun
 
     def setting(self, name: str) -> str:
         """Return the option of the command line."""
@@ -98,4 +70,13 @@ def check_script_job(
         refuse_control_characters("argument of the script", argument)
     checked = ScriptOptions.of(**{"dir": f"runs/{script.name}", "workers": nodes * workers_per_node, **options})
     refuse_control_characters("--run-dir", checked.dir)
-    return ScriptJob(ScriptRun(name=script.name, script=script, run=checked), nodes, workers_per_node, gpus)
+    return ScriptJob(
+        run=ScriptRun(name=script.name, script=script, run=checked),
+        supervision=GossipSupervision("gosgd"),
+        limits=limits_of(checked, threads=1),  # as under torchrun
+        nodes=nodes,
+        workers_per_node=workers_per_node,
+        processes_per_node=workers_per_node,
+        gpus=gpus,
+        cpus=workers_per_node * (_CPUS_PER_GPU if gpus else 1),  # an estimate: threads and loaders are unknown
+    )

@@ -8,65 +8,30 @@ from pathlib import Path
 
 from gosgd.configs import Loaded, load
 from gosgd.configs.support.errors import UserError
-from gosgd.gossip.lifecycle.supervision import Supervision
-from gosgd.gossip.methods import Exchange
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.launch.cluster.node_job import NodeJob, check_count
 from gosgd.launch.programs.load_config import exchange_options, read, run_folder
-from gosgd.launch.supervisor.job_spec import Limits, limits_of
+from gosgd.launch.supervisor.job_spec import limits_of
 from gosgd.trainers.config import Run
 from gosgd.trainers.run.run_directory import RunDirectory
 
 PORT = 29500
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class YamlJob(NodeJob):
     """A job for several nodes, checked without its data and model.
 
     Attributes:
-        loaded: the configuration with the total number of workers.
-        method: exchange class.
+        loaded: the configuration with its text.
         exchange: options of the method.
-        nodes: number of nodes.
-        workers_per_node: number of workers on each node.
-        gpus: whether each worker has a GPU.
     """
 
     _INSTEAD = "a new directory, or more train.steps"
 
+    run: Run
     loaded: Loaded[Run]
-    method: type[Exchange]
     exchange: MethodConfig
-    nodes: int
-    workers_per_node: int
-    gpus: bool
-
-    @property
-    def run(self) -> Run:
-        """The configuration."""
-        return self.loaded.config
-
-    @property
-    def cpus(self) -> int:
-        """CPUs per node: threads and loader processes of each worker, and one for each GPU."""
-        loader_processes = getattr(self.run.data, "loader_workers", 0) or 0
-        return self.processes_per_node * (self.run.train.threads + loader_processes + self.gpus)
-
-    @property
-    def processes_per_node(self) -> int:
-        """Training processes on each node; each uses a GPU if there are any."""
-        return self.workers_per_node * self.run.train.shard
-
-    @property
-    def supervision(self) -> Supervision:
-        """How the processes of the exchange method are started and restarted."""
-        return self.method.supervision(self.run.exchange.method, self.exchange)
-
-    @property
-    def limits(self) -> Limits:
-        """The limits for the processes."""
-        return limits_of(self.run.run, self.run.train.threads)
 
     def setting(self, name: str) -> str:
         """Return the key of the configuration."""
@@ -101,7 +66,6 @@ def check_job(
     Args:
         config: a YAML file or the name of a recipe.
         overrides: `key=value` each.
-        nodes: number of nodes.
         workers_per_node: for nodes without GPUs; `run.workers` if neither this nor `gpus` is given.
         gpus: GPUs per node, with one worker for every `train.shard` of them.
         resume: see `gosgd train`; the jobs of SLURM and Kubernetes always have `auto`.
@@ -119,5 +83,20 @@ def check_job(
         workers_per_node = run.run.workers
     check_count(workers_per_node, "workers on a node")
     loaded = read(config, overrides, nodes * workers_per_node, resume)
+    run = loaded.config
     method, exchange = exchange_options(loaded)
-    return YamlJob(loaded, method, exchange, nodes, workers_per_node, gpus is not None)
+    processes = workers_per_node * run.train.shard
+    loader_processes = getattr(run.data, "loader_workers", 0) or 0
+    has_gpus = gpus is not None
+    return YamlJob(
+        run=run,
+        loaded=loaded,
+        exchange=exchange,
+        supervision=method.supervision(run.exchange.method, exchange),
+        limits=limits_of(run.run, run.train.threads),
+        nodes=nodes,
+        workers_per_node=workers_per_node,
+        processes_per_node=processes,
+        gpus=has_gpus,
+        cpus=processes * (run.train.threads + loader_processes + has_gpus),  # the driver of a GPU needs one
+    )
