@@ -12,7 +12,8 @@ from support.commands import Command, gosgd
 from support.interpreters import python, torchrun, unshare_mounts
 from support.small_disk import disk
 
-from gosgd.gossip.membership.job_directory import enough_for
+from gosgd.gossip.central.remote_workers import RemoteWorker
+from gosgd.gossip.membership.job_directory import JobDirectory, enough_for
 
 SCRIPT = """
 import os, time
@@ -177,3 +178,26 @@ def test_a_disk_without_room_for_the_model_is_refused_before_the_first_step(job,
     assert code == 2, error
     assert re.search(rf"{setting}: got {folder}/run with [\d.]+ kB free, expected 1(\.\d+)? MB for the model", error)
     assert not (job / "trained").exists()
+
+
+def test_the_temporary_files_of_a_killed_job_are_removed_by_the_next_one(tmp_path):
+    program = "import os, sys, pathlib; from gosgd.gossip.membership.job_directory import JobDirectory\n"
+    program += "JobDirectory.create(1, 1).place_tensors(pathlib.Path(sys.argv[1])); os._exit(0)"
+    assert run(tmp_path, ["-c", program, str(tmp_path)], environment(), python) == (0, "")
+    assert len(list(tmp_path.iterdir())) == 1
+    JobDirectory.create(1, 1).remove()
+    assert list(tmp_path.iterdir()) == []
+
+
+def publish_twice_for_another_host(arguments):
+    weights = torch.zeros(250_000)
+    worker = RemoteWorker(JobDirectory.create(2, 2), 1, weights, fingerprint=0)
+    for step in (1, 2):
+        worker.publish(weights, step, step)
+    return 0
+
+
+def test_a_server_without_room_for_the_weights_of_another_host_goes_on(tmp_path):
+    with disk(500) as folder:
+        code, error = run(tmp_path, [], environment() | {"GOSGD_SHM_DIR": str(folder)}, publish_twice_for_another_host)
+    assert (code, error.count("cannot publish its weights")) == (0, 1), error

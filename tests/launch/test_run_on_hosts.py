@@ -1,11 +1,13 @@
 """`gosgd run` under torchrun and on hosts that join."""
 
+import subprocess
+
 import pytest
 import torch
 from launching import environment, start_torchrun
 from support.commands import Command
 from support.hosts import why_no_nixl
-from support.interpreters import torchrun
+from support.interpreters import torchrun, unshare_mounts
 from support.run_files import lines
 
 needs_nixl = pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())
@@ -40,12 +42,12 @@ def events(run):
     return [(event["event"], event["worker"]) for event in lines(run / "events.jsonl")]
 
 
-def start_node(folder, room, address, node, *words, **variables):
+def start_node(folder, room, address, node, *words, program=torchrun, **variables):
     """Start one of two nodes under torchrun, with its own shared memory."""
     port = address.split(":")[1]
     options = ["--nnodes=2", f"--node-rank={node}", "--master-addr=127.0.0.1", f"--master-port={port}"]
     variables |= {"GOSGD_SHM_DIR": str(room), "UCX_TLS": "tcp"}
-    return Command(folder, [*options, "-m", "gosgd", "run", *words], environment() | variables, torchrun)
+    return Command(folder, [*options, "-m", "gosgd", "run", *words], environment() | variables, program)
 
 
 def test_a_script_under_torchrun_survives_the_death_of_a_worker(job):
@@ -170,3 +172,28 @@ def test_hosts_of_a_script_under_torchrun_that_do_not_fit_together_refuse_to_sta
             assert node.wait() == 1
             assert said in node.output(1)
     assert not list(job.glob("runs/*")), "the corrected job can start in the same run directory"
+
+
+def torchrun_without_the_other_node(arguments):
+    """Run torchrun in this process, which sees nothing in the folder of node a."""
+    unshare_mounts()
+    subprocess.run(["mount", "-t", "tmpfs", "tmpfs", "../a"], check=True)
+    return torchrun(arguments)
+
+
+@needs_nixl
+def test_hosts_of_a_script_under_torchrun_need_no_shared_folder(job, host, address):
+    if subprocess.run(["unshare", "--mount", "true"], capture_output=True, check=False).returncode:
+        pytest.skip("hiding a folder takes root")
+    a, b = host("a"), host("b")
+    for one in (a, b):
+        (one.folder / "train.py").write_text(SCRIPT)
+    words = [[str(one.folder / "train.py"), str(job / "end")] for one in (a, b)]
+    with (
+        start_node(a.folder, a.room, address, 0, *words[0]) as first,
+        start_node(b.folder, b.room, address, 1, *words[1], program=torchrun_without_the_other_node) as second,
+    ):
+        assert [first.wait(), second.wait()] == [0, 0], first.output(1) + second.output(1)
+    assert events(b.folder / "runs/train") == [("failure", 1), ("restart", 1)]
+    (model,) = job.glob("[ab]/model.pt")
+    assert torch.load(model) == pytest.approx(3, abs=0.1)
