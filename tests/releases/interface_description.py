@@ -5,6 +5,7 @@ import functools
 import inspect
 import pkgutil
 import re
+from types import GenericAlias
 
 from pydantic.json_schema import GenerateJsonSchema
 
@@ -48,7 +49,7 @@ def describe_object(path, found):
     """Describe an object; a class has a further entry `path:member` for each of its members."""
     if getattr(found, "__module__", "").startswith(("pydantic", "builtins")):  # their signatures are not ours to keep
         return {path: {"kind": "attribute"}}
-    if not inspect.isclass(found):
+    if not inspect.isclass(found) or isinstance(found, GenericAlias):  # on Python 3.10 `list[int]` counts as a class
         return {path: describe_member(found)}
     own_classes = [base for base in found.__mro__ if base.__module__.startswith("gosgd.")]
     entry = {

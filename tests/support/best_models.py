@@ -13,6 +13,9 @@ from transformers.trainer_pt_utils import LengthGroupedSampler
 
 from gosgd.trainers.integrations.transformers import GossipCallback
 
+# With several processes on the CPU, transformers 4 loads the optimizer to "cpu:0", which torch.load does not know.
+torch.serialization.register_package(99, lambda _: None, lambda storage, place: storage if place == "cpu:0" else None)
+
 generator = torch.Generator().manual_seed(0)
 samples = [{"x": torch.randn(4, generator=generator), "labels": at % 2} for at in range(120)]
 torch.manual_seed(0)

@@ -25,6 +25,7 @@ from gosgd.trainers.run.run_directory import RunDirectory
 from gosgd.trainers.trainer import Worker
 
 transformers = pytest.importorskip("transformers")
+hub_utils = pytest.importorskip("huggingface_hub.utils")
 CUSTOM = "model={name: 'transformers:AutoModelForCausalLM.from_pretrained', pretrained_model_name_or_path: tiny}"
 
 
@@ -205,6 +206,8 @@ def test_a_model_that_the_hub_refuses_gets_the_fix_in_two_lines(name, fix, capsy
         url = f"http://127.0.0.1:{server.server_port}/{{repo_id}}/resolve/{{revision}}/{{filename}}"
         monkeypatch.setattr("huggingface_hub.constants.HUGGINGFACE_CO_URL_TEMPLATE", url)
         monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", False)
+        if hasattr(hub_utils, "reset_sessions"):  # before version 1, a session that was made offline stays so
+            hub_utils.reset_sessions()
         thread = threading.Thread(target=server.serve_forever, args=(0.01,))
         thread.start()
         try:
