@@ -1,12 +1,13 @@
 """`gosgd.attach` around an ordinary training loop: alone, under torchrun, and with an exception in one worker."""
 
+import re
 import time
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 import torch
-from support.commands import Command, environment, script_lines
+from support.commands import Command, environment
 from support.interpreters import python, torchrun
 from support.ports import free_port
 from support.workers import make_model
@@ -211,7 +212,8 @@ def test_the_first_of_two_exchanges_to_end_leaves_the_process_group_to_the_other
     with Command(Path.cwd(), options, environment(), torchrun) as job:
         out, error = job.communicate()
     assert job.returncode == 0, error
-    assert sorted(script_lines(out)) == ["0.5", "0.5", "group left True", "group left True"]
+    printed = re.findall(r"\d\.\d+|group left \w+", out)  # gloo prints there too in torch 2.10
+    assert sorted(printed) == ["0.5", "0.5", "group left True", "group left True"]
 
 
 def test_an_optimizer_that_accelerate_has_prepared_is_followed(alone):

@@ -1,11 +1,12 @@
 """Two replicas that FSDP2 shards over two ranks each, in a user's own loop under torchrun, with every method."""
 
 import json
+import re
 from pathlib import Path
 
 import pytest
 import torch.distributed as dist
-from support.commands import Command, environment, script_lines
+from support.commands import Command, environment
 from support.interpreters import torchrun
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
@@ -21,7 +22,8 @@ def test_sharded_replicas_exchange_with_every_method():
     with Command(Path.cwd(), options, environment() | {"OMP_NUM_THREADS": "1"}, torchrun) as job:
         out, error = job.communicate()
     assert job.returncode == 0, error[-3000:]
-    ranks = sorted((json.loads(line) for line in script_lines(out)), key=lambda line: line["rank"])
+    printed = re.findall(r"\{.*\}", out)  # gloo prints there too in torch 2.10
+    ranks = sorted(map(json.loads, printed), key=lambda line: line["rank"])
     assert len(ranks) == 4
     assert max(rank["fully_sync"]["distance"] for rank in ranks) < 1e-5  # as one process with all batches
     assert max(rank["second_model_apart"] for rank in ranks) < 1e-6

@@ -158,6 +158,10 @@ def test_three_hosts_go_on_when_one_dies_and_meet_again_when_one_was_cut_off(job
         assert ledger.lost > 0
         hosts.start(2, "hosts.yaml")  # it keeps its rank and gets the weights of the others
         until(lambda: steps(hosts.views(), 2, 1) > 20)
+        # Over the slow link it meets worker 0 later than worker 1, and the end of the job needs all connections.
+        logs = [job / "run/logs" / name / "stderr.log" for name in ("worker-0/attempt-0", "worker-2/attempt-1")]
+        until(lambda: logs[0].read_text().count("worker 2 is in reach") > 1)
+        until(lambda: all(f"worker {rank} is in reach" in logs[1].read_text() for rank in (0, 1)))
         views = hosts.views()
         assert distance(views) < apart
         ledger = audit(Union(views), 3, 100_000)

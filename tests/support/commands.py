@@ -53,11 +53,6 @@ def environment() -> dict[str, str]:
     return os.environ | {"PYTHONPATH": str(ROOT)}
 
 
-def script_lines(output: str) -> list[str]:
-    """Lines of the standard output of a job, without the reports of connections that gloo prints in torch 2.10."""
-    return [line for line in output.splitlines() if line and not line.startswith("[Gloo]")]
-
-
 def main(arguments: Sequence[str]) -> int:
     """Run `gosgd` in the current directory, repeat its output, and return its exit code."""
     with Command(Path.cwd(), arguments, environment()) as process:
