@@ -160,6 +160,12 @@ def test_ids_of_another_tokenizer_get_a_warning(capsys):
         assert "warning" not in said
 
 
+def use_local_hub(monkeypatch, port):
+    url = f"http://127.0.0.1:{port}/{{repo_id}}/resolve/{{revision}}/{{filename}}"
+    for module in ("constants", "file_download"):  # before version 1, the second has a copy
+        monkeypatch.setattr(f"huggingface_hub.{module}.HUGGINGFACE_CO_URL_TEMPLATE", url, raising=False)
+
+
 def test_models_that_cannot_be_used_are_refused_in_two_lines(capsys, monkeypatch):
     def refused(*overrides):
         code, said = dry_run(capsys, *overrides)
@@ -180,8 +186,7 @@ def test_models_that_cannot_be_used_are_refused_in_two_lines(capsys, monkeypatch
     Path("tiny/model.safetensors").write_bytes(b"cut")
     assert "cannot be loaded" in refused()
     with free_port() as port:
-        url = f"http://127.0.0.1:{port}/{{repo_id}}/resolve/{{revision}}/{{filename}}"
-        monkeypatch.setattr("huggingface_hub.constants.HUGGINGFACE_CO_URL_TEMPLATE", url)
+        use_local_hub(monkeypatch, port)
         monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
         assert "the Hub cannot be reached" in refused("model.path=nobody/nothing")
     monkeypatch.setitem(sys.modules, "transformers", None)
@@ -203,8 +208,7 @@ class RefusingHub(BaseHTTPRequestHandler):
 @pytest.mark.parametrize(("name", "fix"), [("gated", "accept its terms"), ("unknown", "check the spelling")])
 def test_a_model_that_the_hub_refuses_gets_the_fix_in_two_lines(name, fix, capsys, monkeypatch):
     with HTTPServer(("127.0.0.1", 0), RefusingHub) as server:
-        url = f"http://127.0.0.1:{server.server_port}/{{repo_id}}/resolve/{{revision}}/{{filename}}"
-        monkeypatch.setattr("huggingface_hub.constants.HUGGINGFACE_CO_URL_TEMPLATE", url)
+        use_local_hub(monkeypatch, server.server_port)
         monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", False)
         if hasattr(hub_utils, "reset_sessions"):  # before version 1, a session that was made offline stays so
             hub_utils.reset_sessions()
