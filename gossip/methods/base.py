@@ -166,8 +166,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         self._start_hook = self._start_at_first_forward_pass()
         self._hooks: list[RemovableHandle] = [self._start_hook]
 
-    @staticmethod
-    def make_listener(exchange: Exchange, model: nn.Module) -> Listener:
+    def make_listener(exchange, model: nn.Module) -> Listener:  # noqa: N805 (the name of the parameter is released)
         """Return the `listener` of a new exchange and its model."""
         return listener_of(exchange, model)
 
