@@ -12,6 +12,7 @@ from torch import Event, Tensor
 
 from gosgd.gossip.devices.sharded_replicas import Shard
 from gosgd.gossip.weights.flat_parameters import FlatParameters
+from gosgd.gossip.weights.tensor_pieces import pieces
 
 MEASURED_EVERY = 10
 """Local steps between two measurements of all parameters."""
@@ -34,6 +35,15 @@ def event_recorder(vector: Tensor) -> Callable[[], Event] | None:
     return record
 
 
+def _norm(vector: Tensor) -> Tensor:
+    """Return the Euclidean norm. For float16 it is computed in float32, because it may exceed the range."""
+    if vector.dtype != torch.float16:
+        norm: Tensor = torch.linalg.vector_norm(vector)
+        return norm
+    parts = pieces(vector) if vector.is_cpu else [vector]  # a CPU converts its whole input first
+    return _norm(torch.stack([torch.linalg.vector_norm(part, dtype=torch.float32) for part in parts]))
+
+
 class Magnitude:
     """Root mean square of a vector, which is NaN or infinite if an element is. A GPU computes it later, in its order.
 
@@ -48,8 +58,7 @@ class Magnitude:
         if self._squared:
             self._result = torch.dot(vector, vector)  # several times as fast as the norm
         else:
-            wide = torch.float32 if vector.dtype == torch.float16 else None  # the norm may exceed the range of float16
-            self._result = torch.linalg.vector_norm(vector, dtype=wide).to("cpu", non_blocking=True)
+            self._result = _norm(vector).to("cpu", non_blocking=True)
         self._event = None if record is None else record()
 
     def ready(self) -> bool:

@@ -10,6 +10,7 @@ from support.remote_objects import in_new_process, reaped
 from torch import nn
 
 from gosgd.configs import load
+from gosgd.gossip.health.divergence import Magnitude
 from gosgd.gossip.job import Job
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.gossip.weights.further_tensors import FurtherTensors
@@ -89,6 +90,19 @@ def start(size, folder, role, dtype, channels_last):
 )
 def test_the_start_needs_no_copy_of_a_tensor(check, role, dtype, channels_last):
     check(start, role, dtype, channels_last)
+
+
+def measurement_of_magnitude(size, folder):
+    vector = torch.ones(size // 2, dtype=torch.float16)
+
+    def action():
+        assert Magnitude(vector, None).read() == pytest.approx(1.0, rel=1e-3)
+
+    return action, 0
+
+
+def test_the_watch_for_a_divergence_needs_no_copy_of_float16_weights(check):
+    check(measurement_of_magnitude)
 
 
 def examination(size, folder, dtype):
