@@ -28,8 +28,6 @@ class Loaded(Generic[Schema]):
 
     Attributes:
         config: the validated configuration.
-        path: of the file.
-        text: of the file.
         data: content of the file with the overrides, without defaults.
         places: for each section, the file and line, or the override, that select its component.
     """

@@ -70,7 +70,6 @@ def expected(
     """[steps], the expected error after each step that follows a consensus; None without an exact value.
 
     Args:
-        method: options of the method.
         workers: M.
         dimension: D.
         steps: rounds or ticks.

@@ -127,10 +127,6 @@ class Turn:
 class Simulation:
     """All workers of a method, which follow its schedule. Methods with further state, such as masses, have subclasses.
 
-    Args:
-        schedule: of the method.
-        settings: of the simulation.
-
     Attributes:
         state: [R, 1 + M, D], w~ and the workers in every repeat; [R, 1 + 2 M, D] with accumulators of updates.
         weights: [R, M, D], the workers' part of the state.

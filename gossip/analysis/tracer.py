@@ -20,7 +20,6 @@ class Tracer:
 
     Args:
         member: the worker process.
-        flat: its weights.
         workers: number of workers with which the job started.
 
     Attributes:

@@ -24,7 +24,6 @@ class Snapshot(NamedTuple):
         vector: [D], parameters first, then averaged buffers.
         parameters: number of elements that are parameters.
         version: moves made so far, including those of earlier runs.
-        fingerprint: of the model.
         job_step: position of the job.
     """
 

@@ -34,7 +34,6 @@ class LocalAddress:
     """Address of a server on this host.
 
     Args:
-        transport: of this worker.
         alive: returns whether a server runs or will be started.
 
     Attributes:
@@ -68,9 +67,6 @@ class LocalAddress:
 
 class RemoteAddress:
     """Address of a server on another host, as worker 0 has written it to torchrun's store.
-
-    Args:
-        hosts: of the job.
 
     Attributes:
         grace_s: time that an interrupted worker still waits for an answer.
@@ -159,9 +155,7 @@ class CentralClient:
     move is made exactly once.
 
     Args:
-        transport: of this worker.
         parameters: number of elements of a vector that are parameters.
-        address: of the server.
         patient: whether to wait for another server; otherwise the loss of the server is an error.
         snapshot_s: seconds between the server's snapshots.
 

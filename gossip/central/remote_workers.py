@@ -21,9 +21,7 @@ class RemoteWorker:
 
     Args:
         directory: of the job on this host.
-        rank: of the worker.
         vector: [D], like its weights.
-        fingerprint: of its model.
 
     Raises:
         UserError: a worker of this host has the same rank, or shared memory is too small.

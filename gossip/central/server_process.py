@@ -53,7 +53,6 @@ def serve(
     """Serve the central variable until the workers have left, or after a signal until none is connected.
 
     Args:
-        job: its directory.
         supervised: whether a launcher restarts lost workers and ends this process; otherwise the end of standard input
             ends it.
         folder: of snapshots.
@@ -98,7 +97,6 @@ class ServerProcess:
     """The server process of a job without a launcher: worker 0 starts it now, and restarts it if it dies.
 
     Args:
-        job: its directory.
         command: arguments of the interpreter, before the job directory and the folder.
         folder: of snapshots.
         restarts: maximum number in a row; a server that has run for a minute resets the count.

@@ -92,7 +92,6 @@ class DivergenceWatch:
     complete. On a CPU one element of each tensor is read after every step, too, which finds a NaN gradient at once.
 
     Args:
-        flat: the weights.
         shard: of this process. The processes of a sharded worker must react after the same step.
 
     Attributes:

@@ -51,8 +51,6 @@ class Recovery:
     """Reacts to diverged weights of one worker.
 
     Args:
-        job: of this worker.
-        watch: of its weights.
         replace: tries to give the worker the weights of a peer or a server; None if the method has no such weights.
 
     Attributes:

@@ -84,9 +84,6 @@ class CollectiveParticipant(Participant, Protocol):
 class Coordination:
     """Coordination of workers that train independent models. Each resumes from its own checkpoints and stops alone.
 
-    Args:
-        exchange: of this worker.
-
     Attributes:
         resume_together: number of workers that must resume from the same step, or 0 if each chooses its own.
         own_checkpoints_only: whether the checkpoints of other workers are of no use to this one.
@@ -151,7 +148,6 @@ class Coordination:
         Args:
             evaluates: whether this worker evaluates the consensus.
             evaluate: evaluates now if this worker has to. Otherwise the trainer does so when all have published.
-            stopping: of this worker.
         """
         if evaluates:
             self._exchange.published()  # requests the weights of other hosts
@@ -244,7 +240,6 @@ class CollectiveCoordination(Coordination):
     """Coordination of workers that make every step together. They resume, evaluate and stop at the same step.
 
     Args:
-        exchange: of this worker.
         equal_weights: whether the method needs equal weights on all workers when it begins.
     """
 

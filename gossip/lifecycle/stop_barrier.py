@@ -21,7 +21,6 @@ class StopBarrier:
 
     Args:
         store: shared by the workers; new for each start of the job.
-        rank: of this worker.
         workers: number of workers.
         patience_s: timeout for the steps of the other workers; it expires only if a worker has died or hangs.
 

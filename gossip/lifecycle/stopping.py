@@ -17,7 +17,6 @@ class Stopping:
     All processes of a sharded worker must make the same calls, and they get the same answers.
 
     Args:
-        shard: of this process.
         interrupted: returns whether this process has received a stop signal.
     """
 

@@ -45,7 +45,6 @@ class JobMembers(MemberTable):
     """Read access to the members on this host, for any process of the same user. The class is not thread-safe.
 
     Args:
-        directory: of the job.
         blocks: number of blocks that the weights are split into. By default it is found from the members' words.
 
     Attributes:

@@ -49,7 +49,6 @@ class GossipSimulation(Simulation):
 
     Args:
         rho: pushes per local step, on average.
-        settings: of the simulation.
         choose: function that chooses the receiver.
         proportional: whether workers push in proportion to their mass, as `ProportionalPushes`, instead of with
             probability rho.

@@ -174,11 +174,7 @@ class Streams:
 
 
 class GpuBackend(CopyBackend):
-    """Copies that a GPU makes later, in the order of the requests.
-
-    Args:
-        streams: of the GPU.
-    """
+    """Copies that a GPU makes later, in the order of the requests."""
 
     asynchronous = True
 

@@ -26,7 +26,6 @@ class WeightCopier:
     """Writes the weights into slots and merges slots into the weights.
 
     Args:
-        flat: the weights.
         seed: of the sample that the consensus error is estimated from.
         backend: of the device of the weights; found automatically by default.
         parts: the elements of every block of the weights; one block by default.

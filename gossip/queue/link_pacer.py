@@ -22,7 +22,6 @@ class LinkPacer:
     """Decides whether a peer on another host may get a message now.
 
     Args:
-        queue: of this worker.
         message_bytes: size of a message with all blocks.
         processes: number of processes of each worker. They share the link, but each has a queue of its own.
         generator: source of randomness.

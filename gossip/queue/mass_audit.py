@@ -71,7 +71,6 @@ def balance(
     Args:
         words: control words of all workers, including ended ones.
         alive: workers that still run.
-        capacity: of the job.
         founders: number of workers that share the initial mass. The shares of a founder that has not recorded them,
             because it has not started or died too early, count as lost.
         same_host: returns whether two workers are on one host. A dead worker's message to another host is lost, and so

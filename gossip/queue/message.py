@@ -39,7 +39,6 @@ class PendingSend:
     """A message that its receiver has not acknowledged.
 
     Attributes:
-        id: of the message.
         slot: index of the slot that holds it.
         location: the SLOT control word: index of the slot and format of the vector.
         shares: its mass.

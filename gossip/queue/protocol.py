@@ -71,7 +71,6 @@ class MessageQueue:
         joining: says from whom a worker gets its first weights.
 
     Attributes:
-        status: of this worker.
         masses: shares that this worker holds, by block.
         peers: the other workers, except for removed ones.
         peer_statuses: the status of each of them.

@@ -56,7 +56,6 @@ class PushPolicy(ABC):
     """Decides after each local step whether to push, and to which peer.
 
     Args:
-        queue: of this worker.
         rho: pushes per local step, on average; may be changed at any time. Above 1, several peers get one after a step.
         generator: source of randomness.
         budget: limit for the bytes sent.

@@ -20,12 +20,7 @@ _ALL_LOST_S = 1.0
 
 
 class WeightRequest:
-    """Asks the peers for weights and waits for them.
-
-    Args:
-        queue: of this worker.
-        flat: its weights.
-    """
+    """Asks the peers for weights and waits for them."""
 
     def __init__(self, queue: MessageQueue, flat: FlatParameters) -> None:
         self._queue = queue

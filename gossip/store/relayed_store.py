@@ -140,7 +140,6 @@ def supervised_hosts(directory: JobDirectory, rank: int, shard: int) -> Hosts | 
 
     Args:
         directory: of the job, for all shards.
-        rank: of this worker.
         shard: number of this process in its worker. The processes with the same number exchange with each other.
     """
     try:

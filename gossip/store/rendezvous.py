@@ -102,9 +102,7 @@ def group_by_host(store: Store, key: bytes, attempt: str, rank: int, workers: in
 
     Args:
         store: shared by all workers.
-        key: of the job.
         attempt: key prefix for this start of the workers; its last part is the number of the exchange in the program.
-        rank: of this worker.
         workers: M.
 
     Raises:

@@ -39,7 +39,6 @@ class Transport(MemberTable):
     The methods that have a default describe a transport within one host, with messages in host memory.
 
     Attributes:
-        me: this member.
         words: control words of this member. No other member writes them.
         spec: size and format of the weight vectors.
         directory: the job directory on this host.

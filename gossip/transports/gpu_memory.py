@@ -34,9 +34,6 @@ class GpuSlots(SlotStorage):
     """Slots in the GPU memory of their workers.
 
     Args:
-        members: of the job.
-        me: this worker.
-        spec: of the weight vectors.
         ipc: shares memory of this worker's GPU.
     """
 

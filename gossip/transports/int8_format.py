@@ -35,7 +35,6 @@ class Int8Layout:
     Buffers are not rounded, because a small variance could become zero and a constant would change.
 
     Attributes:
-        dtype: of the weights.
         head: number of elements before the first group.
         groups: number of groups.
         tail: number of elements after the last group.

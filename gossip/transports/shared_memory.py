@@ -31,9 +31,7 @@ class SharedMemory(JobMembers, Transport):
     Messages lie in GPU memory if every worker of the host reads every other's correctly, otherwise in host memory.
 
     Args:
-        directory: of the job.
         rank: of this worker; the process becomes the rank's next generation.
-        spec: of the weight vectors.
         generation: lowest generation that this process may become.
         ipc: shares memory of this worker's GPU; None keeps messages in host memory.
 

@@ -29,9 +29,7 @@ class SlotStorage(ABC):
     """Slots in one kind of memory; each takes one block of the weights.
 
     Args:
-        members: of the job.
         me: this worker, which owns the slots that it adds.
-        spec: of the weight vectors.
 
     Attributes:
         count: slots of this worker.

@@ -35,7 +35,6 @@ class VectorSpec:
 
     Attributes:
         dimension: D, elements of a vector.
-        dtype: of the weights.
         slots: number of messages of a worker that can be unread at once; each takes one block.
         fingerprint: of the model, see `gosgd.gossip.weights.flat_parameters.FlatParameters`.
         wire_dtype: dtype of the weights in messages; None for `dtype`.

@@ -105,9 +105,6 @@ def _layout(tensor: Tensor) -> tuple[object, ...]:
 class FurtherGroups(FurtherSearch, Generic[E]):
     """The groups of one worker.
 
-    Args:
-        device: of the weights.
-
     Attributes:
         groups: in the order of their announcements.
     """

@@ -42,7 +42,6 @@ class FurtherTensors:
     """Finds the tensors of the modules and optimizers of one worker that are not in its vector.
 
     Args:
-        flat: the weights.
         modules: that are exchanged.
 
     Attributes:

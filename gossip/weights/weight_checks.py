@@ -17,7 +17,6 @@ class WeightChecks:
     """Checks the weights of one worker.
 
     Args:
-        flat: the weights.
         rank: of the worker, for messages.
     """
 

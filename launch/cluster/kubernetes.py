@@ -73,7 +73,6 @@ def manifest(job: NodeJob, kind: str, given: argparse.Namespace, shared_mib: int
         kind: statefulset, trainjob or pytorchjob.
         given: options of the command.
         shared_mib: size of /dev/shm in MiB.
-        path: of the file.
     """
     name = name_of(job.name)
     address, port, rank = _NODES[kind]

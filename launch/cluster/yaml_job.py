@@ -24,7 +24,6 @@ class YamlJob(NodeJob):
 
     Attributes:
         loaded: the configuration with its text.
-        exchange: options of the method.
     """
 
     _INSTEAD = "a new directory, or more train.steps"

@@ -133,7 +133,6 @@ class ElasticMembership(HostMembership):
 
     Args:
         place: the address of the job.
-        job: its record.
         joining: number of workers with which this host joins. With 0 it begins the job, with its founders.
     """
 

@@ -32,7 +32,6 @@ class RestartPolicy:
         """Record a failure of the process.
 
         Args:
-            step: of the job.
             killed_in_training: whether a signal has ended a process that made steps. The delay is for causes that need
                 time to pass, such as a busy file system. This process had none, so it is restarted at once.
 

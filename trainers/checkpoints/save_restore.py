@@ -28,9 +28,6 @@ class WorkerCheckpoints:
     """Saves and restores the complete state of one worker.
 
     Args:
-        run: configuration.
-        directory: run directory.
-        exchange: of this worker.
         local: model, optimizer, regularizers, data position and random generators of this worker.
         writers: processes of this worker.
 

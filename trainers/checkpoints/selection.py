@@ -51,7 +51,6 @@ class Checkpoints:
 
     Args:
         folder: `checkpoints/` of the run directory.
-        rank: of this worker.
         together: number of workers that must resume from the same step; 0 if each worker resumes independently.
         writers: processes of this worker.
         interval: steps of the job between checkpoints.

@@ -47,7 +47,6 @@ class Writers:
     """The processes that write a file together: those of a sharded replica, or one.
 
     Args:
-        shard: of this process.
         store: shared by the processes; they write the same files in the same order.
     """
 
@@ -78,7 +77,6 @@ class TensorFile:
 
     Args:
         tensors: by name; of sharded ones this process writes its part, and the first process writes all others.
-        metadata: of the file.
         writers: the processes that write the file.
         copy: whether the tensors may change before the file is written.
 

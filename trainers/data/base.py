@@ -125,7 +125,6 @@ class Batches:
     Args:
         start: returns the endless batches of a reader from (epoch, position) onwards; equal arguments return equal
             batches.
-        reader: this worker.
         steps: batches in an epoch of this worker; None if unknown.
         parts: number of workers among which an epoch without known length is split.
     """

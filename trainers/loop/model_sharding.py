@@ -30,7 +30,6 @@ def sharded_model(
 
     Args:
         job: with the shard of this process.
-        supervision: of the exchange method.
 
     Returns:
         The model, and the job with the process group of this worker.

@@ -42,7 +42,6 @@ class LocalTrainer:
     """Local training of one worker: model, optimizer, batches and random generators.
 
     Args:
-        run: configuration.
         model: the model as the exchange wraps it, for example in DistributedDataParallel.
         bare: the model without the wrapper.
         batches: endless training batches.

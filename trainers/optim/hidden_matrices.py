@@ -19,7 +19,6 @@ def hidden_matrices(model: nn.Module, exclude: Sequence[str] = ()) -> dict[str, 
     The output layer, matrices that are shared with an embedding and the factors of LoRA are left out.
 
     Args:
-        model: the model.
         exclude: names of further parameters or modules to leave out; `*` stands for any characters.
 
     Raises:

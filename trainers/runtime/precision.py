@@ -23,7 +23,6 @@ class Precision:
 
     Args:
         name: the precision.
-        device: of the model.
     """
 
     def __init__(self, name: PrecisionName, device: torch.device) -> None:

@@ -23,7 +23,6 @@ class EpochShares:
     Args:
         parts: number of parts in the epoch.
         workers: number of workers that the job began with. Higher ranks have no share of their own.
-        rank: of this worker.
         done: parts of its share that earlier processes of this rank have used.
     """
 
@@ -87,7 +86,6 @@ class StepsInEpoch:
     Steps before the construction are estimated, because a restarted worker has not seen the epoch begin.
 
     Args:
-        view: of the job.
         workers: number of workers that the job began with.
         made: steps of all workers in this epoch so far.
     """

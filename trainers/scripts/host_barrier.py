@@ -21,7 +21,6 @@ class HostBarrier:
 
     Args:
         directory: of the job on this host.
-        rank: of this worker.
         workers: number of workers that start together on this host.
     """
 

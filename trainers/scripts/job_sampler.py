@@ -27,7 +27,6 @@ class JobSampler(Sampler[list[int]]):
 
     Args:
         data: the data set, of which only the length is used.
-        exchange: of this worker.
         batch_size: samples in a batch of one worker.
         shuffle: whether each epoch has another random order.
         seed: of the order. It must be the same on all workers.

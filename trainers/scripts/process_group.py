@@ -44,7 +44,6 @@ class StandInGroup(dist.ProcessGroup):
     """Process group that knows rank and size, and communicates with no other process.
 
     Args:
-        rank: of this worker.
         size: number of workers.
         barrier: is called for a barrier. By default a barrier is refused like the other collective operations.
 

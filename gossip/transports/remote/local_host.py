@@ -23,11 +23,7 @@ class LocalHost:
 
     Args:
         directory: of the job on this host.
-        me: this member.
         blocks: number of blocks that the weights are split into.
-
-    Attributes:
-        history: of the job.
     """
 
     def __init__(self, directory: JobDirectory, me: Member, blocks: int) -> None:

@@ -26,9 +26,6 @@ class Registrar(threading.Thread):
     the store. In an elastic job the search never ends, because two ranks may get new members at the same time.
 
     Args:
-        hosts: of the job.
-        capacity: of the job.
-        address: of the member.
         add_member: called with every address found.
 
     Attributes:

@@ -128,11 +128,7 @@ class RemoteMember:
         return True
 
     def may_read(self, me: Member, words: Words, lanes: Lanes) -> bool:
-        """Return whether it may be reading a message of this member. The read needs frequent calls of the agent.
-
-        Args:
-            words: of this member.
-        """
+        """Return whether it may be reading a message of this member. The read needs frequent calls of the agent."""
         own = LaneReader(words, lanes)
         theirs = LaneReader(self.words, lanes)
         for block in range(lanes.blocks):

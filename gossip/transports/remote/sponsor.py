@@ -23,8 +23,6 @@ class SponsorChoice:
     A member names none if it can get the weights on its own host, so that one copy crosses the link for all.
 
     Args:
-        me: this member.
-        status: of this member.
         neighbors: returns the other living members of this host.
         nbytes: size of the weights.
     """

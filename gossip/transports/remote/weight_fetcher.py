@@ -29,11 +29,7 @@ class WeightFetcher:
     unread messages, further ones stay with their senders. Only the network thread calls the methods.
 
     Args:
-        me: this member.
         agent: registers further memory.
-        words: of this member.
-        lanes: of the job.
-        spec: of the weight vectors.
         buffers: registered memory for one message each.
 
     Attributes:

@@ -45,7 +45,6 @@ class WorkerRestart:
     """Recovery of a killed worker. Times are those of `time.time`, None until they are reached.
 
     Attributes:
-        rank: of the worker.
         killed: when it was killed.
         generation: number of processes that had joined with this rank before.
         joined: when its next process joined the job.

@@ -19,7 +19,6 @@ class Fault(NamedTuple):
         at_s: seconds after the start of the schedule.
         kind: `kill`: SIGKILL; `kill_again`: SIGKILL, also to the next process; `kill_several`: several workers at once;
             `stop`: SIGSTOP, later SIGCONT; `partition`: victims and other workers do not reach each other.
-        victims: ranks.
         for_s: length of a stop or a partition; for `kill_again` the age at which the next process is killed.
     """
 

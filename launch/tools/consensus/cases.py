@@ -46,7 +46,6 @@ class Case:
         method: name on the command line.
         live: name of the exchange of live workers; None if the method can only be simulated.
         rho: rate; None for a method without an adjustable rate.
-        config: options of the method.
         messages: sent vectors per worker and step.
     """
 

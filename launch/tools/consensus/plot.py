@@ -23,7 +23,6 @@ def draw(path: Path, curves: list[Curve], live: list[Curve], settings: Settings)
 
     Args:
         path: of the plot; its suffix selects the format.
-        curves: of the simulation.
         live: of live workers; may be empty.
         settings: of both.
     """

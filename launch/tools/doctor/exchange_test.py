@@ -65,7 +65,6 @@ class ExchangeTester:
     """One of the two processes; each method is a part of the test and returns a description of the result.
 
     Args:
-        rank: of this process.
         directories: of the gossip job and of the collective job.
     """
 
