@@ -42,6 +42,7 @@ class LearningRateScaling:
         self._scaled: list[_Scaled] = []
         self._hooks: list[RemovableHandle] = []
         self._search: RemovableHandle | None = None
+        self._in_step = False
         self.optimizers: WeakSet[Optimizer] = WeakSet()
         self.applied = 1.0
 
@@ -50,13 +51,15 @@ class LearningRateScaling:
         if optimizer not in self.optimizers:
             self.optimizers.add(optimizer)
             self._hooks.append(optimizer.register_step_pre_hook(self._before_step))
-            self._hooks.append(optimizer.register_step_post_hook(lambda *_: self._restore()))
+            self._hooks.append(optimizer.register_step_post_hook(self._after_step))
 
     def search(self, parameters: Iterable[Tensor]) -> None:
         """Attach every optimizer of these parameters that makes a step before `end_search`."""
         known = set(map(id, parameters))
 
         def attach_if_known(optimizer: Optimizer, *_: Any) -> None:
+            if self._in_step:  # a wrapper calls this optimizer, and passes on a learning rate that is scaled already
+                return
             if any(id(tensor) in known for group in optimizer.param_groups for tensor in group["params"]):
                 self.attach(optimizer)
 
@@ -76,6 +79,7 @@ class LearningRateScaling:
             hook.remove()
 
     def _before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments | None:
+        self._in_step = True
         self._scale(optimizer)
         closure = closure_in(args, kwargs)
         if closure is None or not self._scaled:
@@ -90,6 +94,10 @@ class LearningRateScaling:
         if len(args) > 1:
             return (args[0], unscaled_closure, *args[2:]), kwargs
         return args, kwargs | {"closure": unscaled_closure}
+
+    def _after_step(self, *_: Any) -> None:
+        self._in_step = False
+        self._restore()
 
     def _scale(self, optimizer: Optimizer) -> None:
         self._restore()  # this hook runs twice if a subclass calls the step of its base, and an error skips the other

@@ -93,3 +93,21 @@ def test_the_factor_does_not_stay_after_a_step_that_failed():
     scaling.close()
     optimizer.step()
     assert weight.item() == 1.0
+
+
+def test_a_wrapper_that_passes_its_learning_rate_on_is_found_and_scaled_once():
+    class Wrapper(torch.optim.Optimizer):
+        def __init__(self, parameters, lr):
+            super().__init__(parameters, {"lr": lr})
+            self.inner = torch.optim.SGD(parameters, lr)
+
+        def step(self):
+            self.inner.param_groups[0]["lr"] = self.param_groups[0]["lr"]
+            self.inner.step()
+
+    weight, optimizer = one_weight(Wrapper)
+    scaling = LearningRateScaling(lambda: 2.0)
+    scaling.search([weight])
+    optimizer.step()
+    scaling.close()
+    assert weight.item() == 2.0
