@@ -48,7 +48,7 @@ def newer_snapshot(run):
 def newer_trace(run):
     path = run / "trace/1-0.jsonl"
     path.write_text('{"format_version": 17}\nsomething else\n')
-    return path, 2
+    return path, 3
 
 
 def newer_summary(run):
@@ -111,7 +111,7 @@ def test_a_worker_does_not_fall_back_to_an_older_checkpoint():
 def test_a_server_does_not_start_beside_a_newer_snapshot(caplog):
     run = copy_of("3d812c8/downpour")
     newer_snapshot(run)
-    with pytest.raises(UserError, match="format version 17, expected at most 3"):
+    with pytest.raises(UserError, match="format version 17, expected at most 2"):
         snapshots.newest(run / "checkpoints/server", 1, 1)
     assert "checksum" not in caplog.text
 
