@@ -285,7 +285,19 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
 
     def step_after(self, optimizer: Optimizer) -> None:
         """Call `step()` after every step of `optimizer`, until this worker leaves the job."""
-        self._hooks.append(optimizer.register_step_post_hook(lambda *_: self.step()))
+        updating = False
+
+        def before(*_: Any) -> None:
+            nonlocal updating
+            updating = True
+
+        def after(*_: Any) -> None:
+            nonlocal updating
+            if updating:  # the hooks run twice if the step of a subclass calls that of its base
+                updating = False
+                self.step()
+
+        self._hooks += [optimizer.register_step_pre_hook(before), optimizer.register_step_post_hook(after)]
 
     def record(self, folder: Path, updates: bool, job_step: Callable[[], int] | None = None) -> None:
         """Record this worker's moves for `gosgd replay`. Call it before `start`.

@@ -133,3 +133,16 @@ def test_the_consensus_moves_as_far_over_a_slow_link(timing, rho, blocks):
         pytest.skip(reason)
     case = Case(timing, {"rho": rho, "blocks": blocks}, steps=400, step_s=(0.03,) * 3, elements=1 << 16)
     assert over_a_link(case, copies_per_step=0.1).move == pytest.approx(1, abs=0.15)
+
+
+def test_a_step_that_calls_the_step_of_its_base_class_counts_once():
+    class Subclass(torch.optim.SGD):
+        def step(self, closure=None):
+            return super().step(closure)
+
+    model, _ = weight_and_optimizer()  # torch adds the hooks to the step of a class when it makes the first instance
+    optimizer = Subclass(model.parameters(), lr=1.0)
+    with gosgd.attach(model, optimizer) as exchange:
+        for _ in range(3):
+            optimizer.step()
+    assert exchange.steps == 3
