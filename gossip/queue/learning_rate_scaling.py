@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 from weakref import WeakSet
@@ -10,6 +11,8 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
+
+_log = logging.getLogger("gosgd")
 
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
@@ -43,6 +46,7 @@ class LearningRateScaling:
         self._hooks: list[RemovableHandle] = []
         self._search: RemovableHandle | None = None
         self._in_step = False
+        self._given_up = False
         self.optimizers: WeakSet[Optimizer] = WeakSet()
         self.applied = 1.0
 
@@ -101,7 +105,7 @@ class LearningRateScaling:
 
     def _scale(self, optimizer: Optimizer) -> None:
         self._restore()  # this hook runs twice if a subclass calls the step of its base, and an error skips the other
-        self.applied = self._factor()
+        self.applied = 1.0 if self._given_up else self._factor()
         if self.applied == 1.0:
             return
         for group in optimizer.param_groups:
@@ -113,5 +117,17 @@ class LearningRateScaling:
     def _restore(self) -> None:
         while self._scaled:
             group, original, scaled = self._scaled.pop()
-            # An optimizer may decay its own learning rate.
-            group["lr"] = original if group["lr"] is scaled else group["lr"] / self.applied
+            if group["lr"] is scaled:
+                group["lr"] = original
+            else:
+                # This is right if the optimizer has multiplied the rate. If it has assigned one, it will do so again.
+                group["lr"] = group["lr"] / self.applied
+                self._give_up()
+
+    def _give_up(self) -> None:
+        if not self._given_up:
+            self._given_up = True
+            _log.warning(
+                "the optimizer sets its own learning rate during its step, so gossip cannot compensate for the timing"
+                " of messages; use a scheduler instead, or set compensate=False"
+            )

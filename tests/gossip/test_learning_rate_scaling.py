@@ -111,3 +111,19 @@ def test_a_wrapper_that_passes_its_learning_rate_on_is_found_and_scaled_once():
     optimizer.step()
     scaling.close()
     assert weight.item() == 2.0
+
+
+def test_an_optimizer_that_sets_its_own_learning_rate_is_left_alone_with_a_warning(caplog):
+    class Scheduled(torch.optim.Optimizer):
+        def __init__(self, parameters, lr):
+            super().__init__(parameters, {"lr": lr})
+
+        def step(self):
+            self.param_groups[0]["lr"] = 0.25
+
+    _, optimizer = one_weight(Scheduled)
+    scaling = scaled(optimizer)
+    for _ in range(3):
+        optimizer.step()
+    assert (optimizer.param_groups[0]["lr"], scaling.applied) == (0.25, 1.0)
+    assert caplog.text.count("sets its own learning rate") == 1
