@@ -25,6 +25,8 @@ class MethodConfig(Config):
     trace: Literal["off", "events", "updates"] = "off"
     variants: ClassVar[Mapping[str, Mapping[str, Any]]] = {"": {}}
     """Options of the variants that `gosgd consensus` and `gosgd explain` compare, by the suffix of their names."""
+    earlier_values: ClassVar[Mapping[str, Any]] = {}
+    """For options that earlier releases did not have, the value with which a resumed run behaves as it did."""
     live_difference: ClassVar[str] = ""
     """How live workers differ from simulated ones, for the output of `gosgd consensus --real`."""
     averages_gradients: ClassVar[bool] = False

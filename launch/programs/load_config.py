@@ -108,7 +108,14 @@ def stored_config(directory: RunDirectory) -> Run | None:
         UserError: the file is invalid, or a later release wrote the run.
     """
     directory.check_version()
-    return load(directory.resolved, [], Run).config if directory.resolved.is_file() else None
+    if not directory.resolved.is_file():
+        return None
+    run = load(directory.resolved, [], Run).config
+    if not isinstance(run.exchange, MethodConfig):  # a method of the user
+        return run
+    stored_keys = run.exchange.model_fields_set
+    missing = {key: value for key, value in run.exchange.earlier_values.items() if key not in stored_keys}
+    return run.model_copy(update={"exchange": run.exchange.model_copy(update=missing)})
 
 
 def _load_resumed(request: _Request, resume: str) -> Loaded[Run]:

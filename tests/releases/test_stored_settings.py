@@ -176,3 +176,10 @@ def test_other_hosts_agree_to_the_stored_settings():
     agree("train.steps=20")
     with pytest.raises(UserError, match=r"train\.steps: got 30 on this host and 20"):
         agree("train.steps=30")
+
+
+@pytest.mark.parametrize(("overrides", "compensate"), [([], False), (["exchange.compensate=true"], True)])
+def test_a_run_from_before_compensation_continues_without_it(overrides, compensate):
+    """Its learning rate was chosen for the progress that it had."""
+    copy_of("825c959/gosgd")
+    assert resumed("digits", *overrides).exchange.compensate is compensate
