@@ -6,7 +6,7 @@ name: cifar10
 seed: 0
 data: {name: cifar10, root: data, batch_size: 16, balanced: true, augment: {crop: 28, flip: true}}
 model: {name: cnn}
-optimizer: {name: qhm, lr: 0.4, weight_decay: 1e-4, schedule: {name: cosine, warmup: 1000}}
+optimizer: {name: qhm, lr: 0.7, weight_decay: 1e-4, schedule: {name: cosine, warmup: 1000}}
 exchange: {method: gosgd, rho: auto}
 train: {steps: 20000}
 run: {workers: 8, log_every: 100, eval_every: 1000, checkpoint_every: 2000}
