@@ -117,7 +117,8 @@ class LearningRateScaling:
     def _restore(self) -> None:
         while self._scaled:
             group, original, scaled = self._scaled.pop()
-            if group["lr"] is scaled:
+            # torch.compile may replace a number by an equal one. To compare tensors would wait for the device.
+            if group["lr"] is scaled or (not isinstance(scaled, Tensor) and group["lr"] == scaled):
                 group["lr"] = original
             else:
                 # This is right if the optimizer has multiplied the rate. If it has assigned one, it will do so again.

@@ -127,3 +127,15 @@ def test_an_optimizer_that_sets_its_own_learning_rate_is_left_alone_with_a_warni
         optimizer.step()
     assert (optimizer.param_groups[0]["lr"], scaling.applied) == (0.25, 1.0)
     assert caplog.text.count("sets its own learning rate") == 1
+
+
+def test_a_compiled_step_is_scaled(caplog):
+    """The compiled code hands back an equal learning rate, not the same object."""
+    weight, optimizer = one_weight(torch.optim.Adam)
+    factor = 1.0
+    LearningRateScaling(lambda: factor).attach(optimizer)
+    step = torch.compile(optimizer.step, backend="eager")
+    for factor in (1.0, 1.5, 1.75, 1.25, 2.0):  # noqa: B007 (the scaling reads it)
+        step()
+    assert weight.item() == pytest.approx(7.5)
+    assert "sets its own learning rate" not in caplog.text
