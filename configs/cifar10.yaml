@@ -1,6 +1,7 @@
 # CIFAR-10 with gossip: 8 workers, batches of 16, random 28x28 crops and flips as in the thesis (section 2.5).
 # The thesis has data.balanced=false, optimizer='{name: sgd, lr: 0.1, weight_decay: 1e-4}', exchange.peers=uniform,
 # exchange.compensate=false and a small fixed exchange.rho.
+# The learning rate is for 8 workers; a single worker does better with optimizer.lr=0.4.
 # Needs the published python batches in data.root.
 name: cifar10
 seed: 0
