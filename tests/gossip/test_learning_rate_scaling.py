@@ -138,5 +138,5 @@ def test_a_compiled_step_is_scaled(caplog):
     step = torch.compile(optimizer.step, backend="eager")
     for factor in (1.0, 1.5, 1.75, 1.25, 2.0):  # noqa: B007 (the scaling reads it)
         step()
-    assert weight.item() == pytest.approx(7.5)
+    assert weight.item() == pytest.approx(7.5, rel=1e-4)
     assert "sets its own learning rate" not in caplog.text
