@@ -16,6 +16,9 @@ from functools import partial
 from typing import TypeVar
 from unittest import mock
 
+from gosgd.gossip.job import Job
+from gosgd.gossip.membership.job_directory import JobDirectory
+
 Result = TypeVar("Result")
 _READING_S = 1e-7
 """Every reading of the clock advances it by this much, so that nothing is measured as taking no time."""
@@ -70,3 +73,14 @@ def in_simulated_time(functions: Sequence[Callable[[], Result]]) -> list[Result]
         running = [threads.submit(partial(clock.run, *numbered)) for numbered in enumerate(functions)]
         clock.wake_next()
         return [one.result() for one in running]
+
+
+def simulated_job(workers: int, train: Callable[[Job], Result], capacity: int | None = None) -> list[Result]:
+    """Return the result of `train` for every rank, in simulated time. Ranks from `workers` on join the running job."""
+    capacity = capacity or workers
+    directory = JobDirectory.create(capacity, workers)
+    try:
+        jobs = [Job(rank, workers, rank, directory, supervised=True) for rank in range(capacity)]
+        return in_simulated_time([partial(train, job) for job in jobs])
+    finally:
+        directory.remove()

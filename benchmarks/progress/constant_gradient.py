@@ -18,7 +18,7 @@ from torch._C._distributed_c10d import TCPStore
 import gosgd
 from benchmarks.common import network_namespaces
 from benchmarks.common.shared_memory import job_directories
-from benchmarks.common.simulated_clock import in_simulated_time
+from benchmarks.common.simulated_clock import simulated_job
 from benchmarks.common.simulated_gpu import BUSES, SimulatedGpu
 from benchmarks.progress.timings import CPU, TIMINGS, CudaGpu, Gpu
 from gosgd.gossip.job import Job
@@ -137,9 +137,7 @@ def train(job: Job, case: Case, device: torch.device | None = None) -> WorkerRes
 
 def on_simulated_devices(case: Case) -> Result:
     """Run a job on one host in simulated time."""
-    with job_directories(1, case.workers) as (directory,):
-        jobs = [Job(rank, case.workers, rank, directory, supervised=True) for rank in range(case.workers)]
-        return Result.of(in_simulated_time([partial(train, job, case) for job in jobs]))
+    return Result.of(simulated_job(case.workers, partial(train, case=case)))
 
 
 class _GpuWorker:

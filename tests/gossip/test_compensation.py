@@ -5,10 +5,10 @@ from statistics import fmean
 
 import pytest
 import torch
-from support.simulated_jobs import simulated_job
 
 import gosgd
 from benchmarks.common import network_namespaces
+from benchmarks.common.simulated_clock import simulated_job
 from benchmarks.progress.constant_gradient import Case, over_a_link
 
 

@@ -6,9 +6,9 @@ from functools import cache
 
 import pytest
 import torch
-from support.simulated_jobs import simulated_job
 
 import gosgd
+from benchmarks.common.simulated_clock import simulated_job
 from benchmarks.common.simulated_gpu import BUSES, SimulatedGpu
 from benchmarks.progress.constant_gradient import Case, on_simulated_devices
 from benchmarks.progress.timings import CPU, TIMINGS, never_waits
