@@ -329,7 +329,7 @@ class VectorGossip(Exchange):
             "sent": counters.sent,
             "received": counters.received,
             "returned": counters.returned,
-            "skipped": counters.skipped_unread + counters.skipped_no_slot,
+            "skipped": counters.skipped,
             "skipped_bandwidth": counters.skipped_bandwidth,
             "merged_bytes": counters.received * self._bytes,
             "peers": len(self.queue.peers),

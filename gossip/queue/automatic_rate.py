@@ -144,12 +144,16 @@ class AutomaticRate:
 
     def _count(self) -> _Counts:
         counters = self._queue.counters
-        return _Counts(self._queue.status.steps_made, counters.sent, counters.skipped_unread + counters.skipped_no_slot)
+        return _Counts(self._queue.status.steps_made, counters.sent, counters.skipped)
 
     def _possible_on_device(self) -> float:
         """Return the recent rate if a GPU has skipped many pushes because earlier ones were still on their way."""
-        steps, sent, skipped = (new - old for new, old in zip(self._counts[-1], self._counts[0], strict=True))
-        return sent / steps if self._on_device and 0 < sent < 2 * skipped else math.inf
+        first, last = self._counts[0], self._counts[-1]
+        sent = last.sent - first.sent
+        skipped = last.skipped - first.skipped
+        if self._on_device and sent > 0 and skipped > sent / 2:
+            return sent / (last.steps - first.steps)
+        return math.inf
 
     def _choose(self) -> None:
         peers = self._queue.reachable()

@@ -99,3 +99,8 @@ class Counters:
     skipped_unread: int = 0
     skipped_no_slot: int = 0
     skipped_bandwidth: int = 0
+
+    @property
+    def skipped(self) -> int:
+        """Pushes that were skipped because earlier messages were unread, in the same lane or in all slots."""
+        return self.skipped_unread + self.skipped_no_slot
