@@ -124,11 +124,14 @@ class Compensation:
         checksum = zlib.crc32(repr(members).encode())
         own = queue.mass + sum(peer.net_sent for peer in peers)
         queue.status.set_claim(own, checksum)
-        claims = [peer.status.claim(checksum) for peer in peers]
-        if None in claims:
-            return None
+        total = own
+        for peer in peers:
+            claim = peer.status.claim(checksum)
+            if claim is None:
+                return None
+            total += claim
         # Mass may flow in a circle, so a single claim has no bounds. Their sum has, and is exact modulo 2^64.
-        return ((own + sum(filter(None, claims))) & MASK) / len(members)
+        return (total & MASK) / len(members)
 
     def _choose_factors(self, progress: float) -> None:
         lowest, highest = _FACTORS
