@@ -130,8 +130,10 @@ def test_two_workers_leave_a_better_model_for_transformers(job):
     inputs, targets = map(torch.cat, zip(*data.test_batches(), strict=True))
 
     def loss_of(folder):
-        model = transformers.AutoModelForCausalLM.from_pretrained(folder, use_kernels=False)
-        return functional.cross_entropy(model(inputs).logits.flatten(0, 1), targets.flatten()).item()
+        # In float32 the loss would differ by the rounding of bfloat16, which depends on the weights and so on timing.
+        dtype = torch.bfloat16 if "model.dtype=bfloat16" in JOBS[job] else torch.float32
+        model = transformers.AutoModelForCausalLM.from_pretrained(folder, dtype=dtype, use_kernels=False)
+        return functional.cross_entropy(model(inputs).logits.float().flatten(0, 1), targets.flatten()).item()
 
     reported = json.loads(Path("run/final/summary.json").read_text())["loss"]
     assert loss_of("run/final") == pytest.approx(reported, abs=2e-3 if "model.dtype=bfloat16" in JOBS[job] else 1e-4)
