@@ -81,6 +81,12 @@ def add_resume(parser: argparse.ArgumentParser) -> None:
     )
 
 
+def add_tokenizer(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--tokenizer", metavar="MODULE:NAME", help="object with encode(text) and decode(ids), for token files"
+    )
+
+
 def duration(text: str) -> float:
     """Seconds of a duration such as `90`, `90s`, `1.5m` or `2h`.
 

@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 
 from gosgd.configs.support.errors import UserError
-from gosgd.launch.argument_parser import add_value
+from gosgd.launch.argument_parser import add_tokenizer, add_value
 from gosgd.launch.errors import DONE
 from gosgd.launch.process_setup import add_working_directory_to_path
 
@@ -32,9 +32,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     add_value(parser, "--length", 200, "N", "most tokens to add; without a tokenizer, each byte is a token")
     add_value(parser, "--temperature", 0.8, "T", "below 1 prefers probable tokens, 0 takes the most probable one")
     add_value(parser, "--seed", 0, "N", "seed of the random draws")
-    parser.add_argument(
-        "--tokenizer", metavar="MODULE:NAME", help="object with encode(text) and decode(ids), for runs on token files"
-    )
+    add_tokenizer(parser)
 
 
 def run(given: Namespace) -> int:
@@ -48,6 +46,7 @@ def run(given: Namespace) -> int:
     from gosgd.gossip.devices.device_assignment import own_device
     from gosgd.trainers.data.batch import targets_of
     from gosgd.trainers.data.text.conversations import ConversationData
+    from gosgd.trainers.data.text.token_coding import choose_coding
     from gosgd.trainers.evaluation.completed_run import load_completed_run, load_config
     from gosgd.trainers.evaluation.text_generation import generate
     from gosgd.trainers.hub.tokenizer import end_ids, prompt_ids
@@ -81,7 +80,7 @@ def run(given: Namespace) -> int:
         decode = partial(data.tokenizer.decode, skip_special_tokens=True)
         ends = end_ids(data.tokenizer, finished.model)
     else:
-        encode, decode = _coding(given.tokenizer, is_bytes=data.bytes_per_token == 1)
+        encode, decode = choose_coding(given.tokenizer, None, is_bytes=data.bytes_per_token == 1)
     tokens = encode(given.prompt)
     most = data.classes - 1 if data.classes else math.inf
     if not tokens or min(tokens) < 0 or max(tokens) > most:
@@ -95,25 +94,3 @@ def run(given: Namespace) -> int:
         added = generate(finished.model, tokens, *options)
     print(decode(added if is_chat else [*tokens, *added]))
     return DONE
-
-
-def _coding(tokenizer: str | None, is_bytes: bool) -> tuple[Callable[[str], list[int]], Callable[[list[int]], str]]:
-    """Functions from text to token ids and back."""
-    if tokenizer is not None:
-        from gosgd.configs.user_components import import_object
-
-        found = import_object(tokenizer)
-        if not (callable(getattr(found, "encode", None)) and callable(getattr(found, "decode", None))):
-            raise UserError(f"--tokenizer: got a {type(found).__name__}, expected an object with encode and decode")
-        # The library tokenizers returns an object with the attribute `ids`, others return a list.
-        return lambda text: getattr(encoded := found.encode(text), "ids", encoded), found.decode
-    if is_bytes:
-        return lambda text: list(text.encode(errors="surrogateescape")), lambda ids: bytes(ids).decode(errors="replace")
-    return _ids, lambda ids: " ".join(map(str, ids))
-
-
-def _ids(text: str) -> list[int]:
-    try:
-        return [int(word) for word in text.split()]
-    except ValueError:
-        raise UserError(f"TEXT: got {text!r}, expected token ids such as '464 3290'; or give --tokenizer") from None

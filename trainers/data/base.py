@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
+from itertools import islice
 from typing import Annotated, Any, Literal, TypedDict
 
 import torch
@@ -12,7 +13,7 @@ from gosgd.configs.component_registry import Custom, Registry
 from gosgd.configs.schema_base import Config, Field
 from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.augmentation import Augment
-from gosgd.trainers.data.batch import Batch, map_tensors
+from gosgd.trainers.data.batch import Batch, map_tensors, part_of, targets_of
 from gosgd.trainers.data.sampling.sample_order import Reader, Sampling
 
 TrainSamples = Annotated[
@@ -221,6 +222,10 @@ class Data(ABC):
     """One line that says what was read from the user's files and what was skipped; the launcher prints it once."""
     warnings: Sequence[str] = ()
     """Doubts about the user's files, one line each. Every worker reads the files, so readers do not log them."""
+    class_names: Sequence[str] = ()
+    """Names of the classes in the user's files; empty if they have none."""
+    feature_names: Sequence[str] = ()
+    """Names of the inputs of a table; empty for other data."""
     _train: Any
     _test: Any
 
@@ -258,6 +263,15 @@ class Data(ABC):
     def train_eval_batches(self) -> Iterator[Batch]:
         """One pass over the training samples without augmentation; the last batch may be smaller."""
         return self._evaluation(self._train)
+
+    def first_samples(self, count: int) -> Iterator[Batch]:
+        """The first training samples in the order of the data set, each as a batch of its own."""
+        samples = (
+            part_of(batch, index, len(targets_of(batch)))
+            for batch in self.train_eval_batches()
+            for index in range(len(targets_of(batch)))
+        )
+        return islice(samples, count)
 
     @abstractmethod
     def _evaluation(self, samples: Any, most: int | None = None) -> Iterator[Batch]: ...

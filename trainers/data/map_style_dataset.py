@@ -57,6 +57,8 @@ class MapStyleData(Data):
         self.task = default_task(train[:1])
         self.summary = raw.summary
         self.warnings = raw.warnings
+        self.class_names = raw.class_names
+        self.feature_names = raw.feature_names
         self._eval_batch_size, self._loader_workers = config.eval_batch_size, config.loader_workers
         self._labels = train.labels.numpy() if config.balanced and train.labels is not None else None
         train, test, self._scaling = normalized(train, test, config.normalize, raw.full_scale)
@@ -96,6 +98,13 @@ class MapStyleData(Data):
 
     def example(self) -> Batch:
         return map_numbers(self._central, to_device(self._test[:2], self.device))
+
+    def class_counts(self) -> tuple[list[int], list[int]] | None:
+        """Number of training samples and of test samples in each class; None if they would all have to be read."""
+        train, test = self._train.labels, self._test.labels
+        if train is None or test is None:
+            return None
+        return train.bincount(minlength=self.classes).tolist(), test.bincount(minlength=self.classes).tolist()
 
     def _load(self, source: Source, batches: Any, keys: Iterable[Any], workers: int) -> Iterator[Batch]:
         """`batches[key]` on the device for each key."""

@@ -150,10 +150,8 @@ def image_folder(config: ImageFolderConfig) -> RawData:
             f"the brightest pixel found is {brightest:g} of {white:g}, so the images are nearly black; set data.white"
         )
     if config.in_memory:
-        return RawData(
-            TensorSource(*train[:]), TensorSource(*test[:]), len(classes), summary=summary, warnings=warnings
-        )
-    return RawData(train, test, len(classes), summary=summary, warnings=warnings)
+        train, test = TensorSource(*train[:]), TensorSource(*test[:])  # type: ignore[assignment]
+    return RawData(train, test, len(classes), summary=summary, warnings=warnings, class_names=classes)
 
 
 def _split_folders(root: Path, test_root: str | None) -> tuple[Path, Path | None]:

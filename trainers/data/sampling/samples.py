@@ -162,7 +162,7 @@ class RawData:
 
     Args:
         full_scale: raw value of the brightest pixel.
-        summary, warnings: see `Data`.
+        summary, warnings, class_names, feature_names: see `Data`.
     """
 
     train: Source
@@ -171,3 +171,5 @@ class RawData:
     full_scale: float = 255.0
     summary: str | None = None
     warnings: Sequence[str] = ()
+    class_names: Sequence[str] = ()
+    feature_names: Sequence[str] = ()

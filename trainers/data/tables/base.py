@@ -52,6 +52,10 @@ class TableFile(ABC):
         """Return the name of a column in quotes, or its number if it has no name."""
         return repr(self.names[column]) if self.names and self.names[column] else str(column)
 
+    def title(self, column: int) -> str:
+        """Return the name of a column without quotes, or `column N` if it has no name."""
+        return self.names[column] if self.names and self.names[column] else f"column {column}"
+
     def cells(self, column: int) -> list[str]:
         """Return the cells of a column in the preview."""
         return [row[column] for row in self.preview]

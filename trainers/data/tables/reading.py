@@ -42,7 +42,8 @@ class Table:
 
     x: npt.NDArray[np.float64]
     y: npt.NDArray[np.int64]
-    classes: int
+    class_names: list[str]
+    feature_names: list[str]
     first_rows: int
     summary: str
     warnings: list[str]
@@ -94,7 +95,8 @@ def read_table(config: TableConfig) -> Table:
         skipped += [f"{part} in {test.file.path.name}" for part in test.file.skipped]
     warnings = [warning for reader in readers for warning in reader.file.warnings]
     warnings += doubts_about_classes(names, np.bincount(y), np.bincount(y[: train.rows], minlength=len(names)))
-    return Table(x[:rows], y, len(names), train.rows, summary_line(read, skipped), warnings)
+    feature_names = [train.file.title(column) for column in train.columns.features]
+    return Table(x[:rows], y, names, feature_names, train.rows, summary_line(read, skipped), warnings)
 
 
 def _readers(config: TableConfig) -> list[CellReader]:

@@ -45,7 +45,14 @@ def _read_and_split(config: TableConfig) -> RawData:
         cut = len(train)
     samples = TensorSource(torch.from_numpy(x), torch.from_numpy(y))
     parts = TensorSource(*samples[:cut]), TensorSource(*samples[cut:])
-    return RawData(*parts, found.classes, summary=found.summary, warnings=found.warnings)
+    return RawData(
+        *parts,
+        len(found.class_names),
+        summary=found.summary,
+        warnings=found.warnings,
+        class_names=found.class_names,
+        feature_names=found.feature_names,
+    )
 
 
 def _move_test_rows_to_end(x: npt.NDArray[np.float64], train: Indices, test: Indices) -> None:

@@ -115,6 +115,14 @@ class ConversationData(Data):
         for at in range(0, count, self.batch_size):
             yield self._batch(samples, chosen[at : at + self.batch_size])
 
+    def first_samples(self, count: int) -> Iterator[Batch]:
+        """The first conversations without padding, as `input_ids` and `labels`, so that they have their last token."""
+        for start, length in self._train.index[:count, :2]:
+            kept = slice(start, start + min(length, self.shape[0] + 1))
+            tokens = self._train.tokens[kept].astype(np.int64)
+            labels = np.where(self._train.answers[kept], tokens, IGNORED)
+            yield {"input_ids": torch.from_numpy(tokens)[None], "labels": torch.from_numpy(labels)[None]}
+
     def _batch(self, conversations: Conversations, chosen: npt.NDArray[np.int64]) -> Batch:
         """Return the inputs and targets, int64 [B, T] with T <= context, of the conversations `chosen` [B]."""
         (context,) = self.shape

@@ -136,6 +136,12 @@ class NextTokenData(Data):
         for at in range(0, sequences, self.batch_size):
             yield self._batch(tokens, starts[at : at + self.batch_size])
 
+    def first_samples(self, count: int) -> Iterator[Batch]:
+        """The first sequences as the first epoch cuts them."""
+        (context,) = self.shape
+        for start in range(0, len(self._train) - context, context)[:count]:
+            yield self._batch(self._train, np.array([start]))
+
     def _batch(self, tokens: TokenArray, starts: npt.NDArray[np.int64]) -> Batch:
         """Inputs and targets, int64 [B, context], of the sequences that begin at `starts` [B]."""
         found = tokens[starts[:, None] + np.arange(self.shape[0] + 1)]

@@ -1,0 +1,82 @@
+"""`gosgd preview`: show the first samples of a job as the model gets them.
+
+examples:
+  gosgd preview finetune model.path=HuggingFaceTB/SmolLM2-135M-Instruct data.path=chats.jsonl
+  gosgd preview job.yaml --samples 10
+  gosgd preview job.yaml --json
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import json
+import os
+import sys
+from argparse import ArgumentParser, Namespace
+from typing import TYPE_CHECKING, Any
+
+from gosgd.configs.support.errors import UserError, one_line
+from gosgd.launch.argument_parser import add_config, add_tokenizer, add_value
+from gosgd.launch.errors import DONE, say
+
+if TYPE_CHECKING:
+    from gosgd.trainers.config import Run
+    from gosgd.trainers.data.base import Data
+    from gosgd.trainers.hub.tokenizer import Tokenizer
+
+
+def add_arguments(parser: ArgumentParser) -> None:
+    add_config(parser)
+    add_value(parser, "--samples", 5, "N", "number of samples, in the order of the files")
+    parser.add_argument(
+        "--json", action="store_true", help="print a list of objects with `text` and `trained`, its spans in the loss"
+    )
+    add_tokenizer(parser)
+
+
+def run(given: Namespace) -> int:
+    """Print the samples, and after them what was read and the warnings of the reader.
+
+    Raises:
+        UserError: the configuration is invalid, or the data cannot be read.
+    """
+    from gosgd.launch.programs.load_config import locate_errors, read
+    from gosgd.launch.tools.preview import preview
+    from gosgd.trainers import data as datasets
+    from gosgd.trainers.data.text.token_coding import choose_coding
+
+    if given.samples < 1:
+        raise UserError(f"--samples: got {given.samples}, expected 1 or more")
+    coloured = sys.stdout.isatty() and not os.environ.get("NO_COLOR")
+    with contextlib.redirect_stdout(sys.stderr):  # what the user's code prints must not become a part of the JSON
+        loaded = read(given.config, given.overrides)
+        with locate_errors(loaded, "data"):
+            data = datasets.build(_without_preprocessing(loaded.config.data))
+            coding = choose_coding(given.tokenizer, _tokenizer(loaded.config, data), data.bytes_per_token == 1)
+            found = preview(data, given.samples, coding.decode, coloured)
+    if given.json:
+        print(json.dumps([dataclasses.asdict(sample) for sample in found.samples], indent=2), flush=True)
+    else:
+        print(found.page, end="\n\n", flush=True)
+    if data.summary is not None:
+        print(f"data: {one_line(data.summary)}", file=sys.stderr if given.json else sys.stdout, flush=True)
+    for warning in data.warnings:
+        say(f"warning: {one_line(warning)}")
+    return DONE
+
+
+def _without_preprocessing(config: Any) -> Any:
+    """Return options with which the values of a table can be recognized, and not all images are decoded."""
+    changes = {name: False for name in ("normalize", "in_memory") if name in type(config).model_fields}
+    return config.model_copy(update=changes)
+
+
+def _tokenizer(run: Run, data: Data) -> Tokenizer | None:
+    """Return the tokenizer of the data. For ids of unknown origin, return the one that a pretrained model expects."""
+    from gosgd.trainers.hub.tokenizer import load_tokenizer
+    from gosgd.trainers.models.pretrained import PretrainedConfig
+
+    if data.tokenizer is None and data.bytes_per_token != 1 and isinstance(run.model, PretrainedConfig):
+        return load_tokenizer(run.model.path, run.model.trust_remote_code)
+    return data.tokenizer

@@ -1,0 +1,53 @@
+"""Conversion between text and token ids, for the commands that show them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import NamedTuple
+
+from gosgd.configs.support.errors import UserError
+from gosgd.configs.user_components import import_object
+from gosgd.trainers.hub.tokenizer import Tokenizer
+
+
+class Coding(NamedTuple):
+    """Functions from text to token ids and back."""
+
+    encode: Callable[[str], list[int]]
+    decode: Callable[[list[int]], str]
+
+
+def choose_coding(own: str | None, tokenizer: Tokenizer | None, is_bytes: bool) -> Coding:
+    """Return the first coding that is known. Without any, the text consists of the ids as numbers.
+
+    Args:
+        own: `module:name` of an object with `encode` and `decode`, from the option `--tokenizer`.
+
+    Raises:
+        UserError: `own` is no such object.
+    """
+    if own is not None:
+        return _own_coding(own)
+    if tokenizer is not None:
+        return Coding(tokenizer.encode, partial(tokenizer.backend_tokenizer.decode, skip_special_tokens=False))
+    if is_bytes:
+        return Coding(
+            lambda text: list(text.encode(errors="surrogateescape")), lambda ids: bytes(ids).decode(errors="replace")
+        )
+    return Coding(_ids, lambda ids: " ".join(map(str, ids)))
+
+
+def _own_coding(path: str) -> Coding:
+    found = import_object(path)
+    if not (callable(getattr(found, "encode", None)) and callable(getattr(found, "decode", None))):
+        raise UserError(f"--tokenizer: got a {type(found).__name__}, expected an object with encode and decode")
+    # The library tokenizers returns an object with the attribute `ids`, others return a list.
+    return Coding(lambda text: getattr(encoded := found.encode(text), "ids", encoded), found.decode)
+
+
+def _ids(text: str) -> list[int]:
+    try:
+        return [int(word) for word in text.split()]
+    except ValueError:
+        raise UserError(f"TEXT: got {text!r}, expected token ids such as '464 3290'; or give --tokenizer") from None
