@@ -21,6 +21,7 @@ CLEAN = "a,b,label\n" + BODY
 TEXT_BODY = BODY.replace(",0\n", ",ant\n").replace(",1\n", ",bee\n").replace(",2\n", ",cat\n")
 GERMAN = CLEAN.replace(",", ";").replace(".", ",")
 FRAME = pd.read_csv(io.StringIO(CLEAN))
+NUMBERED = FRAME.set_axis(3.0 * FRAME.index + 1)
 
 
 @pytest.fixture(autouse=True)
@@ -62,6 +63,11 @@ SAME = {
     "trailing separator in the rows": ("a,b,label\n" + BODY.replace("\n", ",\n"), {}, "column 3 (empty)"),
     "index of pandas": (FRAME.to_csv(), {}, "column 0 (an index; see data.index)"),
     "named index": (FRAME.to_csv(index_label="ID"), {}, "column 'ID' (an index"),
+    "index with a point": (NUMBERED.to_csv(index_label="id"), {}, "column 'id' (an index"),
+    "unnamed index with a point": (NUMBERED.to_csv(), {}, "column 0 (an index"),
+    "index with a comma": (NUMBERED.to_csv(index_label="Id", sep=";", decimal=","), {}, "column 'Id' (an index"),
+    "index of savetxt": (NUMBERED.reset_index().to_csv(index=False, float_format="%.8e"), {}, "'index' (an index"),
+    "index of floats": (NUMBERED.reset_index(names="id").to_parquet(), {}, "column 'id' (an index"),
     "index of R": (FRAME.to_csv(index_label=False), {}, "column 0 (an index"),
     "index without header": (FRAME.to_csv(header=False), {"index": True}, "column 0 (an index"),
     "ignored column": (FRAME.assign(note="x,\ny").to_csv(), {"target": "Label", "ignore": ["note"]}, "(data.ignore)"),
@@ -84,6 +90,10 @@ def test_a_table_as_users_save_it_gives_the_batches_of_the_clean_file(kind, monk
     data = read(content, **options)
     assert same(batches(data), expected)
     assert says in "\n".join([data.summary, *data.warnings])
+
+
+def test_a_feature_with_fractions_is_no_index_whatever_its_name():
+    assert same(batches(read("index" + CLEAN[1:])), batches(read(CLEAN)))
 
 
 def test_a_clean_table_gets_no_warning():
@@ -110,6 +120,9 @@ def test_the_columns_of_the_test_file_are_matched_by_name():
         (TEXT_BODY + "90,31000,Total\n", "the class 'Total' has only one row"),
         ("label,pixel0,pixel1\n" + BODY, "last column, 'pixel1', but another one is called 'label'"),
         (FRAME.to_csv(header=False), "column 0 counts the rows"),
+        (FRAME.set_axis(FRAME.index + 1.0).to_csv(index_label="no"), "column 'no' counts the rows"),
+        (FRAME.set_axis(FRAME.index**2).to_csv(index_label="userId"), "column 'userId' seems to identify the rows"),
+        ("kind,a,b\nx,1,2\ny,3,4\n", "only the first, 'kind', holds text; set data.target"),
         ("a,b\n" + "".join(f"0.5,{row * row}\n" for row in range(15)), "got 15 classes in 15 rows"),
         ("a;b\n1.234;x\n2.345;y\n3;x\n4;y\n", "read with a decimal point; data.decimal"),
     ],
@@ -129,12 +142,11 @@ def test_a_doubtful_table_gets_a_warning(content, says):
         ("a,label\n1,5,x\n7,5,y\n", r"t\.csv:2: got 3 cells, expected 2"),
         ("a,b,label\n?,?,ant\n" + TEXT_BODY, r"t\.csv:2: column 'a': got '\?'"),
         (TEXT_BODY + '1,2,"ant\n3,4,bee\n', r"t\.csv:31: .* close its quote"),
-        ("kind,a,b\nx,1,2\ny,3,4\n", "column 'kind': got 'x', .* data.target .* data.ignore"),
         (FRAME.to_parquet()[:-20], "the file is damaged or incomplete"),
         (FRAME.assign(a=np.nan).to_parquet(), "row 1: column 'a'"),
         (b"\x89HDF", "got an HDF5 file, expected CSV"),
     ],
-    ids=range(11),
+    ids=range(10),
 )
 def test_an_ambiguous_or_damaged_table_is_refused_with_the_cause(content, says):
     with pytest.raises(UserError, match=says):

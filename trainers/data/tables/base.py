@@ -60,6 +60,10 @@ class TableFile(ABC):
         """Return the cells of a column in the preview."""
         return [row[column] for row in self.preview]
 
+    def may_hold_text(self, column: int) -> bool:
+        """Return whether the type of a column allows text. The preview shows every type as text."""
+        return True
+
     @abstractmethod
     def blocks(self, columns: Sequence[int]) -> Iterator[list[pa.Array]]:
         """Return the given columns of one block of rows after the other.

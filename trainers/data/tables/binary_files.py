@@ -50,6 +50,12 @@ class ColumnarTable(TableFile):
         first = next(self.blocks(range(self._width)))
         self.preview = _as_text([column[: preview_rows(self._width)] for column in first])
 
+    def may_hold_text(self, column: int) -> bool:
+        """Return whether a column has strings, and not dates or lists, for example."""
+        kind = self._file.schema.types[column]
+        kind = kind.value_type if pa.types.is_dictionary(kind) else kind
+        return str(kind) in ("string", "large_string", "string_view")
+
     def blocks(self, columns: Sequence[int]) -> Iterator[list[pa.Array]]:
         """Return the columns in the types of the file."""
         for batch in self._file.batches(_rows_in_block(self._width)):

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
 from gosgd.configs.support.errors import UserError, clip
 from gosgd.trainers.data.tables.base import TableFile
-from gosgd.trainers.data.tables.columns import Columns
+from gosgd.trainers.data.tables.categories import Categories, as_text
+from gosgd.trainers.data.tables.classes import MISSING
+from gosgd.trainers.data.tables.columns import Columns, folded
 from gosgd.trainers.data.tables.csv_file import CsvTable
 from gosgd.trainers.data.tables.numbers import Decimal, decimal_separator, is_number, number, to_numbers
 
@@ -17,14 +21,23 @@ class CellReader:
     """Converts the cells of one file.
 
     Args:
+        categories: of the columns that hold categories.
         usual_decimal: the separator to use if the file's own cells do not show one.
     """
 
     def __init__(
-        self, file: TableFile, columns: Columns, decimal: Decimal | None, usual_decimal: Decimal | None = None
+        self,
+        file: TableFile,
+        columns: Columns,
+        categories: dict[int, Categories],
+        decimal: Decimal | None,
+        usual_decimal: Decimal | None = None,
     ) -> None:
         self.file = file
         self.columns = columns
+        self.categories = categories
+        self._numeric = [column for column in columns.features if column not in categories]
+        self._has_unknown_category: set[int] = set()
         self.decimal = decimal or self._find_decimal(usual_decimal)
         self.rows = 0
 
@@ -32,6 +45,17 @@ class CellReader:
         """Return the unusual properties of the file in parentheses; empty if it has none."""
         notes = [*self.file.notes, "decimal comma"] if self.decimal == "comma" else self.file.notes
         return f" ({', '.join(notes)})" if notes else ""
+
+    def feature_names(self) -> list[str]:
+        """Return the names of the model's inputs. Those of a category have the form `column=value`."""
+        names = []
+        for column in self.columns.features:
+            title = self.file.title(column)
+            if column in self.categories:
+                names += [f"{title}={value}" for value in self.categories[column].features]
+            else:
+                names.append(title)
+        return names
 
     def read_into(self, x: npt.NDArray[np.float64], codes: npt.NDArray[np.int32], values: dict[str, int]) -> None:
         """Read all rows into the first rows of two arrays.
@@ -53,7 +77,7 @@ class CellReader:
     def _find_decimal(self, usual: Decimal | None) -> Decimal | None:
         if not isinstance(self.file, CsvTable):
             return None
-        decimal, ambiguous = decimal_separator(row[at] for row in self.file.preview for at in self.columns.features)
+        decimal, ambiguous = decimal_separator(row[at] for row in self.file.preview for at in self._numeric)
         if decimal or usual or ambiguous is None:
             return decimal or usual
         question = f"{self.file.path}: {ambiguous!r} can have a decimal separator or one between thousands"
@@ -64,14 +88,34 @@ class CellReader:
         return None
 
     def _features(self, arrays: list[pa.Array]) -> npt.NDArray[np.float64]:
-        """Return the features of a block, [rows, F]."""
+        """Return the features of a block, [rows, F], in the order of their columns."""
+        if not self.categories:
+            return self._numbers(arrays)
+        cells = dict(zip(self.columns.features, arrays, strict=True))
+        parts: dict[int, npt.NDArray[Any]] = {at: self._encoded(at, cells[at]) for at in self.categories}
+        if self._numeric:
+            parts |= zip(self._numeric, self._numbers([cells[at] for at in self._numeric]).T, strict=True)
+        return np.column_stack([parts[column] for column in self.columns.features])
+
+    def _encoded(self, column: int, cells: pa.Array) -> npt.NDArray[np.bool_]:
+        features, unknown = self.categories[column].encode(as_text(self.file, column, cells))
+        if unknown and column not in self._has_unknown_category:
+            self._has_unknown_category.add(column)
+            self.file.warnings.append(
+                f"{self.file.path}: column {self.file.name(column)} has categories such as {clip(unknown[0], 60)!r}"
+                " that are not in data.path; their features are 0"
+            )
+        return features
+
+    def _numbers(self, arrays: list[pa.Array]) -> npt.NDArray[np.float64]:
+        """Return the values of the columns that hold numbers, [rows, columns]."""
         if isinstance(self.file, CsvTable):  # one call for all columns is much faster for wide tables
             x = to_numbers(pa.concat_arrays(arrays), self.decimal).reshape(len(arrays), -1).T
         else:
-            x = np.stack([self._typed(*pair) for pair in zip(self.columns.features, arrays, strict=True)], axis=1)
+            x = np.stack([self._typed(*pair) for pair in zip(self._numeric, arrays, strict=True)], axis=1)
         if not np.isfinite(x).all():
             row, feature = np.argwhere(~np.isfinite(x))[0].tolist()
-            raise self._not_a_number(row, self.columns.features[feature], arrays[feature][row].as_py())
+            raise self._not_a_number(row, self._numeric[feature], arrays[feature][row].as_py())
         return x
 
     def _typed(self, column: int, cells: pa.Array) -> npt.NDArray[np.float64]:
@@ -94,10 +138,10 @@ class CellReader:
             fix = f"the decimal separator is taken to be a {self.decimal or 'point'}, and data.decimal sets it"
         elif not any(self.file.cells(column)):
             fix = "add the empty column to data.ignore"
-        elif not any(map(is_number, self.file.cells(column))):
-            fix = "name the column in data.target if it holds the classes, else in data.ignore"
         elif self.rows + row == 0 and self.file.names is None:
             fix = "correct the cell, or set data.header=true if this row names the columns"
+        elif cell and folded(cell) not in MISSING:
+            fix += ", or name the column in data.categorical or data.ignore"
         return UserError(
             f"{self.file.place(self.rows + row)}: column {self.file.name(column)}: got {clip(cell, 60)!r}, expected a"
             f" finite number; {fix}"

@@ -12,7 +12,7 @@ from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.tables.columns import folded
 from gosgd.trainers.data.tables.numbers import Decimal, number
 
-_MISSING = ("?", "-", "na", "n/a", "#n/a", "nan", "null")
+MISSING = ("?", "-", "na", "n/a", "#n/a", "nan", "null")
 # A class with one row is suspicious if the median class has at least this many.
 _USUAL_ROWS = 4
 _MANY_CLASSES = 10
@@ -47,6 +47,17 @@ def number_classes(
     return classes.astype(np.int64), [values[at] for at in first]
 
 
+def alike_spellings(names: Sequence[str]) -> str | None:
+    """Return the end of a warning about the first two names that are probably one; None if there are none."""
+    first_spelling: dict[str, str] = {}
+    for name in names:
+        other = first_spelling.setdefault(folded(name).rstrip("."), name)
+        if other != name:
+            difference = "case" if other.casefold() == name.casefold() else "how they are typed"
+            return f"{other!r} and {name!r} differ only in {difference}; if they are one, spell them alike"
+    return None
+
+
 def doubts_about_classes(
     names: Sequence[str], rows: npt.NDArray[np.int64], in_train: npt.NDArray[np.int64]
 ) -> list[str]:
@@ -57,16 +68,10 @@ def doubts_about_classes(
         in_train: the number of those that are in the training file, [C].
     """
     doubts: dict[str, str] = {}
-    first_spelling: dict[str, str] = {}
+    if pair := alike_spellings(names):
+        doubts["spelling"] = f"the classes {pair}"
     for name in names:
-        other = first_spelling.setdefault(folded(name).rstrip("."), name)
-        if other != name:
-            difference = "case" if other.casefold() == name.casefold() else "how they are typed"
-            doubts.setdefault(
-                "spelling",
-                f"the classes {other!r} and {name!r} differ only in {difference}; if they are one, spell them alike",
-            )
-        if folded(name) in _MISSING:
+        if folded(name) in MISSING:
             doubts.setdefault("missing", f"{name!r} is taken for a class; if it marks a missing one, remove its rows")
     if len(unseen := np.flatnonzero(in_train == 0)):
         doubts["unseen"] = f"the class {names[unseen[0]]!r} occurs only in data.test_path, so it is never predicted"

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import unicodedata
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from gosgd.configs.support.errors import UserError, clip, suggestion
+from gosgd.trainers.data.files.split_names import words
 from gosgd.trainers.data.summary_line import listed
 from gosgd.trainers.data.tables.base import TableFile
-from gosgd.trainers.data.tables.numbers import counts_rows, is_number, is_whole
+from gosgd.trainers.data.tables.numbers import TRUTH_VALUES, counts_rows, is_number, is_whole, whole_value
 from gosgd.trainers.data.tables.options import TableConfig
 
 TARGET_NAMES = ("label", "labels", "class", "target")
@@ -25,11 +26,13 @@ class Columns:
         target: holds the classes.
         features: in the order of the model's inputs.
         empty: have no name and no value, because the lines end with a delimiter.
+        categorical: the features that `data.categorical` names.
     """
 
     target: int
     features: list[int]
     empty: list[int]
+    categorical: list[int] = field(default_factory=list)
 
 
 def folded(name: str) -> str:
@@ -54,8 +57,9 @@ def choose_columns(file: TableFile, config: TableConfig) -> Columns:
     visible = [column for column in filled if column not in file.index_columns]
     target = _find(file, "data.target", config.target, visible)
     ignored = [_find(file, "data.ignore", name, visible) for name in config.ignore]
+    categorical = [_find(file, "data.categorical", name, visible) for name in config.categorical]
     index = [column for column in _index_columns(file, config.index) if column in filled]
-    index = [column for column in index if column != target and column not in ignored]
+    index = [column for column in index if column not in {target, *ignored, *categorical}]
     features = [column for column in filled if column not in {target, *ignored, *index}]
     if not features:
         raise UserError(
@@ -65,7 +69,7 @@ def choose_columns(file: TableFile, config: TableConfig) -> Columns:
     file.skipped += [f"column {file.name(column)} (an index; see data.index)" for column in index]
     _note_skipped(file, ignored, "data.ignore")
     _note_skipped(file, empty, "empty")
-    columns = Columns(target, features, empty)
+    columns = Columns(target, features, empty, categorical)
     _add_doubts(file, columns, config)
     return columns
 
@@ -156,12 +160,20 @@ def _index_columns(file: TableFile, index: bool | None) -> list[int]:
     found = [0] if index else []
     for column, name in enumerate(file.names or []):
         cells = file.cells(column)
-        has_fractions = any(is_number(cell) and not is_whole(cell) for cell in cells)
-        identifies = folded(name) in _INDEX_NAMES and len(set(cells)) == len(cells)
-        if has_fractions or not (_is_unnamed(name) or identifies):
+        if _are_identifiers(cells):
+            is_index = _is_unnamed(name) or folded(name) in _INDEX_NAMES
+        else:  # the index of joined tables has repeated values
+            is_index = _is_unnamed(name) and all(is_whole(cell) or not is_number(cell) for cell in cells)
+        if not is_index:
             break
         found.append(column)
     return sorted({*found, *file.index_columns})
+
+
+def _are_identifiers(cells: list[str]) -> bool:
+    """Return whether cells are distinct, and texts or whole numbers. pandas writes 1.0 if a column once had a gap."""
+    has_fractions = any(is_number(cell) and whole_value(cell) is None for cell in cells)
+    return not has_fractions and len(set(cells)) == len(cells)
 
 
 def _note_skipped(file: TableFile, columns: list[int], reason: str) -> None:
@@ -177,16 +189,38 @@ def likely_target(file: TableFile, columns: Columns) -> str | None:
     return next((file.names[column] for column in columns.features if folded(file.names[column]) in TARGET_NAMES), None)
 
 
+def _begins_with_classes(file: TableFile, columns: Columns) -> bool:
+    """Return whether the first feature is the only column with text, and the target is not called like one."""
+    first, *others = (file.preview[0][column] for column in (*columns.features, columns.target))
+    is_text = not is_number(first) and first.lower() not in TRUTH_VALUES
+    return is_text and all(map(is_number, others)) and folded(file.title(columns.target)) not in TARGET_NAMES
+
+
 def _add_doubts(file: TableFile, columns: Columns, config: TableConfig) -> None:
     if "target" not in config.model_fields_set and (other := likely_target(file, columns)):
         file.warnings.append(
             f"{file.path}: the classes are taken from the last column, {file.name(columns.target)}, but another one is"
             f" called {other!r}; to use that, set data.target={other}"
         )
+    elif "target" not in config.model_fields_set and _begins_with_classes(file, columns):
+        file.warnings.append(
+            f"{file.path}: the classes are taken from the last column, {file.name(columns.target)}, but only the"
+            f" first, {file.name(columns.features[0])}, holds text; set data.target to the column of the classes"
+        )
     if config.index is None and len(file.preview) >= _ROWS_TO_COUNT:
         for column in columns.features:
-            if counts_rows(file.cells(column)):
+            if how := _how_it_identifies(file, column):
                 file.warnings.append(
-                    f"{file.path}: column {file.name(column)} counts the rows and is used as a feature, which can"
+                    f"{file.path}: column {file.name(column)} {how} the rows and is used as a feature, which can"
                     " reveal the class; add it to data.ignore, or keep it with data.index=false"
                 )
+
+
+def _how_it_identifies(file: TableFile, column: int) -> str | None:
+    """Return a verb for a column that counts the rows, or that has distinct values and a name such as `userId`."""
+    cells = file.cells(column)
+    if counts_rows(cells):
+        return "counts"
+    if words(file.title(column))[-1:] == ["id"] and len(set(cells)) == len(cells):
+        return "seems to identify"
+    return None

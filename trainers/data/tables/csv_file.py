@@ -115,8 +115,9 @@ class CsvTable(TableFile):
                 empty_rows += len(lines) - len(filled)
                 if filled:
                     yield "".join(filled)
-        if empty_rows:
-            self.skipped.append(counted(empty_rows, "empty row"))
+        note = counted(empty_rows, "empty row")
+        if empty_rows and note not in self.skipped:  # a file with categories is read twice
+            self.skipped.append(note)
 
     def _records(self, delimiter: str, skip: int) -> Iterator[CsvRow]:
         """Return the rows that are not empty, after the first `skip` lines."""
@@ -154,7 +155,7 @@ class CsvTable(TableFile):
         raise wrong_width(self.path, record, width, self.delimiter, fix)
 
     def _report(self, config: TableConfig, records: list[CsvRow], layout: Layout) -> None:
-        """CsvRow what was decided about the file."""
+        """Record what was decided about the file."""
         if self.delimiter != ",":
             self.notes.append(f"separated by {self.delimiter!r}")
         if self._text.encoding != "utf-8":

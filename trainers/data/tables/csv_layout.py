@@ -16,6 +16,8 @@ from gosgd.trainers.data.tables.numbers import is_number, is_whole
 _DELIMITERS = (";", "\t", "|", ",")
 # Fewer rows than this say nothing about what is usual in a column.
 _ROWS_TO_COMPARE = 5
+_LONGEST_TITLE = 20
+"""Rows that may be above the data of a table without numbers."""
 
 
 @dataclass
@@ -37,7 +39,19 @@ def find_delimiter(records_with: Callable[[str], Sequence[CsvRow]]) -> str:
     best = max(scores, key=scores.__getitem__)
     if scores[best] > (0, 0.0):
         return best
-    return " " if _score(records_with(" ")) > (0, 0.0) else ","
+    rows_with_spaces, share_of_numbers = _score(records_with(" "))
+    if share_of_numbers >= 0.5:
+        return " "
+    # A table of categories has no numbers. Its cells may contain spaces, also before a number.
+    best = max(_DELIMITERS, key=lambda delimiter: _rows_of_one_width(records_with(delimiter)))
+    if 2 * _rows_of_one_width(records_with(best)) > len(records_with(best)):
+        return best
+    return " " if rows_with_spaces else ","
+
+
+def _rows_of_one_width(records: Sequence[CsvRow]) -> int:
+    """Return the number of rows that have the usual width, among those with several cells."""
+    return max(Counter(len(record.cells) for record in records if len(record.cells) > 1).values(), default=0)
 
 
 def _score(records: Sequence[CsvRow]) -> tuple[int, float]:
@@ -69,12 +83,23 @@ def find_layout(
     first, *others = records
     doubtful = False
     if header is None:
-        header, doubtful = _is_header(first.cells, [record.cells for record in others], target, expected)
+        header, doubtful = _is_header(first.cells, _cells(others), target, expected)
     if not header:
         return Layout(None, records, doubtful)
     while len(others) > 1 and _holds_units(others[0], others[1:]):
         others = others[1:]
     return Layout(first, others, doubtful)
+
+
+def _cells(records: Sequence[CsvRow]) -> list[Cells]:
+    return [record.cells for record in records]
+
+
+def _recurs(row: Cells, others: Sequence[Cells]) -> bool:
+    """Return whether most cells of a row recur in their columns, as categories do. A repeated header does not count."""
+    different = [other for other in others if other != row and len(other) == len(row)]
+    recurring = sum(bool(cell) and any(other[at] == cell for other in different) for at, cell in enumerate(row))
+    return 2 * recurring > len(row)
 
 
 def _numbers(record: CsvRow) -> int:
@@ -85,8 +110,9 @@ def _first_with_numbers(records: Sequence[CsvRow]) -> int:
     """Return the position of the first row that has the usual width, and more than half of the usual numbers."""
     shapes = [(len(record.cells), _numbers(record)) for record in records]
     usual = Counter(shape for shape in shapes if shape[1]).most_common(1)
-    if not usual:
-        return 0
+    if not usual:  # a table of categories
+        rows = _cells(records)
+        return next((at for at, row in enumerate(rows[:_LONGEST_TITLE]) if _recurs(row, rows[at + 1 :])), 0)
     (usual_width, usual_numbers), _ = usual[0]
     return next(at for at, (width, count) in enumerate(shapes) if width == usual_width and 2 * count > usual_numbers)
 
@@ -118,7 +144,7 @@ def _holds_units(record: CsvRow, below: Sequence[CsvRow]) -> bool:
 def _is_header(first: Cells, others: list[Cells], target: str | int, expected: Sequence[str]) -> tuple[bool, bool]:
     """Return whether the first row is a header, and whether that is doubtful. Columns may be named by numbers."""
     if not any(map(is_number, first)):
-        return True, False
+        return not _recurs(first, others), False
     others = [row for row in others if len(row) == len(first)]
     if isinstance(target, str):
         return folded(target) in map(folded, first), False

@@ -14,7 +14,7 @@ import pyarrow.compute as pc
 
 Decimal = Literal["point", "comma"]
 
-_TRUTH_VALUES = {"true": 1.0, "false": 0.0}
+TRUTH_VALUES = {"true": 1.0, "false": 0.0}
 _MINUS_SIGN = "\N{MINUS SIGN}"
 # Numbers whose thousands are separated, such as 1,234.5 and 1.234,5.
 _GROUPED = {
@@ -53,9 +53,18 @@ def is_whole(cell: str) -> bool:
     return cell.removeprefix("-").isdecimal()
 
 
+def whole_value(cell: str) -> int | None:
+    """Return the value of a whole number in any notation, such as 7, 7.0, 7,00 or 7e0; None for other cells."""
+    if is_whole(cell):
+        return int(cell)
+    value = number(cell.replace(",", "."), None)
+    return int(value) if value is not None and value.is_integer() else None
+
+
 def counts_rows(cells: Sequence[str]) -> bool:
     """Return whether the cells of a column are consecutive whole numbers."""
-    return all(map(is_whole, cells)) and all(int(cell) == int(cells[0]) + row for row, cell in enumerate(cells))
+    first = whole_value(cells[0])
+    return first is not None and all(whole_value(cell) == first + row for row, cell in enumerate(cells))
 
 
 def decimal_separator(cells: Iterable[str]) -> tuple[Decimal | None, str | None]:
@@ -92,4 +101,4 @@ def to_numbers(cells: pa.Array, decimal: Decimal | None) -> npt.NDArray[np.float
 
 def _value(cell: str, decimal: Decimal | None) -> float:
     value = number(cell, decimal)
-    return _TRUTH_VALUES.get(cell.lower(), np.nan) if value is None else value
+    return TRUTH_VALUES.get(cell.lower(), np.nan) if value is None else value

@@ -21,6 +21,9 @@ class TableConfig(DataConfig):
     )
     target: str | int = Field(default=-1, description="column of the classes, by name or by number; -1 is the last")
     ignore: list[str | int] = Field(default=[], description="columns that are not features, by name or by number")
+    categorical: list[str | int] = Field(
+        default=[], description="columns that hold categories, in addition to those with few different texts"
+    )
     index: bool | None = Field(
         default=None,
         description="whether the first column only identifies the rows, and is skipped; null: if it has no name, or one"

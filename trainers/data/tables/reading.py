@@ -19,6 +19,7 @@ from gosgd.trainers.data.files.formats import ARROW, PARQUET, describe_format, f
 from gosgd.trainers.data.summary_line import counted, listed, summary_line
 from gosgd.trainers.data.tables.base import TableFile
 from gosgd.trainers.data.tables.binary_files import ColumnarTable, NpzTable
+from gosgd.trainers.data.tables.categories import find_categories
 from gosgd.trainers.data.tables.cell_reader import CellReader
 from gosgd.trainers.data.tables.classes import doubts_about_classes, number_classes
 from gosgd.trainers.data.tables.columns import choose_columns, likely_target, match_columns
@@ -70,7 +71,8 @@ def read_table(config: TableConfig) -> Table:
     """
     readers = _readers(config)
     train = readers[0]
-    x = _allocate(train.file.path, sum(reader.file.most_rows for reader in readers), len(train.columns.features))
+    feature_names = train.feature_names()
+    x = _allocate(train.file.path, sum(reader.file.most_rows for reader in readers), len(feature_names))
     codes = np.empty(len(x), np.int32)
     values: dict[str, int] = {}
     rows = 0
@@ -89,24 +91,29 @@ def read_table(config: TableConfig) -> Table:
         f"{config.path}{train.notes()}: {counted(train.rows, 'row')}, {features}, {len(names):,} classes in column"
         f" {target} ({listed(names)})"
     ]
+    if train.categories:
+        encoded = [f"{train.file.name(column)} ({len(found.values)})" for column, found in train.categories.items()]
+        read.append(f"categories in {listed(encoded)}")
     skipped = list(train.file.skipped)
     for test in readers[1:]:
         read.append(f"held out: {counted(test.rows, 'row')} of {config.test_path}{test.notes()}")
         skipped += [f"{part} in {test.file.path.name}" for part in test.file.skipped]
     warnings = [warning for reader in readers for warning in reader.file.warnings]
     warnings += doubts_about_classes(names, np.bincount(y), np.bincount(y[: train.rows], minlength=len(names)))
-    feature_names = [train.file.title(column) for column in train.columns.features]
     return Table(x[:rows], y, names, feature_names, train.rows, summary_line(read, skipped), warnings)
 
 
 def _readers(config: TableConfig) -> list[CellReader]:
     train = _open(config, "data.path", config.path, [])
     columns = choose_columns(train, _options_for(train, config))
-    readers = [CellReader(train, columns, config.decimal)]
+    categories = find_categories(train, columns)
+    readers = [CellReader(train, columns, categories, config.decimal)]
     if config.test_path is not None:
         test = _open(config, "data.test_path", config.test_path, train.names or [])
         matched = match_columns(test, train, columns, _options_for(test, config))
-        readers.append(CellReader(test, matched, config.decimal, readers[0].decimal))
+        in_test = dict(zip(columns.features, matched.features, strict=True))
+        categories = {in_test[column]: found for column, found in categories.items()}
+        readers.append(CellReader(test, matched, categories, config.decimal, readers[0].decimal))
     return readers
 
 

@@ -1,4 +1,4 @@
-"""Tables of numbers with a column of classes, from CSV, Parquet, Arrow or .npz files."""
+"""Tables of numbers and categories with a column of classes, from CSV, Parquet, Arrow or .npz files."""
 
 from __future__ import annotations
 

@@ -1,0 +1,147 @@
+"""Finds the columns of a table that hold categories, and encodes them as features."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+import numpy as np
+import numpy.typing as npt
+import pyarrow as pa
+
+from gosgd.configs.support.errors import UserError, clip
+from gosgd.trainers.data.summary_line import listed
+from gosgd.trainers.data.tables.base import TableFile
+from gosgd.trainers.data.tables.classes import MISSING, alike_spellings
+from gosgd.trainers.data.tables.columns import Columns, folded
+from gosgd.trainers.data.tables.numbers import TRUTH_VALUES, is_number, number
+
+_MOST_CATEGORIES = 100
+_FEW_CATEGORIES = 10
+"""So many values are categories even if they are rare or look like quantities, such as `18-25` or `36 months`."""
+_QUANTITY = re.compile(r"\W{0,3}\d|[A-Z]{3} \d")
+"""The beginning of a price, a date, or a number with a unit."""
+_ANSWERS = ("no", "yes")
+
+
+@dataclass
+class Categories:
+    """The values of a column in the training file, in ascending order. An empty cell is a value, too.
+
+    Two values become one feature, which is 1 for the second. Otherwise each value has a feature (one-hot encoding).
+    """
+
+    values: list[str]
+    _positions: dict[str, int] = field(init=False)
+
+    def __post_init__(self) -> None:
+        self._positions = {value: at for at, value in enumerate(self.values)}
+
+    @property
+    def features(self) -> list[str]:
+        """The values that have a feature."""
+        return self.values[1:] if len(self.values) == 2 else self.values
+
+    def encode(self, cells: pa.Array) -> tuple[npt.NDArray[np.bool_], list[str]]:
+        """Return the features of cells of text, [rows, features], and the unknown values, whose features are all 0."""
+        distinct, indices = _distinct(cells)
+        positions = np.array([self._positions.get(value, -1) for value in distinct])
+        with_feature = np.arange(len(self.values) - len(self.features), len(self.values))
+        unknown = [value for value in distinct if value not in self._positions]
+        return positions[indices, None] == with_feature, unknown
+
+
+def find_categories(file: TableFile, columns: Columns) -> dict[int, Categories]:
+    """Return the categories of each feature that holds text or is named by `data.categorical`.
+
+    This reads these columns once, because their values determine the number of features.
+
+    Raises:
+        UserError: a column of text also holds numbers, or has too many different values to hold categories.
+    """
+    found: dict[int, set[str]] = {
+        column: set() for column in columns.features if column in columns.categorical or _holds_text(file, column)
+    }
+    if not found:
+        return {}
+    rows = 0
+    for block in file.blocks(list(found)):
+        for (column, values), cells in zip(found.items(), block, strict=True):
+            is_given = column in columns.categorical
+            if is_given or len(values) <= _MOST_CATEGORIES:
+                distinct, indices = _distinct(as_text(file, column, cells))
+                for at, value in enumerate(distinct):
+                    if not is_given and value not in values and _is_finite_number(value):
+                        raise _number_in_text(file, column, rows + int(np.argmax(indices == at)), value)
+                    values.add(value)
+        rows += len(block[0])
+    _refuse_free_text(file, {at: values for at, values in found.items() if at not in columns.categorical}, rows)
+    categories = {column: Categories(sorted(values)) for column, values in found.items()}
+    for column, of_column in categories.items():
+        if pair := alike_spellings(of_column.values):
+            file.warnings.append(f"{file.path}: column {file.name(column)}: the categories {pair}")
+    return categories
+
+
+def as_text(file: TableFile, column: int, cells: pa.Array) -> pa.Array:
+    """Return the cells of a column of categories as strings.
+
+    Raises:
+        UserError: they have a type such as a list.
+    """
+    try:
+        return cells.cast(pa.string())
+    except (pa.ArrowInvalid, pa.ArrowNotImplementedError) as error:
+        raise UserError(
+            f"{file.path}: column {file.name(column)}: got {cells.type}, expected categories; add it to data.ignore"
+        ) from error
+
+
+def _holds_text(file: TableFile, column: int) -> bool:
+    """Return whether the first rows of a column have no number, and more than truth values and marks of gaps."""
+    cells = file.cells(column)
+    if not file.may_hold_text(column) or any(map(_is_finite_number, cells)):
+        return False
+    return any(cell and folded(cell) not in (*TRUTH_VALUES, *MISSING) and not is_number(cell) for cell in cells)
+
+
+def _is_finite_number(cell: str) -> bool:
+    values = (number(cell, decimal) for decimal in (None, "point", "comma"))
+    return any(value is not None and math.isfinite(value) for value in values)
+
+
+def _distinct(cells: pa.Array) -> tuple[list[str], npt.NDArray[np.int32]]:
+    """Return the values of cells, and the position of each cell among them. `Yes` and `yes` are one value."""
+    encoded = cells.fill_null("").dictionary_encode()
+    values = [cell.rstrip("\0").strip() for cell in encoded.dictionary.to_pylist()]
+    values = [value.capitalize() if value.lower() in _ANSWERS else value for value in values]
+    return values, np.asarray(encoded.indices)
+
+
+def _number_in_text(file: TableFile, column: int, row: int, value: str) -> UserError:
+    return UserError(
+        f"{file.place(row)}: column {file.name(column)}: got the number {clip(value, 60)} below text, expected only"
+        " one of the two; correct the cells, or name the column in data.categorical or data.ignore"
+    )
+
+
+def _refuse_free_text(file: TableFile, found: dict[int, set[str]], rows: int) -> None:
+    """Refuse columns such as names, dates and prices. As categories they would train without an error, but badly."""
+    refused = [column for column, values in found.items() if not _are_categories(sorted(values), rows)]
+    if refused:
+        names = listed([file.name(column) for column in refused])
+        example = clip(max(file.cells(refused[0])[:3], key=len), 40)
+        raise UserError(
+            f"{file.path}: {'column' if len(refused) == 1 else 'columns'} {names}: got many different texts such as"
+            f" {example!r}, expected numbers or categories; convert them to numbers, or name them in data.ignore or"
+            " data.categorical"
+        )
+
+
+def _are_categories(values: Sequence[str], rows: int) -> bool:
+    if len(values) <= _FEW_CATEGORIES:
+        return True
+    quantities = sum(_QUANTITY.match(value) is not None for value in values)
+    return len(values) <= min(_MOST_CATEGORIES, rows // 2) and 2 * quantities < len(values)
