@@ -45,15 +45,10 @@ def test_grey_images_have_one_channel(tmp_path):
     assert built(name="image_folder", root=str(tmp_path), size=5, batch_size=1, grayscale=True).shape == (1, 5, 5)
 
 
-def spoil_image(root):
-    folder(root, {"a": 4, "b": 4})
-    path = root / "b" / "2.png"
-    path.write_bytes(path.read_bytes()[:40])
-
-
-def hide_program(root):
-    folder(root, {"a": 4, "b": 4})
-    (root / "b" / "2.png").write_text("%!PS-Adobe-3.0 EPSF-3.0\n%%BoundingBox: 0 0 6 6\n%%EndComments\n")
+def spoil_class(root):
+    folder(root, {"a": 4, "b": 2})
+    for path in root.glob("b/*"):
+        path.write_bytes(path.read_bytes()[:40])
 
 
 @pytest.mark.parametrize(
@@ -70,8 +65,7 @@ def hide_program(root):
             lambda root: (folder(root / "train", {"cat": 3, "dog": 1}), folder(root / "val", {"dogs": 3})),
             r"val/dogs: class 'dogs' is not among those of train/; did you mean 'dog'\?",
         ),
-        (spoil_image, r"images/b/2\.png: cannot be read as an image"),
-        (hide_program, r"images/b/2\.png: cannot be read as an image \(it is a PostScript program\)"),
+        (spoil_class, r"class 'b' has no image that can be read; .*images/b/0\.png: cannot be read as an image"),
     ],
 )
 def test_a_folder_that_cannot_be_read_says_why(tmp_path, make, says):

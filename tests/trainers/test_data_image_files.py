@@ -3,11 +3,12 @@
 import numpy as np
 import pytest
 from PIL import Image
-from support.batches import sizes, whole
+from support.batches import same, sizes, whole
 from test_data_build import built
 from test_data_folder import folder
 
 from gosgd.configs.support.errors import UserError
+from gosgd.trainers.data.images import image_dataset, image_folder
 
 GRADIENT = np.arange(256, dtype=np.uint8).reshape(16, 16)
 PETS = {"cat": 5, "dog": 5}
@@ -111,6 +112,94 @@ def test_test_images_without_classes_are_skipped(tmp_path):
     folder(tmp_path, {"test": 4})
     data = read(tmp_path)
     assert sizes(data) == (10, 3) and "skipped: test/" in data.summary
+
+
+@pytest.mark.parametrize(
+    ("train", "test"),
+    [
+        ("seg_train/seg_train", "seg_test/seg_test"),
+        ("train/images", "val"),
+        ("archive/pets/train", "archive/pets/test/test"),
+    ],
+)
+def test_a_split_with_one_folder_inside_is_entered(tmp_path, train, test):
+    folder(tmp_path / train, PETS)
+    folder(tmp_path / test, {"cat": 1, "dog": 2})
+    data = read(tmp_path)
+    assert data.summary == f"{tmp_path / train}: 10 images, 2 classes (cat, dog); held out: 3 in {tmp_path / test}"
+    assert whole(data.test_batches())[1].tolist() == [0, 1, 1]
+
+
+def test_the_only_class_of_a_held_out_folder_is_not_entered(tmp_path):
+    folder(tmp_path / "train", PETS)
+    folder(tmp_path / "test" / "dog", {"cat": 1, "poodle": 2})
+    assert whole(read(tmp_path).test_batches())[1].tolist() == [1, 1, 1]
+
+
+@pytest.mark.parametrize(
+    ("train", "test"),
+    [
+        ("train", "test"),
+        ("train", "test/test"),
+        ("train/train", "test/unknown"),
+        ("train", "test1"),
+        ("train_images", "test_images"),
+        ("seg_train/seg_train", "seg_pred/seg_pred"),
+    ],
+)
+def test_the_only_test_folder_is_left_out_if_it_has_no_classes(tmp_path, train, test):
+    folder(tmp_path / train, PETS)
+    folder(tmp_path, {test: 4})
+    data = read(tmp_path)
+    assert (data.class_names, sizes(data)) == (["cat", "dog"], (8, 2))
+    assert data.summary.endswith(f"held out: 2 of them; skipped: {test.partition('/')[0]}/ (no classes)")
+
+
+def cut_jpeg(path):
+    Image.fromarray(GRADIENT).resize((64, 64)).save(path, "JPEG")
+    path.write_bytes(path.read_bytes()[:-100])
+
+
+DAMAGES = {
+    "the file is empty": lambda path: path.touch(),
+    "truncated": cut_jpeg,
+    "cannot identify": lambda path: path.write_text("<html>404</html>"),
+    "it is a PostScript program": lambda path: path.write_text("%!PS-Adobe-3.0 EPSF-3.0\n%%BoundingBox: 0 0 6 6\n"),
+    "No such file": lambda path: path.symlink_to("gone.jpg"),
+}
+
+
+@pytest.mark.parametrize("in_memory", [True, False])
+@pytest.mark.parametrize("cause", DAMAGES)
+def test_a_damaged_image_is_skipped_with_a_warning(tmp_path, cause, in_memory):
+    folder(tmp_path, PETS)
+    clean = read(tmp_path)
+    DAMAGES[cause](tmp_path / "cat" / "2a.jpg")
+    data = read(tmp_path, in_memory=in_memory)
+    assert same(
+        [*data.train_eval_batches(), *data.test_batches()], [*clean.train_eval_batches(), *clean.test_batches()]
+    )
+    assert data.summary == f"{clean.summary}; skipped: 1 damaged image"
+    (warning,) = data.warnings
+    assert "cat/2a.jpg: cannot be read as an image" in warning
+    assert cause in warning
+
+
+def test_damage_that_is_found_during_the_training_ends_it_only_if_it_is_frequent(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(image_folder, "_IMAGES_INSPECTED", 1)
+    monkeypatch.setattr(image_dataset, "_MOST_REPLACEMENTS", 1)
+    folder(tmp_path / "train", PETS)
+    folder(tmp_path / "test", PETS)
+    cut_jpeg(tmp_path / "train/cat/1.png")
+    (tmp_path / "train/dog/1.png").write_bytes(b"")
+    data = read(tmp_path, in_memory=False)
+    for _ in range(2):
+        x, _ = whole(data.train_eval_batches())
+        assert (255 * x[:, 0, 0, 0]).round().tolist() == [0, 128, 2, 3, 4, 10, 12, 13, 14]
+    assert caplog.text.count("a grey image takes its place") == 1
+    (tmp_path / "train/cat/2.png").unlink()
+    with pytest.raises(UserError, match=r"cat/2\.png: cannot be read .* check data\.root"):
+        whole(data.train_eval_batches())
 
 
 def test_classes_may_have_names_like_splits(tmp_path):

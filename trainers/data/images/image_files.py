@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
@@ -27,6 +28,10 @@ SUFFIXES = (
 )
 # A drawing without a darker pixel than this would vanish on a white background.
 _NEARLY_WHITE = 224
+
+
+class UnreadableImageError(UserError):
+    """The content of a file is no complete image."""
 
 
 def image_files(folder: Path) -> list[Path]:
@@ -53,7 +58,8 @@ def read_image(
         background: colour behind transparent pixels; None: white, unless all visible pixels are nearly white.
 
     Raises:
-        UserError: Pillow is missing or cannot read the file, or a pixel is outside 0 ... `white`.
+        UnreadableImageError: the file is empty, damaged, or no image.
+        UserError: Pillow is missing, the system cannot read the file, or a pixel is outside 0 ... `white`.
     """
     with _opened(path, needed_by) as image:
         from PIL import Image, ImageOps
@@ -75,7 +81,7 @@ def brightest_deep_pixel(paths: Iterable[Path], needed_by: str) -> float | None:
     """Return the largest value in those images that have more than 8 bits; None if there are none."""
     values = []
     for path in paths:
-        with _opened(path, needed_by) as image:
+        with suppress(UnreadableImageError), _opened(path, needed_by) as image:
             if _is_deep(image):
                 values.append(float(np.asarray(image).max()))
     return max(values, default=None)
@@ -95,12 +101,18 @@ def _opened(path: Path, needed_by: str) -> Iterator[Image]:
     except ImportError as error:
         raise UserError(f"{needed_by} needs Pillow: {install_command('data')}") from error
     try:
+        if not path.stat().st_size:
+            raise UserError("the file is empty")
         with Image.open(path) as image:
             if image.format == "EPS":  # whatever its name is: Pillow would run it with Ghostscript
                 raise UserError("it is a PostScript program")
             yield image
     except Exception as error:  # a damaged image may raise anything
-        raise damaged(path, f"cannot be read as an image ({str(error) or type(error).__name__})") from error
+        problem = f"cannot be read as an image ({str(error) or type(error).__name__})"
+        # A failure of the system may hit only some workers, which must not go on with other samples than the rest.
+        if isinstance(error, MemoryError) or (isinstance(error, OSError) and error.errno not in (None, errno.ENOENT)):
+            raise damaged(path, problem) from error
+        raise UnreadableImageError(f"{path}: {problem}") from error
 
 
 def _is_deep(image: Image) -> bool:

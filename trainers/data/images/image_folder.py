@@ -2,26 +2,30 @@
 
 from __future__ import annotations
 
-import unicodedata
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
 import torch
-from torch import Tensor
-from torch.utils.data import Dataset
 
 from gosgd.configs.schema_base import Field
 from gosgd.configs.support.errors import UserError, suggestion
 from gosgd.trainers.data.base import DATA, ImageConfig
 from gosgd.trainers.data.files.folder_listing import is_hidden, list_folder, skipped_files
-from gosgd.trainers.data.images.image_files import SUFFIXES, Background, brightest_deep_pixel, read_image, usual_white
-from gosgd.trainers.data.images.image_splits import find_splits, look_like_splits, subfolders
-from gosgd.trainers.data.sampling.samples import DatasetSource, RawData, TensorSource
+from gosgd.trainers.data.images.image_dataset import NEEDED_BY, ImageFiles
+from gosgd.trainers.data.images.image_files import SUFFIXES, Background, brightest_deep_pixel, usual_white
+from gosgd.trainers.data.images.image_splits import (
+    entered,
+    find_splits,
+    folded,
+    has_several_classes,
+    look_like_splits,
+    subfolders,
+)
+from gosgd.trainers.data.sampling.samples import DatasetSource, RawData, Source, TensorSource
 from gosgd.trainers.data.sampling.stratified_split import stratified_split
 from gosgd.trainers.data.summary_line import counted, listed, summary_line
 
-_NEEDED_BY = "data set 'image_folder'"
 _IMAGES_INSPECTED = 200
 _UNREAD_IMAGES = (".cr2", ".dcm", ".dng", ".exr", ".heic", ".heif", ".jxl", ".nef", ".psd", ".svg", ".tga")
 
@@ -60,33 +64,6 @@ class ImageFolderConfig(ImageConfig):
     )
 
 
-class ImageFiles(Dataset[tuple[Tensor, int]]):
-    """Image files as (uint8 [1 or 3, size, size], class), decoded at each access."""
-
-    def __init__(
-        self,
-        paths: list[Path],
-        labels: list[int],
-        size: int,
-        grayscale: bool,
-        white: float | None = None,
-        background: Background | None = None,
-    ) -> None:
-        self.paths, self.targets = paths, labels
-        self._size, self._mode = size, "L" if grayscale else "RGB"
-        self._white = white
-        self._background = background
-
-    def __len__(self) -> int:
-        return len(self.paths)
-
-    def __getitem__(self, index: int) -> tuple[Tensor, int]:
-        path = self.paths[index]
-        pixels = read_image(path, self._mode, _NEEDED_BY, self._size, white=self._white, background=self._background)
-        image = torch.from_numpy(pixels).view(self._size, self._size, -1).permute(2, 0, 1).contiguous()
-        return image, self.targets[index]
-
-
 @dataclass
 class _Split:
     """The images in a folder that has one subfolder for each class.
@@ -96,6 +73,7 @@ class _Split:
         paths, labels: the file and the class of each image.
         loose: images that are in no subfolder.
         others, hidden: see `Listing`.
+        unreadable: for each file that is skipped because it is no complete image, its path and the cause.
     """
 
     classes: list[str]
@@ -104,6 +82,7 @@ class _Split:
     loose: list[Path]
     others: list[Path]
     hidden: list[Path]
+    unreadable: list[str] = field(default_factory=list)
 
 
 @DATA.register(ImageFolderConfig)
@@ -125,14 +104,14 @@ def image_folder(config: ImageFolderConfig) -> RawData:
     if test_folder is not None:
         splits.append(_list_split(test_folder, classes))
     paths = [path for split in splits for path in split.paths]
-    brightest = brightest_deep_pixel(paths[:: -(-len(paths) // _IMAGES_INSPECTED)], _NEEDED_BY)
+    brightest = brightest_deep_pixel(paths[:: _stride(len(paths))], NEEDED_BY)
     white = config.white
     if white is None and brightest is not None:
         white = usual_white(brightest)
 
     sources = [_source(split, config, white) for split in splits]
     if test_folder is None:
-        test_size = max(1, round(config.test_fraction * len(paths)))
+        test_size = max(1, round(config.test_fraction * len(sources[0])))
         sources = [sources[0].subset(part) for part in stratified_split(splits[0].labels, test_size, config.split_seed)]
     train, test = sources
 
@@ -142,15 +121,12 @@ def image_folder(config: ImageFolderConfig) -> RawData:
     ]
     if brightest is not None:
         read.append(f"white is {white:g} in images of more than 8 bits")
-    unused = [] if train_folder == root else sorted(set(subfolders(root)) - {train_folder, test_folder})
-    summary = summary_line(read, _skipped(splits, unused))
+    summary = summary_line(read, _unused_folders(root, train_folder, test_folder) + _skipped(splits))
     warnings = _doubts(train_folder, splits)
     if config.white is None and brightest is not None and 16 * brightest < usual_white(brightest):
         warnings.append(
             f"the brightest pixel found is {brightest:g} of {white:g}, so the images are nearly black; set data.white"
         )
-    if config.in_memory:
-        train, test = TensorSource(*train[:]), TensorSource(*test[:])  # type: ignore[assignment]
     return RawData(train, test, len(classes), summary=summary, warnings=warnings, class_names=classes)
 
 
@@ -164,6 +140,7 @@ def _split_folders(root: Path, test_root: str | None) -> tuple[Path, Path | None
         test_folder = Path(test_root).expanduser()
         if not test_folder.is_dir():
             raise UserError(f"data.test_root: found no folder {test_folder}, expected one with a folder for each class")
+        test_folder = entered(test_folder, [folder.name for folder in subfolders(train_folder)])
     return train_folder, test_folder
 
 
@@ -198,26 +175,61 @@ def _list_split(folder: Path, classes: list[str] | None = None) -> _Split:
 def _class_number(folder: Path, classes: list[str]) -> int:
     if folder.name in classes:
         return classes.index(folder.name)
-    folded = [_folded(name) for name in classes]
-    if folded.count(_folded(folder.name)) != 1:
+    names = [folded(name) for name in classes]
+    if names.count(folded(folder.name)) != 1:
         raise UserError(
             f"{folder}: class {folder.name!r} is not among those of train/{suggestion(folder.name, classes)}"
         )
-    return folded.index(_folded(folder.name))
+    return names.index(folded(folder.name))
 
 
-def _folded(name: str) -> str:
-    """Return a name in lower case, and with composed accents, because macOS stores them as separate characters."""
-    return unicodedata.normalize("NFC", name).casefold()
+def _source(split: _Split, config: ImageFolderConfig, white: float | None) -> Source:
+    """Return the images of a split, and move those that cannot be read to `split.unreadable`.
 
-
-def _source(split: _Split, config: ImageFolderConfig, white: float | None) -> DatasetSource:
+    Raises:
+        UserError: no image of a class can be read.
+    """
+    files = ImageFiles(split.paths, split.labels, config.size, config.grayscale, white, config.background)
+    if config.in_memory:
+        pixels, unreadable = files.decode_all()
+    else:
+        unreadable = files.find_unreadable(range(0, len(files), _stride(len(files))))
+    kept = [at for at in range(len(files)) if at not in unreadable]
+    if lost := set(split.labels) - {split.labels[at] for at in kept}:
+        first = unreadable[split.labels.index(min(lost))]
+        raise UserError(f"the class {split.classes[min(lost)]!r} has no image that can be read; {first}")
+    split.unreadable = [unreadable[at] for at in sorted(unreadable)]
+    split.paths = [split.paths[at] for at in kept]
+    split.labels = [split.labels[at] for at in kept]
+    if config.in_memory:
+        return TensorSource(pixels, torch.tensor(split.labels))
     files = ImageFiles(split.paths, split.labels, config.size, config.grayscale, white, config.background)
     return DatasetSource(files, torch.tensor(split.labels))
 
 
-def _skipped(splits: list[_Split], unused: list[Path]) -> list[str]:
-    skipped = [f"{folder.name}/ (neither for training nor held out)" for folder in unused]
+def _stride(images: int) -> int:
+    """Return the distance between the images that are inspected at the start."""
+    return -(-images // _IMAGES_INSPECTED)
+
+
+def _unused_folders(root: Path, train_folder: Path, test_folder: Path | None) -> list[str]:
+    """Describe the folders beside the splits that are not read."""
+    root = entered(root)
+    if train_folder == root:
+        return []
+    used = [folder for folder in (train_folder, test_folder) if folder is not None]
+    described = []
+    for folder in subfolders(root):
+        if not any(one.is_relative_to(folder) for one in used):
+            reason = "neither for training nor held out" if has_several_classes(folder) else "no classes"
+            described.append(f"{folder.name}/ ({reason})")
+    return described
+
+
+def _skipped(splits: list[_Split]) -> list[str]:
+    skipped = []
+    if unreadable := sum(len(split.unreadable) for split in splits):
+        skipped.append(counted(unreadable, "damaged image"))
     if loose := sum(len(split.loose) for split in splits):
         skipped.append(f"{counted(loose, 'image')} outside the folders of the classes")
     others = [path for split in splits for path in split.others]
@@ -226,6 +238,8 @@ def _skipped(splits: list[_Split], unused: list[Path]) -> list[str]:
 
 def _doubts(train_folder: Path, splits: list[_Split]) -> list[str]:
     doubts = []
+    if unreadable := [problem for split in splits for problem in split.unreadable]:
+        doubts.append(f"skipped {counted(len(unreadable), 'damaged image')}; the first is {unreadable[0]}")
     classes = splits[0].classes
     if look_like_splits([train_folder / name for name in classes]):
         doubts.append(
@@ -234,7 +248,7 @@ def _doubts(train_folder: Path, splits: list[_Split]) -> list[str]:
         )
     first_spelling: dict[str, str] = {}
     for name in classes:
-        if (other := first_spelling.setdefault(_folded(name), name)) != name:
+        if (other := first_spelling.setdefault(folded(name), name)) != name:
             doubts.append(f"the classes {other!r} and {name!r} differ only in case; if they are one, join the folders")
     if unread := sorted(path for split in splits for path in split.others if path.suffix.lower() in _UNREAD_IMAGES):
         doubts.append(f"skipped {counted(len(unread), 'image')} in formats such as {unread[0]}; convert them to PNG")

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import unicodedata
 from collections.abc import Sequence
 from pathlib import Path
 
-from gosgd.configs.support.errors import UserError
+from gosgd.configs.support.errors import UserError, suggestion
 from gosgd.trainers.data.files import split_names
 from gosgd.trainers.data.files.folder_listing import is_hidden
 from gosgd.trainers.data.images.image_files import SUFFIXES
 from gosgd.trainers.data.summary_line import listed
+
+_TO_PREDICT = {*split_names.TEST, *split_names.VALIDATION, "pred", "predict", "prediction", "unlabeled", "unlabelled"}
 
 
 def subfolders(folder: Path) -> list[Path]:
@@ -18,7 +21,7 @@ def subfolders(folder: Path) -> list[Path]:
 
 
 def find_splits(root: Path) -> tuple[Path, Path | None]:
-    """Return the folder with the classes for training, and the one for testing if there is one.
+    """Return the folder with the classes for training, and the held-out one if there is one that has classes.
 
     Raises:
         UserError: the names of the folders are ambiguous.
@@ -27,10 +30,13 @@ def find_splits(root: Path) -> tuple[Path, Path | None]:
     training = _named(folders, split_names.TRAINING)
     held_out = _named(folders, split_names.TEST) + _named(folders, split_names.VALIDATION)
     if not training:
-        return root, None
+        inner = entered(root)
+        return (root, None) if inner == root else find_splits(inner)
     if len(folders) == 1:
-        return training[0], None
+        return entered(training[0]), None
     if not held_out:
+        if _has_only_images_to_predict_beside(training[0], folders):
+            return entered(training[0]), None
         if root / "train" in folders:
             raise UserError(
                 f"data.root: {root} has train/ but no test/ or val/ beside it; set data.root to {root / 'train'}, and"
@@ -42,9 +48,52 @@ def find_splits(root: Path) -> tuple[Path, Path | None]:
             f"data.root: {root} has {listed([folder.name for folder in training])}, expected one folder for training;"
             " set data.root to it, and data.test_root to the held-out one"
         )
-    # The test images of competitions have no classes.
-    held_out.sort(key=lambda folder: (not subfolders(folder), folder.name not in ("test", "val")))
-    return training[0], held_out[0]
+    train_folder = entered(training[0])
+    classes = [folder.name for folder in subfolders(train_folder)]
+    held_out.sort(key=lambda folder: folder.name not in ("test", "val"))
+    candidates = (entered(folder, classes) for folder in held_out)
+    return train_folder, next((folder for folder in candidates if _has_classes(folder, classes)), None)
+
+
+def entered(folder: Path, classes: Sequence[str] = ()) -> Path:
+    """Return the innermost of folders that hold only one folder, as unpacked archives do: seg_train/seg_train/.
+
+    Args:
+        classes: the folders of these names are not entered, because a held-out folder may have only one class.
+    """
+    known = {folded(name) for name in classes}
+    while len(inner := subfolders(folder)) == 1 and _holds_only_folders(inner[0]):
+        if folded(inner[0].name) in known or folder.resolve().is_relative_to(inner[0].resolve()):  # a link upwards
+            break
+        folder = inner[0]
+    return folder
+
+
+def has_several_classes(folder: Path) -> bool:
+    """Return whether a folder, or the only one inside it, holds several folders."""
+    return len(subfolders(entered(folder))) > 1
+
+
+def folded(name: str) -> str:
+    """Return a name in lower case, and with composed accents, because macOS stores them as separate characters."""
+    return unicodedata.normalize("NFC", name).casefold()
+
+
+def _has_classes(folder: Path, classes: Sequence[str]) -> bool:
+    """Return whether held-out images have classes. Those of competitions have no folder, or one such as unknown/."""
+    inner = subfolders(folder)
+    if len(inner) != 1:
+        return bool(inner)
+    return bool(suggestion(folded(inner[0].name), map(folded, classes)))  # a misspelt class must cause an error
+
+
+def _has_only_images_to_predict_beside(training: Path, folders: Sequence[Path]) -> bool:
+    """Return whether a folder holds classes, and all others are named like test1/ or unlabeled/ and hold none."""
+    others = [folder for folder in folders if folder != training]
+    return _holds_only_folders(training) and all(
+        _TO_PREDICT.intersection(split_names.words(folder.name)) and not has_several_classes(folder)
+        for folder in others
+    )
 
 
 def _named(folders: Sequence[Path], words: Sequence[str]) -> list[Path]:

@@ -1,0 +1,93 @@
+"""A list of image files as a data set, of which some files may be damaged."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+from itertools import chain
+from pathlib import Path
+
+import torch
+from torch import Tensor
+from torch.utils.data import Dataset
+
+from gosgd.configs.support.errors import UserError
+from gosgd.trainers.data.images.image_files import Background, UnreadableImageError, read_image
+
+_log = logging.getLogger("gosgd")
+NEEDED_BY = "data set 'image_folder'"
+_MOST_REPLACEMENTS = 100
+"""Damaged images that a training tolerates, or a hundredth of all if that is more."""
+_GREY = 128
+
+
+class ImageFiles(Dataset[tuple[Tensor, int]]):
+    """Image files as (uint8 [1 or 3, size, size], class), decoded at each access."""
+
+    def __init__(
+        self,
+        paths: list[Path],
+        labels: list[int],
+        size: int,
+        grayscale: bool,
+        white: float | None = None,
+        background: Background | None = None,
+    ) -> None:
+        self.paths = paths
+        self.targets = labels
+        self._size = size
+        self._grayscale = grayscale
+        self._white = white
+        self._background = background
+        self._reported: set[int] = set()
+
+    def __len__(self) -> int:
+        return len(self.paths)
+
+    def __getitem__(self, index: int) -> tuple[Tensor, int]:
+        """Return an image, or a grey square in place of a damaged one, because the batches are fixed by now.
+
+        Raises:
+            UserError: so many files are damaged or missing that the folder is probably gone.
+        """
+        try:
+            return self._decode(index), self.targets[index]
+        except UnreadableImageError as error:
+            if index not in self._reported:
+                self._reported.add(index)
+                _log.warning("%s; a grey image takes its place", error)
+            if len(self._reported) > max(_MOST_REPLACEMENTS, len(self) // 100):
+                raise UserError(f"{error}, like {len(self._reported) - 1:,} other files; check data.root") from error
+            return torch.full(self._shape, _GREY, dtype=torch.uint8), self.targets[index]
+
+    @property
+    def _shape(self) -> tuple[int, int, int]:
+        return 1 if self._grayscale else 3, self._size, self._size
+
+    def decode_all(self) -> tuple[Tensor, dict[int, str]]:
+        """Return the readable images, uint8 [N, 1 or 3, size, size], and the problem of each other one by its index."""
+        pixels = torch.empty((len(self), *self._shape), dtype=torch.uint8)
+        unreadable: dict[int, str] = {}
+        for index in range(len(self)):
+            try:
+                pixels[index - len(unreadable)] = self._decode(index)
+            except UnreadableImageError as error:
+                unreadable[index] = str(error)
+        return pixels[: len(self) - len(unreadable)], unreadable
+
+    def find_unreadable(self, inspected: Iterable[int]) -> dict[int, str]:
+        """Return the problems of the empty files and of the inspected images that are damaged, by their indices."""
+        empty = (index for index, path in enumerate(self.paths) if not path.exists() or not path.stat().st_size)
+        unreadable = {}
+        for index in chain(inspected, empty):
+            try:
+                self._decode(index)
+            except UnreadableImageError as error:
+                unreadable[index] = str(error)
+        return unreadable
+
+    def _decode(self, index: int) -> Tensor:
+        mode = "L" if self._grayscale else "RGB"
+        path = self.paths[index]
+        pixels = read_image(path, mode, NEEDED_BY, self._size, white=self._white, background=self._background)
+        return torch.from_numpy(pixels).view(self._size, self._size, -1).permute(2, 0, 1).contiguous()
