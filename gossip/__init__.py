@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, overload
 
 import torch
 from torch import nn
+from torch.distributed import ProcessGroup
 from torch.optim import Optimizer
 
 from gosgd.configs.support.errors import UserError
@@ -27,6 +28,7 @@ from gosgd.gossip.methods import (
     NoExchange,
     PerSyn,
 )
+from gosgd.gossip.methods.replicated_exchange import ReplicatedExchange
 
 __all__ = [
     "EASGD",
@@ -40,6 +42,7 @@ __all__ = [
     "MatrixExchange",
     "NoExchange",
     "PerSyn",
+    "ReplicatedExchange",
     "attach",
     "build",
     "consensus_error",
@@ -50,6 +53,32 @@ __all__ = [
 _log = logging.getLogger("gosgd")
 
 
+@overload
+def attach(
+    model: nn.Module | Sequence[nn.Module],
+    optimizer: Optimizer | Sequence[Optimizer],
+    *,
+    method: str = ...,
+    job: Job | None = ...,
+    seed: int = ...,
+    process_group: None = ...,
+    **options: Any,
+) -> Exchange: ...
+
+
+@overload
+def attach(
+    model: nn.Module | Sequence[nn.Module],
+    optimizer: Optimizer | Sequence[Optimizer],
+    *,
+    method: str = ...,
+    job: Job | None = ...,
+    seed: int = ...,
+    process_group: ProcessGroup,
+    **options: Any,
+) -> ReplicatedExchange: ...
+
+
 def attach(
     model: nn.Module | Sequence[nn.Module],
     optimizer: Optimizer | Sequence[Optimizer],
@@ -57,8 +86,9 @@ def attach(
     method: str = "gosgd",
     job: Job | None = None,
     seed: int = 0,
+    process_group: ProcessGroup | None = None,
     **options: Any,
-) -> Exchange:
+) -> Exchange | ReplicatedExchange:
     """Exchange weights after every `optimizer.step()`, and leave the job at the end of the block.
 
         with gosgd.attach(model, optimizer, rho="auto") as exchange:
@@ -75,6 +105,8 @@ def attach(
         method: name of the exchange method; `build` lists the names.
         job: the job and this worker's rank. By default they come from the environment that torchrun sets.
         seed: seed of the method's random choices.
+        process_group: the ranks that form this worker, if DDP averages their gradients over this group. They must be
+            consecutive, and all of them make this call. The result is then a `ReplicatedExchange`.
         options: options of the method, such as `rho`.
 
     Raises:
@@ -96,7 +128,7 @@ def attach(
             "got an optimizer of other parameters, expected one of model.parameters(); create it after fully_shard and"
             " other calls that replace parameters"
         )
-    exchange = build(method, model, job=job, seed=seed, **options)
+    exchange = build(method, model, job=job, seed=seed, process_group=process_group, **options)
     for one in optimizers:
         exchange.overlap(one)
     for one in given:
@@ -124,9 +156,39 @@ def _is_wrapper(optimizer: Any) -> bool:
     return isinstance(optimizer, Optimizer) and not hasattr(optimizer, "_optimizer_step_post_hooks")
 
 
+@overload
 def build(
-    method: str, model: nn.Module | Sequence[nn.Module], *, job: Job | None = None, seed: int = 0, **options: Any
-) -> Exchange:
+    method: str,
+    model: nn.Module | Sequence[nn.Module],
+    *,
+    job: Job | None = ...,
+    seed: int = ...,
+    process_group: None = ...,
+    **options: Any,
+) -> Exchange: ...
+
+
+@overload
+def build(
+    method: str,
+    model: nn.Module | Sequence[nn.Module],
+    *,
+    job: Job | None = ...,
+    seed: int = ...,
+    process_group: ProcessGroup,
+    **options: Any,
+) -> ReplicatedExchange: ...
+
+
+def build(
+    method: str,
+    model: nn.Module | Sequence[nn.Module],
+    *,
+    job: Job | None = None,
+    seed: int = 0,
+    process_group: ProcessGroup | None = None,
+    **options: Any,
+) -> Exchange | ReplicatedExchange:
     """Build an exchange whose `step()` the loop calls after `optimizer.step()`, and `close()` at the end.
 
     Args:
@@ -136,9 +198,13 @@ def build(
             regularizers with parameters.
         job: the job and this worker's rank. By default they come from the environment that torchrun sets.
         seed: seed of the method's random choices.
+        process_group: the ranks that form this worker, if DDP averages their gradients over this group. They must be
+            consecutive, and all of them make this call. The result is then a `ReplicatedExchange`.
         options: options of the method, such as `rho`.
 
     Raises:
         UserError: the method or an option is unknown or out of range.
     """
+    if process_group is not None:
+        return ReplicatedExchange(METHODS.get(method), model, process_group, job=job, seed=seed, **options)
     return METHODS.get(method)(model, job=job, seed=seed, **options)

@@ -23,7 +23,7 @@ from torch.distributed.rendezvous import rendezvous
 
 from gosgd.configs.support.errors import UserError
 from gosgd.gossip.devices.device_assignment import find_accelerators, own_device
-from gosgd.gossip.devices.sharded_replicas import Shard
+from gosgd.gossip.devices.sharded_replicas import GROUP_TIMEOUT, Shard
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.store.relayed_store import supervised_hosts
 from gosgd.gossip.store.rendezvous import Hosts, group_by_host, interface
@@ -98,9 +98,7 @@ class Job:
                     " both: start the script with torchrun, or set them before the exchange is built"
                 )
             if shard and workers > 1:
-                _log.warning(
-                    "the model is sharded over all %d ranks: a single replica has no other to exchange with", workers
-                )
+                _log.warning("all %d ranks are one worker, which has no other to exchange with", workers)
             return cls(0, 1, local_rank, JobDirectory.create(1, 1), supervised=False, shard=shard)
         directory, hosts = _agree(rank, workers, shard)
         several = len(hosts.ranks) > 1
@@ -175,8 +173,7 @@ class Job:
             device_id=device if own_gpu else None,
             rank=rank,
             world_size=size,
-            # The processes of a worker end together, and one of them may verify a large checkpoint for all.
-            timeout=timedelta(hours=2) if own_replica or self.workers == 1 else timedelta(seconds=SILENCE_S),
+            timeout=GROUP_TIMEOUT if own_replica or self.workers == 1 else timedelta(seconds=SILENCE_S),
         )
 
     def _has_own_gpu(self, device: torch.device, store: Store, rank: int, size: int) -> bool:

@@ -54,6 +54,7 @@ NOT_HERE = {
     r"gosgd doctor": "tests/launch/test_doctor.py",
     r"torchrun --nnodes": "needs several hosts: tests/launch/test_train_hosts.py",
     r"torchrun .* -m gosgd train": "tests/launch/test_train.py",
+    r"torchrun .* replicated.py": "tests/contracts/test_replicated_exchange.py",
     r"torchrun .* sharded.py": "tests/contracts/test_sharded_replicas.py",
     r"gosgd run .* train_(gpt2|lightning).py": "tests/trainers/test_integrations.py runs them under torchrun",
     r"(torchrun|gosgd run) .* train.py": "a script of the reader: tests/launch/test_run.py",

@@ -10,6 +10,7 @@ from typing_extensions import Self
 from gosgd.configs.schema_base import Config
 from gosgd.configs.support.errors import UserError
 from gosgd.gossip import METHODS
+from gosgd.gossip.lifecycle.supervision import Supervision
 from gosgd.regularizers import REGULARIZERS
 from gosgd.trainers.data import DATA
 from gosgd.trainers.data.text.text_dataset import TextConfig
@@ -41,6 +42,11 @@ class Train(Config):
         sampling: `independent`: every worker draws from the whole set; `sharded`: each epoch is split among workers.
         shard: processes over which FSDP2 distributes the model, gradients and optimizer state of each worker, so that
             they need not fit on one GPU. Results differ only by batch normalization, dropout and rounding.
+        replicate: processes of each worker, which hold equal models and average their gradients with DDP. The worker
+            exchanges one copy of the weights. Results differ only by statistics of the batch, dropout and rounding.
+        find_unused_parameters: with `replicate`, whether steps may leave parameters without a gradient, for example in
+            layers that are skipped at random. This takes some time, and does not work with regularizers that have
+            parameters.
         threads: compute threads of a process on the CPU.
         clip: maximum norm of the gradient; null for no clipping.
         clip_layers: maximum norm of the gradient of each layer, its weight and bias together; applied before `clip`.
@@ -59,10 +65,31 @@ class Train(Config):
     grad_accum_steps: int = Field(default=1, ge=1)
     sampling: Literal["independent", "sharded"] = "independent"
     shard: int = Field(default=1, ge=1)
+    replicate: int = Field(default=1, ge=1)
+    find_unused_parameters: bool = False
     threads: int = Field(default=1, ge=1)
     clip: float | None = Field(default=None, gt=0)
     clip_layers: float | None = Field(default=None, gt=0)
     exchange_regularizer_state: bool = False
+
+    @property
+    def processes(self) -> int:
+        """Number of processes of each worker."""
+        return self.shard * self.replicate
+
+    @property
+    def processes_key(self) -> str:
+        """The key that sets the number of processes, for messages."""
+        return "replicate" if self.replicate > 1 else "shard"
+
+    @model_validator(mode="after")
+    def _check_processes(self) -> Self:
+        if self.shard > 1 and self.replicate > 1:
+            raise UserError(
+                f"got shard {self.shard} and replicate {self.replicate}, expected one of them; a sharded worker also"
+                " averages the gradients of its processes"
+            )
+        return self
 
     @model_validator(mode="after")
     def _check_graphs(self) -> Self:
@@ -146,6 +173,13 @@ class Run(Config):
                 f"got {self.run.workers} workers, expected at most run.max_workers = {self.run.max_workers}; raise it"
             )
         return self
+
+
+def supervision_of_run(run: Run) -> Supervision:
+    """Return how the processes of a run's method are started and connected."""
+    method = METHODS.get(run.exchange.method)
+    method_options = method.Options.of(**options(run.exchange, "method"))
+    return method.variant(method_options).supervision(run.exchange.method, method_options)
 
 
 def options(config: Any, key: str = "name") -> dict[str, Any]:

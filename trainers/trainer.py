@@ -20,17 +20,18 @@ from gosgd.gossip.devices.sharded_replicas import Shard
 from gosgd.gossip.health.recovery import DivergedError
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.member import Member
-from gosgd.gossip.methods import METHODS
+from gosgd.gossip.methods.replication import Replication
 from gosgd.trainers import data as datasets
 from gosgd.trainers import tasks
 from gosgd.trainers.checkpoints.save_restore import WorkerCheckpoints
 from gosgd.trainers.checkpoints.tensor_file import Writers
-from gosgd.trainers.config import Run, options
+from gosgd.trainers.config import Run, options, supervision_of_run
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.evaluation.consensus_evaluation import ConsensusEvaluation
 from gosgd.trainers.loop import regularizer_setup
 from gosgd.trainers.loop.device_and_threads import choose_device, describe_devices
 from gosgd.trainers.loop.train_step import LocalTrainer, initial_model, worker_batches
+from gosgd.trainers.replicated_trainer import ReplicatedTrainer, replicate
 from gosgd.trainers.run import loggers
 from gosgd.trainers.run.run_directory import RunDirectory
 from gosgd.trainers.runtime.profiling import Profile
@@ -43,14 +44,23 @@ _PATIENCE_STEPS = 4
 
 def _build_model(run: Run, data: Data, job: Job, device: torch.device) -> tuple[nn.Module, Job]:
     """Build the initial model. For a sharded worker, also return the job with its process group."""
-    if job.shard is None:
+    if run.train.shard == 1:
         return initial_model(run, data, device), job
     from gosgd.trainers.loop.model_sharding import sharded_model  # the import of FSDP2 takes a second
 
-    method = METHODS.get(run.exchange.method)
-    method_options = method.Options.of(**options(run.exchange, "method"))
-    supervision = method.variant(method_options).supervision(run.exchange.method, method_options)
-    return sharded_model(run, data, job, device, supervision)
+    return sharded_model(run, data, job, device, supervision_of_run(run))
+
+
+def _build_exchange(
+    run: Run, modules: Sequence[nn.Module], job: Job, device: torch.device
+) -> tuple[gossip.Exchange, Replication | None]:
+    """Build the exchange. With `train.replicate`, also return what connects it with the other processes."""
+    if run.train.replicate == 1:
+        method_options = options(run.exchange, "method")
+        return gossip.build(run.exchange.method, modules, job=job, seed=run.seed, **method_options), None
+    replication = replicate(run, modules, job, device)
+    assert replication.exchange is not None, "only the first process is a `Worker`"
+    return replication.exchange, replication
 
 
 def _incarnation(job_number: int, generation: int) -> int:
@@ -90,10 +100,12 @@ class Worker:
         device = choose_device(run, job)
         self.data = datasets.build(run.data, device=device)
         model, job = _build_model(run, self.data, job, device)
-        self.job = job
-        self._shard = shard = job.shard or Shard()
         regularizers = regularizer_setup.build(run, model, self.data)
-        self.exchange = self._build_exchange(regularizer_setup.exchanged_modules(run, model, regularizers))
+        modules = regularizer_setup.exchanged_modules(run, model, regularizers)
+        self.exchange, replication = _build_exchange(run, modules, job, device)
+        self.job = job = self.exchange.job
+        self._shard = shard = job.shard or Shard()
+        self._prepare_exchange()
         rank = self.exchange.me.rank
         # If a replica was killed while it started, not all of its processes have joined the job equally often.
         (generation,) = shard.agree(self.exchange.me.generation)
@@ -103,10 +115,13 @@ class Worker:
             None if shard.index else run.train.profile, directory.path / "profile" / f"worker-{rank}.pt.trace.json"
         )
         task = tasks.build(run.task, self.data)
-        self.local = LocalTrainer(
-            run, self.exchange.wrap(model), model, batches, device, regularizers, profile, task, shard
-        )
-        self.exchange.overlap(self.local.optimizer)
+        if replication is None:
+            wrapped = self.exchange.wrap(model)
+            self.local = LocalTrainer(run, wrapped, model, batches, device, regularizers, profile, task, shard)
+            self.exchange.overlap(self.local.optimizer)
+        else:
+            replication.share(tuple(reader))
+            self.local = ReplicatedTrainer(replication, run, model, batches, device, regularizers, profile, task)
 
         self._coordination = self.exchange.coordination
         self._stopping = self._coordination.stopping(lambda: self._interrupted, run.run.grace_s)
@@ -119,12 +134,9 @@ class Worker:
         self._metrics = loggers.open_metrics(path, run, directory, f"worker-{rank}", shard.index == 0)
         self._resume = self._coordination.reads_checkpoint(resume, restarted=generation > 0)
 
-    def _build_exchange(self, modules: Sequence[nn.Module]) -> gossip.Exchange:
-        run = self.run
+    def _prepare_exchange(self) -> None:
         directory = self.directory
-        exchange = gossip.build(
-            run.exchange.method, modules, job=self.job, seed=run.seed, **options(run.exchange, "method")
-        )
+        exchange = self.exchange
         if not exchange.store_center_in(directory.snapshots) and self.job.rank == 0:
             kept = directory.checkpoints / f"server-before-job-{directory.job_number()}"
             with contextlib.suppress(OSError):  # otherwise a later job would continue from these snapshots
@@ -134,7 +146,6 @@ class Worker:
         exchange.publish_regularly(False)  # all workers publish for each evaluation
         if exchange.options.trace != "off":
             exchange.record(directory.traces, exchange.options.trace == "updates", lambda: self._position)
-        return exchange
 
     def interrupt(self, number: int, frame: FrameType | None) -> None:
         """Handle a stop signal: the worker finishes its current step, saves a checkpoint and leaves the job."""
@@ -171,6 +182,8 @@ class Worker:
             failed = True
             _log.warning("step %d was interrupted because another worker has stopped: %s", self.exchange.steps, error)
         self._save_last_steps(failed)
+        if not failed:
+            self.local.end()
         if self._coordination.can_leave(complete):
             self._leave(job_start_time)
         else:
@@ -201,6 +214,7 @@ class Worker:
             self.directory.add_to_environment(**devices, samples_per_step=samples, steps=self.local.steps)
         self._job_step = self._read_job_step()
         self.local.batches.join(self._job_step * self.run.train.grad_accum_steps)
+        self.local.begin()
         self._start_time = time.monotonic()
         self._last_log_time = self._start_time
 
@@ -217,7 +231,7 @@ class Worker:
         steps = self.exchange.steps
         files = self._checkpoints.files
         self.local.profile.end()
-        if not (failed and self._shard.count > 1):  # its processes may be at different operations
+        if not (failed and self.run.train.processes > 1):  # its processes may be at different operations
             self._write_metrics(steps)
         files.finish()
         (unsaved,) = self._shard.agree(steps not in (self._first_step, files.saved))

@@ -9,6 +9,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import Any, NamedTuple
 
 import torch
@@ -16,6 +17,9 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from gosgd.configs.support.errors import UserError
+
+GROUP_TIMEOUT = timedelta(hours=2)
+"""Longest wait for another process of the same worker. They end together, and one may evaluate or read for all."""
 
 
 def is_sharded(tensor: Tensor) -> bool:
@@ -80,10 +84,10 @@ def _rows_before(parameter: Any) -> int:
 
 @dataclass(frozen=True)
 class Shard:
-    """The place of this process in its replica.
+    """The place of this process in a worker of several processes, which shard or replicate its model.
 
     Attributes:
-        index: number of its shard, 0 to count - 1.
+        index: number of this process, 0 to count - 1.
         count: number of ranks that hold a replica together.
         group: these ranks; None for the default group.
         start: identifies this start of the replica's processes under `gosgd train`.
@@ -125,7 +129,20 @@ class Shard:
         return own_subgroup(ranks)
 
 
-def own_subgroup(ranks: list[list[int]]) -> dist.ProcessGroup:
+def group_of_replica(count: int, timeout: timedelta | None = None) -> dist.ProcessGroup:
+    """Divide the default group into workers of `count` processes, and return this one; see `own_subgroup`."""
+    ranks = torch.arange(dist.get_world_size()).view(-1, count).tolist()
+    group = dist.group.WORLD if len(ranks) == 1 else own_subgroup(ranks, timeout)
+    assert group is not None
+    return group
+
+
+def are_consecutive(ranks: list[int]) -> bool:
+    """Whether ranks are one of the parts into which `group_of_replica` divides a job."""
+    return ranks == list(range(ranks[0], ranks[0] + len(ranks))) and ranks[0] % len(ranks) == 0
+
+
+def own_subgroup(ranks: list[list[int]], timeout: timedelta | None = None) -> dist.ProcessGroup:
     """Divide the default group, and return the part of this rank; every rank must call this.
 
     The parts have the backend and the time limit of the default group. torch would give them a limit of 10 minutes with
@@ -133,9 +150,11 @@ def own_subgroup(ranks: list[list[int]]) -> dist.ProcessGroup:
 
     Args:
         ranks: the ranks of each part.
+        timeout: replaces the limit of the default group.
     """
     world: Any = dist.group.WORLD
-    timeout = world._get_backend(world._device_types[0]).options._timeout  # torch has no public way to read it
+    if timeout is None:
+        timeout = world._get_backend(world._device_types[0]).options._timeout  # torch has no public way to read it
     groups: list[dist.ProcessGroup] = [dist.new_group(part, timeout) for part in ranks]
     return next(group for group, part in zip(groups, ranks, strict=True) if dist.get_rank() in part)
 
@@ -155,7 +174,7 @@ def find_shard(models: Sequence[nn.Module]) -> Shard | None:
         return None
     mesh = sharded.device_mesh
     ranks = mesh.mesh.flatten().tolist()
-    if mesh.ndim != 1 or ranks != list(range(ranks[0], ranks[0] + len(ranks))) or ranks[0] % len(ranks):
+    if mesh.ndim != 1 or not are_consecutive(ranks):
         raise UserError(
             f"got a model sharded over ranks {mesh.mesh.tolist()}, expected one dimension of consecutive ranks; use"
             ' mesh = init_device_mesh(device, (replicas, shards), mesh_dim_names=("replica", "shard")) and'

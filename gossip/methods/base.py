@@ -30,6 +30,7 @@ from gosgd.gossip.health.recovery import Replacement
 from gosgd.gossip.health.weight_guard import WeightGuard
 from gosgd.gossip.job import Job
 from gosgd.gossip.lifecycle.coordination import Coordination, GossipCoordination, RejoiningCoordination
+from gosgd.gossip.lifecycle.hooks import after_each_step, before_training_pass
 from gosgd.gossip.lifecycle.listener import Listener, listener_of
 from gosgd.gossip.lifecycle.shared_memory_space import make_room, shared_memory
 from gosgd.gossip.lifecycle.startup import check_models
@@ -246,15 +247,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
 
     def _start_at_first_forward_pass(self) -> RemovableHandle:
         """Call `start` before the first local step if the training loop does not. A compiled model starts after it."""
-
-        # This is a function and not a method, because a copy of the model must not contain a copy of the exchange.
-        def start_before_training(module: nn.Module, inputs: Any) -> None:
-            training = not torch.compiler.is_compiling() and module.training and torch.is_grad_enabled()
-            if training and not self.status.started:
-                self.start()
-
-        # The hook comes first, because FSDP2 gathers the weights in a hook of its own.
-        return self._model.register_forward_pre_hook(start_before_training, prepend=True)
+        return before_training_pass(self._model, lambda: self.status.started or self.start())
 
     # ---- before the start
 
@@ -283,21 +276,13 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         """Whether tensors outside the vector are exchanged too, such as parameters that are unfrozen later."""
         return self._further.exchanges_them
 
+    def exchange_only_vector(self) -> None:
+        """Warn about tensors outside the vector instead of exchanging them. Call it before `start`."""
+        self._further = FurtherSearch(self.job, self._further.tensors)
+
     def step_after(self, optimizer: Optimizer) -> None:
         """Call `step()` after every step of `optimizer`, until this worker leaves the job."""
-        updating = False
-
-        def before(*_: Any) -> None:
-            nonlocal updating
-            updating = True
-
-        def after(*_: Any) -> None:
-            nonlocal updating
-            if updating:  # the hooks run twice if the step of a subclass calls that of its base
-                updating = False
-                self.step()
-
-        self._hooks += [optimizer.register_step_pre_hook(before), optimizer.register_step_post_hook(after)]
+        self._hooks += after_each_step(optimizer, self.step)
 
     def record(self, folder: Path, updates: bool, job_step: Callable[[], int] | None = None) -> None:
         """Record this worker's moves for `gosgd replay`. Call it before `start`.
@@ -451,7 +436,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
 
     def stats(self) -> dict[str, float | None]:
         """Return values for the metrics. Counts begin at the start."""
-        return {"recoveries": self._guard.recovery.count} if self.rejoins else {}
+        return {"recoveries": self.recoveries} if self.rejoins else {}
 
     def _record_move(self, do: str, **fields: Any) -> None:
         """Record a move of the stacked state that has changed this worker's weights."""
@@ -616,6 +601,16 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
     def mass(self) -> int:
         """Mass of this worker in shares. It is 0 for methods without mass."""
         return 0
+
+    @property
+    def lr_factor(self) -> float:
+        """Factor by which the method multiplies the learning rate of the next update."""
+        return 1.0
+
+    @property
+    def recoveries(self) -> int:
+        """Number of times that this worker has replaced diverged weights and reset its optimizers."""
+        return self._guard.recovery.count
 
     @property
     def memory_in_use(self) -> str:

@@ -6,39 +6,20 @@ Floating-point buffers, such as batch-norm statistics, are also averaged at ever
 
 from __future__ import annotations
 
-import inspect
-from typing import Any, ClassVar, Literal
+from typing import ClassVar, Literal
 
 import torch.distributed as dist
 from torch import nn
-from torch.nn.parallel import DistributedDataParallel
 
 from gosgd.configs.support.errors import UserError
 from gosgd.gossip.communication_matrices import CENTER, Average, Schedule, Together, all_workers
+from gosgd.gossip.devices.data_parallel import data_parallel
 from gosgd.gossip.devices.sharded_replicas import average_gradients
 from gosgd.gossip.lifecycle.coordination import CollectiveCoordination, Coordination
 from gosgd.gossip.methods.base import METHODS
 from gosgd.gossip.methods.collective import Collective
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.weights.further_tensors import CHANGED, KEPT
-
-# `step` averages buffers; DDP would broadcast those of rank 0 in every forward pass. torch 2.13 renamed the option.
-_DDP_OPTIONS = inspect.signature(DistributedDataParallel).parameters
-_NO_BUFFER_BROADCAST: dict[str, Any] = {
-    "forward_sync_buffers" if "forward_sync_buffers" in _DDP_OPTIONS else "broadcast_buffers": False
-}
-
-
-class _ModelWithOthers(nn.Module):
-    """A model and other trained modules, as one module for DDP."""
-
-    def __init__(self, model: nn.Module, others: list[nn.Module]) -> None:
-        super().__init__()
-        self.model = model
-        self.others = nn.ModuleList(others)
-
-    def forward(self, *inputs: Any, **options: Any) -> Any:
-        return self.model(*inputs, **options)
 
 
 class FullySyncConfig(MethodConfig):
@@ -73,15 +54,15 @@ class FullySync(Collective):
 
     def wrap(self, model: nn.Module) -> nn.Module:
         """Return the exchanged modules in DDP. For one worker or a sharded model, return the model itself."""
-        self._wrapped = True
-        self.join_group()
+        self.expect_averaged_gradients()
         if self.job.workers == 1 or self.job.shard is not None:
             return model
-        whole = _ModelWithOthers(model, self._other_modules) if self._other_modules else model
-        unused = self.options.find_unused_parameters
-        return DistributedDataParallel(
-            whole, find_unused_parameters=unused, gradient_as_bucket_view=True, **_NO_BUFFER_BROADCAST
-        )
+        return data_parallel(model, self._other_modules, None, self.options.find_unused_parameters)
+
+    def expect_averaged_gradients(self) -> None:
+        """Join the process group, over which the caller wraps the model in DDP."""
+        self._wrapped = True
+        self.join_group()
 
     def _weights_ready(self) -> None:
         """From now on FSDP2 averages the gradients of a sharded model over all replicas."""
@@ -108,4 +89,5 @@ class FullySync(Collective):
         if self.job.workers > 1 and len(buffers):
             dist.all_reduce(buffers, group=self.group)
             buffers.div_(self.job.workers)
+            self.flat.write_back(slice(self.flat.parameter_size, self.flat.dimension))
         self._record_collective_move("average")

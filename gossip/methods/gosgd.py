@@ -29,7 +29,6 @@ from gosgd.gossip.transports.remote.host_joining import HostJoining
 from gosgd.gossip.transports.remote.multi_host import MultiHost
 from gosgd.gossip.transports.shared_memory import SharedMemory
 from gosgd.gossip.weights.further_groups import FurtherGroups
-from gosgd.gossip.weights.further_search import FurtherSearch
 
 _NOTICEABLE = 0.1
 _STEPS_TO_WARN = 100
@@ -44,7 +43,7 @@ class GoSGD(VectorGossip):
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
-        self._scaling = LearningRateScaling(lambda: self._compensation.lr_factor)
+        self._scaling = LearningRateScaling(lambda: self.lr_factor)
         self._unscaled_steps = 0
         # A loop that calls `step` itself may never name its optimizer.
         modules = [self._model, *self._other_modules]
@@ -73,6 +72,11 @@ class GoSGD(VectorGossip):
         return MultiHost(job.directory, job.rank, spec, job.hosts, ipc, options.receive_buffers(dimension, job.workers))
 
     # ---- optimizers
+
+    @property
+    def lr_factor(self) -> float:
+        """Factor on the learning rate of the next update, which compensates for the timing of messages."""
+        return self._compensation.lr_factor
 
     def overlap(self, optimizer: Optimizer) -> None:
         """Copy messages during the next gradient computation; then only `optimizer` may change the weights.
@@ -136,7 +140,7 @@ class GoSGD(VectorGossip):
     def record(self, folder: Path, updates: bool, job_step: Callable[[], int] | None = None) -> None:
         """Record this worker's moves for `gosgd replay`. A trace has only the vector, so no group is exchanged."""
         super().record(folder, updates, job_step)
-        self._further = FurtherSearch(self.job, self._further.tensors)
+        self.exchange_only_vector()
 
     def check_weights(self) -> bool:
         """Make sure that no exchanged weights have diverged; see `Exchange.check_weights`."""
@@ -151,7 +155,7 @@ class GoSGD(VectorGossip):
 
     def stats(self) -> dict[str, float | None]:
         """Return counts since the start, and the steps between messages and their merges since the last call."""
-        recoveries = max(exchange._guard.recovery.count for exchange in (self, *self._groups.exchanges))
+        recoveries = max(exchange.recoveries for exchange in (self, *self._groups.exchanges))
         return super().stats() | {"recoveries": recoveries, "lr_factor": self._scaling.applied}
 
     @contextlib.contextmanager

@@ -163,6 +163,7 @@ class FlatParameters:
                 self._views += [_View(one.name, part, one.tensor, store, key) for store, key in one.places]
         self._mirrored = {id(mirror.tensor) for mirror in self._mirrors}
         self._version = self.vector._version
+        self._changes = {(0, self.dimension)}
         self._places = [(view.store, view.key) for view in self._views]
         self._pointers = [view.part.data_ptr() for view in self._views]
         buffer_values = self.vector[self.parameter_size :]
@@ -234,14 +235,35 @@ class FlatParameters:
             mirror.part.copy_(mirror.tensor.detach())
 
     def write_back(self, elements: slice | None = None) -> None:
-        """Give the mirrored parameters their values in the vector, after these `elements` or any have changed."""
-        if not self._mirrors:
-            return
+        """Take note that these `elements` or any have changed, and give the mirrored parameters their values."""
+        if elements is None:
+            self._note_unknown_changes()
+        else:
+            self._changes.add(elements.indices(self.dimension)[:2])
         for mirror in self._mirrors:
             start = (mirror.part.data_ptr() - self.vector.data_ptr()) // self.vector.element_size()
             if elements is None or (start < elements.stop and elements.start < start + mirror.part.numel()):
                 mirror.tensor.data.copy_(mirror.part)
         self._version = self.vector._version
+
+    def _note_unknown_changes(self) -> None:
+        """Regard all elements as changed if the vector was written without `write_back`."""
+        if self.vector._version != self._version:
+            self._changes.add((0, self.dimension))
+
+    def take_changes(self) -> list[tuple[int, int]]:
+        """Return start and stop of the parts that have changed since the last call, except by changes of the model.
+
+        The model's tensors have version counters of their own, so an optimizer does not change that of the vector.
+        """
+        self._catch_up()
+        changes, self._changes = self._changes, set()
+        whole = (0, self.dimension)
+        return [whole] if whole in changes else [(start, stop) for start, stop in sorted(changes) if start < stop]
+
+    def _catch_up(self) -> None:
+        if self.vector._version != self._version:
+            self.write_back()
 
     def constants(self) -> set[int]:
         """Ids of the frozen parameters with their first values, which a resumed job must have, too."""
@@ -257,6 +279,7 @@ class FlatParameters:
             UserError: `.to()` or `load_state_dict(assign=True)` has replaced a tensor by an incompatible one.
         """
         self._restore_views()
+        self._note_unknown_changes()
         for values, last_finite in self._buffers_and_last_finite:
             torch.where(values.isfinite(), values, last_finite, out=last_finite)
             values.copy_(last_finite)
@@ -289,8 +312,7 @@ class FlatParameters:
 
     def forget_gathered(self) -> None:
         """Let the model compute with the present weights, although it has gathered or mirrored earlier ones."""
-        if self.mirrors_outdated:
-            self.write_back()
+        self._catch_up()
         sharded_replicas.forget_gathered(self._model)
 
     def nonfinite(self) -> str | None:

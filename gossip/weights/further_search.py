@@ -63,8 +63,8 @@ class FurtherSearch:
             self._reported.add(further.reason)
             _log.warning(
                 "worker %d: %r %s. It is not exchanged, so each worker keeps its own; such tensors are exchanged only"
-                " by the method gosgd on one host, on the device of the weights, with 16 bits or more, without sharding"
-                " and without a trace",
+                " by the method gosgd on one host, on the device of the weights, with 16 bits or more, in a worker of"
+                " one process and without a trace",
                 self._job.rank,
                 further.name,
                 further.reason,

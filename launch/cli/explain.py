@@ -74,14 +74,15 @@ def run(given: Namespace) -> int:
 def _weights(job: Run, exchange: MethodConfig) -> tuple[FlatParameters | None, dict[str, int], str]:
     """The weights and the bytes of a worker by component, or the reason why they are unknown."""
     from gosgd.launch.programs.load_config import exchanged_weights
-    from gosgd.launch.programs.memory_check import memory_per_worker
+    from gosgd.launch.programs.memory_check import memory_per_worker, with_replicas
     from gosgd.trainers import data
 
     try:
         flat, model = exchanged_weights(job, data.build(job.data))
     except UserError as error:
         return None, {}, str(error)
-    return flat, memory_per_worker(job, exchange, flat, model.parameters(), model), ""
+    memory = memory_per_worker(job, exchange, flat, model.parameters(), model)
+    return flat, with_replicas(memory, job.train.replicate), ""
 
 
 def _row(name: str, config: MethodConfig, workers: int, flat: FlatParameters | None) -> dict[str, Any]:

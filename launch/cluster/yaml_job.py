@@ -66,7 +66,7 @@ def check_job(
         config: a YAML file or the name of a recipe.
         overrides: `key=value` each.
         workers_per_node: for nodes without GPUs; `run.workers` if neither this nor `gpus` is given.
-        gpus: GPUs per node, with one worker for every `train.shard` of them.
+        gpus: GPUs per node, with one worker for every `train.shard` or `train.replicate` of them.
         resume: see `gosgd train`; the jobs of SLURM and Kubernetes always have `auto`.
 
     Raises:
@@ -75,16 +75,17 @@ def check_job(
     check_count(nodes, "nodes")
     run = read(config, overrides, resume=resume).config
     if gpus is not None:
-        workers_per_node, rest = divmod(gpus, run.train.shard)
+        workers_per_node, rest = divmod(gpus, run.train.processes)
         if rest:
-            raise UserError(f"got {gpus} GPUs on a node, expected a multiple of train.shard = {run.train.shard}")
+            setting = f"train.{run.train.processes_key} = {run.train.processes}"
+            raise UserError(f"got {gpus} GPUs on a node, expected a multiple of {setting}")
     elif workers_per_node is None:
         workers_per_node = run.run.workers
     check_count(workers_per_node, "workers on a node")
     loaded = read(config, overrides, nodes * workers_per_node, resume)
     run = loaded.config
     method, exchange = exchange_options(loaded)
-    processes = workers_per_node * run.train.shard
+    processes = workers_per_node * run.train.processes
     loader_processes = getattr(run.data, "loader_workers", 0) or 0
     has_gpus = gpus is not None
     return YamlJob(

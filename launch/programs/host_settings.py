@@ -26,6 +26,7 @@ HOST_SETTINGS = (
     "data.loader_workers",
     "data.download",
     "train.grad_accum_steps",
+    "train.replicate",
     "train.threads",
     "train.compile",
     "exchange.memory",
@@ -98,7 +99,8 @@ def _refuse_settings_of_job(differences: dict[str, Any], of_job: Run) -> None:
         if key not in HOST_SETTINGS and not _PATH_KEY.fullmatch(key):
             raise UserError(
                 f"{key}: got {value!r} on this host and {_values(of_job).get(key)!r} in the running job, expected the"
-                " same; a host may set paths, data.batch_size, train.threads, and its directory, devices and logs"
+                " same; a host may set paths, data.batch_size, train.replicate, train.threads, and its directory,"
+                " devices and logs"
             )
 
 

@@ -50,6 +50,13 @@ def memory_per_worker(
     }
 
 
+def with_replicas(components: dict[str, int], replicate: int) -> dict[str, int]:
+    """Add the memory of a worker's further processes, each of which has a model and an optimizer of its own."""
+    if replicate == 1:
+        return components
+    return components | {"further processes": (replicate - 1) * sum(components.get(name, 0) for name in _ON_GPU)}
+
+
 def _optimizer_state(run: Run, trained: Iterable[Tensor], model: nn.Module | None = None) -> int:
     """Bytes of the optimizer's state after a step with parameters that have no memory."""
     groups = [{"params": list(trained)}]
@@ -121,12 +128,13 @@ def _largest_gpu() -> int | None:
         return None
 
 
-def check_gpu_memory(components: dict[str, int], workers: int, shard: int, count: int) -> None:
+def check_gpu_memory(components: dict[str, int], workers: int, shard: int, count: int, replicate: int = 1) -> None:
     """Check that the workers of this host fit into its GPUs.
 
     Args:
-        shard: processes of each worker.
+        shard: processes over which each worker is distributed.
         count: number of GPUs.
+        replicate: processes of each worker, if each of them needs all the memory.
 
     Raises:
         UserError: they do not; the message contains the setting that would fit.
@@ -138,14 +146,15 @@ def check_gpu_memory(components: dict[str, int], workers: int, shard: int, count
     def fits(workers: int, shard: int) -> bool:
         return -(-workers * shard // count) * needed / shard <= largest
 
-    if fits(workers, shard):
+    if fits(workers * replicate, shard):
         return
     choices = ((min(workers, count // shard), shard) for shard in range(1, count + 1))
     fitting = next((choice for choice in choices if fits(*choice)), None)
     advice = "a smaller model"
     if fitting is not None:
         advice = f"--workers {fitting[0]}" + f" train.shard={fitting[1]}" * (fitting[1] > 1)
+        advice += " train.replicate=1" * (replicate > 1)
     raise UserError(
-        f"got {workers} workers that need {size(needed)} of GPU memory each, without activations, on {count} GPUs with"
-        f" {size(largest)}, expected {advice}"
+        f"got {workers} workers that need {size(needed * replicate)} of GPU memory each, without activations, on"
+        f" {count} GPUs with {size(largest)}, expected {advice}"
     )

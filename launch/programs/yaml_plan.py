@@ -19,6 +19,7 @@ from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.membership.memory_fence import load as load_fence
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.methods.method_config import MethodConfig
+from gosgd.gossip.methods.replication import supports_replication
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.launch.argument_parser import NOT_RESUMED
 from gosgd.launch.errors import say
@@ -36,6 +37,7 @@ from gosgd.launch.programs.memory_check import (
     check_gpu_memory,
     check_memory,
     memory_per_worker,
+    with_replicas,
 )
 from gosgd.launch.programs.program import ProgramPlan, with_directory
 from gosgd.launch.programs.stored_settings import changed_settings
@@ -154,7 +156,7 @@ def make_plan(
         data = datasets.build(run.data)
         batches = data.batches(rank=0, world_size=run.run.workers, seed=run.seed, sampling=run.train.sampling)
     with locate_errors(loaded, "train"):
-        _check_shard(run, method, exchange, batches.batch_size)
+        _check_processes(run, method, exchange, batches.batch_size)
     gpus = torch.accelerator.device_count() if run.run.device == "auto" else 0
     accelerators = gpus > 0
     with locate_errors(loaded, "task" if run.task else "data"):
@@ -260,13 +262,15 @@ def _check_memory_of(
     if gpus:
         on_gpu = 0 if has_slots else memory["exchange"]  # slots may be in the memory of the host
         sharing = 1 if may_have_own_gpu() else here
-        check_gpu_memory(memory | {"weights": memory["weights"] + on_gpu}, sharing, run.train.shard, gpus)
+        check_gpu_memory(
+            memory | {"weights": memory["weights"] + on_gpu}, sharing, run.train.shard, gpus, run.train.replicate
+        )
     # After a join, more workers are here than the job began with.
     elsewhere = max(0, run.run.workers - here) if has_slots and run.run.eval_every else 0
-    check_memory(memory, here, gpus > 0, elsewhere)
+    check_memory(with_replicas(memory, run.train.replicate), here, gpus > 0, elsewhere)
 
 
-def _check_shard(run: Run, method: type[Exchange], exchange: MethodConfig, batch_size: int) -> None:
+def _check_processes(run: Run, method: type[Exchange], exchange: MethodConfig, batch_size: int) -> None:
     """Check that the processes of a worker can train together.
 
     Raises:
@@ -287,5 +291,11 @@ def _check_shard(run: Run, method: type[Exchange], exchange: MethodConfig, batch
         raise UserError(
             f"got shard {count} with exchange.trace, expected off: a trace holds the weights of one process"
         )
-    if batch_size % count:
-        raise UserError(f"got shard {count} with data.batch_size {batch_size}, expected a multiple of {count}")
+    if run.train.replicate > 1 and not supports_replication(method):
+        raise UserError(
+            f"got replicate {run.train.replicate} with exchange.method {run.exchange.method}, which needs workers of"
+            " one process; choose another method"
+        )
+    key, processes = run.train.processes_key, run.train.processes
+    if batch_size % processes:
+        raise UserError(f"got {key} {processes} with data.batch_size {batch_size}, expected a multiple of {processes}")

@@ -18,9 +18,9 @@ from gosgd.gossip.membership.job_view import JobView
 from gosgd.gossip.queue.joining_and_leaving import JobOverError
 from gosgd.launch.errors import DONE, FAILED, INVALID_INPUT, UNSAVED, convert_path_errors, report, say
 from gosgd.launch.process_setup import exit_on_signals, log_to_stderr
-from gosgd.launch.supervisor.job_spec import JobSpec
+from gosgd.launch.supervisor.job_spec import Command, JobSpec
 from gosgd.launch.supervisor.progress import Progress, format_summary
-from gosgd.launch.workers.shard_processes import shard_processes
+from gosgd.launch.workers.group_processes import group_processes
 from gosgd.trainers.config import Run
 from gosgd.trainers.run.run_directory import RunDirectory
 from gosgd.trainers.trainer import Worker
@@ -71,8 +71,9 @@ def _train(
     """Train. Returns the exit code, and whether training was completed."""
     worker: Worker | None = None
     completed = True
+    others = Command("gosgd.launch.workers.yaml_group_main", [str(directory.resolved), str(int(resume)), *overrides])
     try:
-        with shard_processes(run, overrides, directory, job, resume) as job:
+        with group_processes(run.train.processes, job, others) as job:
             worker = Worker(run, directory, job, resume)
             completed = worker.work()
     except JobOverError as error:

@@ -155,6 +155,16 @@ def processes(folder: Path) -> list[int]:
     return found
 
 
+def children_of(folder: Path, parent: int) -> list[int]:
+    """Ids of the `processes` of a folder that a process has started."""
+    found = []
+    for pid in processes(folder):
+        with contextlib.suppress(OSError):  # the process has ended
+            if int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1]) == parent:
+                found.append(pid)
+    return found
+
+
 def kill_all(pids: Iterable[int]) -> None:
     """Stop processes, kill them, and wait until the system has released their locks."""
     pids = list(pids)

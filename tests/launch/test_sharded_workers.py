@@ -3,14 +3,13 @@
 import json
 import os
 import signal
-from pathlib import Path
 
 import pytest
 import torch
-from launching import job_directories, processes, started, under_torchrun, until
+from launching import children_of, job_directories, processes, started, under_torchrun, until
 from safetensors.torch import load_file
 from support.commands import main
-from support.run_files import lines
+from support.run_files import assert_same_final_model, lines
 
 SIZES = ["data.batch_size=30", "model.hidden=[17]", "optimizer.momentum=0.9", "run.eval_every=0"]
 
@@ -19,23 +18,15 @@ def train(*arguments: str) -> None:
     assert main(["train", "small.yaml", *SIZES, *arguments]) == 0
 
 
-def assert_close(one, other, rtol=1e-4, atol=1e-5):
-    """Compare the final models of two runs."""
-    first, second = (load_file(run / "final" / "model.safetensors") for run in (one, other))
-    assert first.keys() == second.keys()
-    for name, tensor in first.items():
-        torch.testing.assert_close(tensor, second[name], rtol=rtol, atol=atol)
-
-
 @pytest.mark.slow
 def test_a_sharded_worker_equals_a_whole_one_also_if_it_resumes_with_other_shards(job):
     train("train.steps=20", "--workers=1", "run.dir=whole")
     train("train.steps=10", "--workers=1", "run.dir=parts", "train.shard=3")
     train("train.steps=20", "--workers=1", "run.dir=parts", "train.shard=2", "--resume=auto")
-    assert_close(job / "whole", job / "parts")
+    assert_same_final_model(job / "whole", job / "parts")
     rounded = ["--workers=1", "train.shard=2", "train.precision=bf16"]
     train("train.steps=20", "run.dir=rounded", *rounded)
-    assert_close(job / "whole", job / "rounded", rtol=0.05, atol=0.03)
+    assert_same_final_model(job / "whole", job / "rounded", rtol=0.05, atol=0.03)
     train("train.steps=2", "run.dir=normalized", "model.normalization=batch", *rounded)
     assert processes(job) == []
     assert job_directories() == []
@@ -46,7 +37,7 @@ def test_muon_orthogonalizes_whole_matrices_in_a_sharded_worker(job):
     train(*given, "train.steps=6", "run.dir=whole")
     train(*given, "train.steps=3", "run.dir=parts")
     train(*given, "train.steps=6", "run.dir=parts", "train.shard=2", "--resume=auto")
-    assert_close(job / "whole", job / "parts")
+    assert_same_final_model(job / "whole", job / "parts")
 
 
 ADAPTER = """
@@ -107,7 +98,7 @@ def test_sharded_workers_average_their_gradients_under_torchrun(job):
     given = [*SIZES, "train.steps=10", "exchange={method: fully_sync}"]
     under_torchrun("small.yaml", *given, "run.dir=whole")
     under_torchrun("small.yaml", *given, "run.dir=parts", "train.shard=2")
-    assert_close(job / "whole", job / "parts")
+    assert_same_final_model(job / "whole", job / "parts")
     summary = json.loads((job / "parts" / "final" / "summary.json").read_text())
     assert (summary["workers"], summary["steps_total"]) == (2, 20)
     assert job_directories() == []
@@ -120,7 +111,7 @@ def test_a_worker_that_loses_a_process_restarts_as_a_whole_and_rejoins(job):
     with started(job, "train", *given) as process:
         until(lambda: (run / "metrics.jsonl").exists())
         leader = (run / "workers" / "1" / "pid").read_text().strip()
-        (other,) = [pid for pid in processes(job) if parent_of(pid) == int(leader)]
+        (other,) = children_of(job, int(leader))
         os.kill(other, signal.SIGKILL)
         until(lambda: (run / "events.jsonl").exists())
         (job / "slowly").unlink()
@@ -133,14 +124,6 @@ def test_a_worker_that_loses_a_process_restarts_as_a_whole_and_rejoins(job):
     assert 1 not in steps[1:], "it continues with the steps of the others"
     assert processes(job) == []
     assert job_directories() == []
-
-
-def parent_of(pid: int) -> int:
-    """Process id of the parent; 0 if the process has ended."""
-    try:
-        return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
-    except OSError:
-        return 0
 
 
 @pytest.mark.parametrize(

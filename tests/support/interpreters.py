@@ -101,9 +101,9 @@ def unshare_mounts() -> None:
 
 def fork_shards() -> None:
     """Let this process and its forks start the further processes of a sharded worker as forks, too."""
-    from gosgd.launch.workers import shard_processes
+    from gosgd.launch.workers import group_processes
 
-    shard_processes.subprocess = SimpleNamespace(Popen=Fork, TimeoutExpired=subprocess.TimeoutExpired)
+    group_processes.subprocess = SimpleNamespace(Popen=Fork, TimeoutExpired=subprocess.TimeoutExpired)
 
 
 class Fork(subprocess.Popen[bytes]):

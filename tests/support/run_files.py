@@ -6,6 +6,9 @@ import json
 from pathlib import Path
 from typing import Any
 
+import torch
+from safetensors.torch import load_file
+
 
 def lines(path: Path) -> list[dict[str, Any]]:
     """Objects in a JSON lines file."""
@@ -16,3 +19,9 @@ def summary_of(folder: Path) -> dict[str, Any]:
     """Summary of the run in `folder`/run."""
     summary: dict[str, Any] = json.loads((folder / "run" / "final" / "summary.json").read_text())
     return summary
+
+
+def assert_same_final_model(one: Path, other: Path, rtol: float = 1e-4, atol: float = 1e-5) -> None:
+    """Compare the final models of two runs."""
+    first, second = (load_file(run / "final" / "model.safetensors") for run in (one, other))
+    torch.testing.assert_close(first, second, rtol=rtol, atol=atol)

@@ -129,8 +129,8 @@ class ConsensusEvaluation:
         for batch in batches:
             if self._stopping.requested():
                 raise InterruptedError
-            # Each process of a sharded worker has memory for its part of a batch: all compute the parts in turn.
-            parts = min(self._shard.count, len(targets_of(batch)))
+            # Each process of a worker has memory for its part of a batch, so the parts are computed in turn.
+            parts = min(self._run.train.processes, len(targets_of(batch)))
             for part in range(parts):
                 yield part_of(batch, part, parts) if parts > 1 else batch
 

@@ -48,8 +48,8 @@ def describe_devices(run: Run, job: Job, memory: str) -> dict[str, str | list[st
     found = find_accelerators() if run.run.device == "auto" else Accelerators()
     count = len(job.local_ranks)
     workers = f"{count} worker{'s' * (count > 1)}" + (f" of {job.workers}" if count < job.workers else "")
-    processes = count * run.train.shard
-    workers += f" of {run.train.shard} processes each" if run.train.shard > 1 else ""
+    processes = count * run.train.processes
+    workers += f" of {run.train.processes} processes each" if run.train.processes > 1 else ""
     shared = " (shared)" if 0 < len(found.names) < processes else ""
     unusable = f"; not used: {found.unusable}" if found.unusable else ""
     messages = f", messages in {memory}" if memory else ""

@@ -6,13 +6,12 @@ import dataclasses
 from collections import Counter
 
 import torch
-import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.nn.modules.batchnorm import _BatchNorm
 
-from gosgd.gossip.devices.sharded_replicas import Shard, own_subgroup
+from gosgd.gossip.devices.sharded_replicas import Shard, group_of_replica
 from gosgd.gossip.job import Job
 from gosgd.gossip.lifecycle.supervision import Supervision
 from gosgd.trainers import tasks
@@ -36,7 +35,8 @@ def sharded_model(
     """
     shard = job.shard or Shard()
     supervision.join_group_of_shards(job, device)
-    mesh = _mesh_of_worker(device, shard.count)
+    # init_device_mesh of torch 2.10 would replace a default group of gloo by NCCL, which refuses a shared GPU.
+    mesh = DeviceMesh.from_group(group_of_replica(shard.count), device.type, mesh_dim_names=("shard",))
     shard = dataclasses.replace(shard, group=mesh.get_group())
     model = nn.Module()
     # Autocast would keep a 16-bit copy of all weights on every GPU from the forward to the backward pass.
@@ -57,15 +57,6 @@ def sharded_model(
         with Precision(run.train.precision, device).forward():
             check_model(tasks.build(run.task, data), model, data.example())
     return model, dataclasses.replace(job, shard=shard)
-
-
-def _mesh_of_worker(device: torch.device, shards: int) -> DeviceMesh:
-    """The mesh of this worker's processes, with the backend and the time limit of the default group."""
-    ranks = torch.arange(dist.get_world_size()).view(-1, shards).tolist()
-    # init_device_mesh of torch 2.10 would replace a default group of gloo by NCCL, which refuses a shared GPU.
-    group = dist.group.WORLD if len(ranks) == 1 else own_subgroup(ranks)
-    assert group is not None
-    return DeviceMesh.from_group(group, device.type, mesh_dim_names=("shard",))
 
 
 def _layers(model: nn.Module) -> list[nn.Module]:

@@ -97,6 +97,12 @@ class LocalTrainer:
         schedule = learning_rate_schedule.build(run.optimizer.schedule)
         self.learning_rate = LearningRate(self.optimizer, schedule, self.steps)
 
+    def begin(self) -> None:
+        """Prepare the first step, after the state has been restored."""
+
+    def end(self) -> None:
+        """Take note that the worker makes no further step."""
+
     def step(self, step: int) -> None:
         """Update the weights once.
 
@@ -123,8 +129,8 @@ class LocalTrainer:
             if len(targets_of(batch)) % count == 0:  # unlike the last one of an epoch
                 return batch
         raise UserError(
-            f"got batches of {len(targets_of(batch))} samples, expected multiples of train.shard = {count}: each"
-            " process computes its part of a batch"
+            f"got batches of {len(targets_of(batch))} samples, expected multiples of"
+            f" train.{self.run.train.processes_key} = {count}: each process computes its part of a batch"
         )
 
     def _update(self) -> None:
@@ -193,7 +199,7 @@ class LocalTrainer:
         if self.regularizers:
             names = [config.name for config in self.run.regularizers]
             names = [name if names.count(name) == 1 else f"{name}{at}" for at, name in enumerate(names)]
-            values = (self._penalties / count).tolist()
+            values = [total / count for total in self._shard.sum(*self._penalties.tolist())]
             figures["regularizers"] = dict(zip(names, values, strict=True))
         self._clear_figures()
         return figures

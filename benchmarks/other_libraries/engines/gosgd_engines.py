@@ -13,7 +13,7 @@ from benchmarks.other_libraries.engines.base import Context, Engine
 def build(model: nn.Module, context: Context) -> Engine:
     """The training loop of docs/own_components.md; the environment names the job directory."""
     options: dict[str, dict[str, Any]] = {"gosgd": {"rho": 1 / context.period}, "persyn": {"tau": context.period}}
-    exchange = gosgd.build(context.variant, model, seed=0, **options.get(context.variant, {}))
+    exchange: gosgd.Exchange = gosgd.build(context.variant, model, seed=0, **options.get(context.variant, {}))
     optimizer = context.optimizer(model.parameters())
     exchange.overlap(optimizer)
     module = exchange.wrap(model)

@@ -51,7 +51,7 @@ class LiveWorker:
         options = case.config.model_dump(exclude={"method"}, exclude_none=True)
         self._model = RandomModel(settings.dimension)
         assert case.live is not None
-        self._exchange = gossip.build(case.live, self._model, job=job, seed=settings.seed, **options)
+        self._exchange: gossip.Exchange = gossip.build(case.live, self._model, job=job, seed=settings.seed, **options)
         self._wrapped = self._exchange.wrap(self._model)
         self._generator = np.random.default_rng([settings.seed, self._rank])
         self._exchange.start()

@@ -1,4 +1,4 @@
-"""Processes of a worker whose model is sharded (`train.shard`).
+"""Processes of a worker that is a group, which shards or replicates its model.
 
 The worker is the first process and starts the others. All of them end together, so the launcher or torchrun restarts
 them as one worker, and they are always on one host.
@@ -16,28 +16,24 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Iterator, Sequence
-from pathlib import Path
+from collections.abc import Callable, Iterator
+from typing import NoReturn
 
-from gosgd.configs import load
 from gosgd.gossip.devices.sharded_replicas import Shard
 from gosgd.gossip.job import JOB, REPLICA, Job
 from gosgd.gossip.membership.job_directory import remove_stale
-from gosgd.launch.errors import DONE, FAILED
+from gosgd.launch.errors import FAILED
 from gosgd.launch.process_setup import (
     PR_SET_PDEATHSIG,
     SIGNALS,
     SUPERVISOR,
-    add_working_directory_to_path,
     end_process,
     orphaned,
     prctl,
     python_path,
     restore_python_path,
 )
-from gosgd.trainers.config import Run
-from gosgd.trainers.run.run_directory import RunDirectory
-from gosgd.trainers.trainer import Worker
+from gosgd.launch.supervisor.job_spec import Command
 
 _SHARD = "GOSGD_SHARD"
 """Environment variable with the place of a process in its worker."""
@@ -48,23 +44,21 @@ _log = logging.getLogger("gosgd")
 
 
 @contextlib.contextmanager
-def shard_processes(
-    run: Run, overrides: Sequence[str], directory: RunDirectory, job: Job, resume: bool
-) -> Iterator[Job]:
+def group_processes(count: int, job: Job, command: Command) -> Iterator[Job]:
     """Start the other processes of this worker; after the block, or the death of one of them, all end.
 
     Args:
-        overrides: of the configuration in the run directory.
+        count: processes of the worker, including this one.
+        command: of the other processes, whose `main` calls `run_in_group`.
 
     Returns:
         The job, with the shard of this process.
     """
-    count = run.train.shard
     if count == 1:
         yield job
         return
     start = f"{job.rank}-{os.getpid()}"
-    command = [sys.executable, "-m", "gosgd.launch.workers.shard_processes", str(directory.resolved), str(int(resume))]
+    arguments = [sys.executable, "-m", command.module, *command.arguments]
     processes = []
     for index in range(1, count):
         environment = os.environ | {
@@ -76,7 +70,7 @@ def shard_processes(
             _SHARD: f"{index} {count} {start}",
         }
         environment[JOB if job.hosts is None or job.supervised else REPLICA] = str(job.directory.path)
-        processes.append(subprocess.Popen([*command, *overrides], env=environment))
+        processes.append(subprocess.Popen(arguments, env=environment))
     ending = threading.Event()
     for index, process in enumerate(processes, 1):
         watched = (index, process, ending, job)
@@ -108,8 +102,12 @@ def _watch(index: int, process: subprocess.Popen[bytes], ending: threading.Event
             os._exit(FAILED)
 
 
-def main(resolved: str, resume: str, *overrides: str) -> None:
-    """Train as a process that `shard_processes` has started, then end it."""
+def run_in_group(work: Callable[[Job], int]) -> NoReturn:
+    """Call `work` in a process that `group_processes` has started, then end it with the result as exit code.
+
+    `work` gets the job with the shard of this process. RANK, LOCAL_RANK and WORLD_SIZE are those of the worker by
+    then. The process dies with the first one, and ignores stop signals unless `work` handles them.
+    """
     code = FAILED
     restore_python_path()
     with contextlib.suppress(OSError, AttributeError):  # not Linux
@@ -123,20 +121,12 @@ def main(resolved: str, resume: str, *overrides: str) -> None:
             logging.basicConfig(
                 format="%(asctime)s %(levelname)s %(message)s", level=logging.WARNING, stream=sys.stderr
             )
-            add_working_directory_to_path()
             index, count, start = os.environ[_SHARD].split()
             job = Job.from_environment(Shard(int(index), int(count), start=start))
             # Data sets that split themselves must return the same samples in all processes of a worker.
             place = {"RANK": job.rank, "LOCAL_RANK": job.local_rank, "WORLD_SIZE": job.workers}
             os.environ.update({name: str(number) for name, number in place.items()})
-            Worker(
-                load(resolved, overrides, Run).config, RunDirectory(Path(resolved).parent), job, resume == "1"
-            ).work()
-            code = DONE
+            code = work(job)
     except Exception:
         traceback.print_exc()
     end_process(code)
-
-
-if __name__ == "__main__":
-    main(*sys.argv[1:])

@@ -1,0 +1,154 @@
+"""The exchange that a training loop gets for a worker of several processes with DDP; see replication.py."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from torch.nn.utils import get_total_norm
+from torch.optim import Optimizer
+from typing_extensions import Self
+
+from gosgd.configs.support.errors import UserError
+from gosgd.gossip.lifecycle.hooks import after_each_step, before_training_pass
+from gosgd.gossip.methods.base import Exchange
+from gosgd.gossip.methods.replication import Replication
+
+_ROUNDING = 1e-4
+"""Relative difference between the norms of equal gradients on unequal GPUs."""
+
+
+class ReplicatedExchange(Replication):
+    """Exchange of a worker whose processes average their gradients with DDP; `attach` and `build` return it.
+
+    Its methods are those of `Exchange`. All processes of the worker must call them together, and get the same results.
+
+    Attributes:
+        steps, job_step: those of the `Exchange`, as of the last start or step.
+        holds_consensus: after `close`, whether the model is the consensus; it is in all processes of one worker.
+    """
+
+    exchanges_further_tensors = False
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self.steps = 0
+        self.job_step = 0
+        self.holds_consensus = False
+        self._started = False
+        self._has_stepped = False
+        self._closed = False
+        # It precedes the hook of the first process's exchange, which would start without the other processes.
+        self._start_hook = before_training_pass(self._modules[0], self.start)
+        self._hooks.append(self._start_hook)
+
+    def watch(self, optimizer: Optimizer) -> None:
+        """Warn about tensors of an optimizer that are not exchanged."""
+        if self.exchange is not None:
+            self.exchange.watch(optimizer)
+
+    def step_after(self, optimizer: Optimizer) -> None:
+        """Call `step()` after every step of `optimizer`, until this worker leaves the job."""
+        self._hooks += after_each_step(optimizer, self.step)
+
+    def start(self, steps: int = 0, interrupted: Callable[[], bool] = lambda: False) -> bool:
+        """Join the job; see `Exchange.start`."""
+        self._started = True
+        self._start_hook.remove()
+        received, self.steps, self.job_step = self.on_first(
+            lambda exchange: (exchange.start(steps, interrupted), exchange.steps, exchange.job_step)
+        )
+        return received
+
+    def step(self) -> None:
+        """Average the buffers within this worker, and exchange with other workers.
+
+        Raises:
+            UserError: the processes have different gradients in their first step, or see `Exchange.count_step`.
+        """
+
+        def step(exchange: Exchange) -> tuple[int, int]:
+            exchange.step()
+            return exchange.steps, exchange.job_step
+
+        if not self._started:
+            self.start()
+        if not self._has_stepped:
+            self._has_stepped = True
+            self._scaling.end_search()
+            self._check_gradients()
+        self.average_buffers()
+        self.steps, self.job_step = self.on_first(step)
+
+    def _check_gradients(self) -> None:
+        """Refuse a loop without DDP, in which the samples of all processes but the first would have no effect."""
+        parameters = (parameter for module in self._modules for parameter in module.parameters())
+        gradients = [one.grad for one in parameters if one.grad is not None and not one.grad.is_sparse]
+        own = float(get_total_norm(gradients))
+        first = self.share(own)
+        if any(self.shard.sum(abs(own - first) > _ROUNDING * first)):
+            raise UserError(
+                "got different gradients in the processes of a worker, expected DistributedDataParallel to average them"
+                " over process_group; call the model that `exchange.wrap(model)` returns"
+            )
+
+    def answer(self) -> None:
+        """Answer messages without a local step. This changes the weights."""
+        self.on_first(lambda exchange: exchange.answer())
+
+    def check_weights(self) -> bool:
+        """Make sure that the weights have not diverged; see `Exchange.check_weights`."""
+        return self.on_first(lambda exchange: exchange.check_weights())
+
+    def progress(self, total_steps: int) -> float:
+        """Return the fraction of `total_steps` that all workers together have made, from 0 to 1."""
+        return self.on_first(lambda exchange: exchange.progress(total_steps))
+
+    def total_steps(self, earlier: bool = False) -> int:
+        """Return the local steps of all workers together; see `Exchange.total_steps`."""
+        return self.on_first(lambda exchange: exchange.total_steps(earlier))
+
+    def evaluates(self) -> bool:
+        """Return whether this worker evaluates the consensus model."""
+        return self.on_first(lambda exchange: exchange.evaluates())
+
+    def stats(self) -> dict[str, float | None]:
+        """Return values for the metrics."""
+        return self.on_first(lambda exchange: exchange.stats())
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state for a checkpoint in the first process, and an empty one in the others."""
+        return {} if self.exchange is None else self.exchange.state_dict()
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore the first process's `state_dict`."""
+        self.on_first(lambda exchange: exchange.load_state_dict(state))
+
+    @contextlib.contextmanager
+    def consensus_weights(self) -> Iterator[list[int]]:
+        """Give the models the consensus weights inside a `with` block; see `Exchange.consensus_weights`."""
+        if not self._started:
+            self.start()
+        with contextlib.ExitStack() as stack:
+            yield self.on_first(lambda exchange: stack.enter_context(exchange.consensus_weights()))
+        self.share()
+
+    def close(self, timeout_s: float = 60.0, stay: bool = True) -> bool:
+        """Leave the job, and return `holds_consensus`; see `Exchange.close`."""
+        if self._closed:
+            return False
+        self.holds_consensus = self.on_first(lambda exchange: exchange.close(timeout_s, stay))
+        self._closed = True
+        self.detach()
+        return self.holds_consensus
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        try:
+            if kind is None:
+                self.close()
+        finally:
+            self.abandon()  # does nothing after a successful `close`

@@ -1,0 +1,216 @@
+"""A worker of several processes that hold equal copies of the model and average their gradients with DDP.
+
+Only the first process takes part in the job, with an ordinary exchange of any method. It broadcasts what that exchange
+changes. So other workers see one member that sends one copy of the weights, whatever the size of its group.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Sequence
+from typing import Any, TypeVar, cast
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
+
+from gosgd.configs.support.errors import UserError
+from gosgd.gossip.devices.data_parallel import data_parallel
+from gosgd.gossip.devices.plain_broadcast import broadcast_plain
+from gosgd.gossip.devices.sharded_replicas import GROUP_TIMEOUT, Shard, are_consecutive, find_shard
+from gosgd.gossip.health.recovery import DivergedError, reset_state
+from gosgd.gossip.job import Job
+from gosgd.gossip.methods.base import Exchange
+from gosgd.gossip.methods.collective import Collective
+from gosgd.gossip.methods.fully_sync import FullySync, FullySyncConfig
+from gosgd.gossip.queue.joining_and_leaving import JobOverError
+from gosgd.gossip.queue.learning_rate_scaling import LearningRateScaling
+from gosgd.gossip.weights.flat_parameters import FlatParameters
+
+Result = TypeVar("Result")
+
+_SHARED_ERRORS = (UserError, DivergedError, JobOverError, TimeoutError)
+
+
+def supports_replication(method: type[Exchange]) -> bool:
+    """Return whether a method works for such workers. A collective one must be able to use a part of all ranks."""
+    return method.shards or not method.collective
+
+
+class Replication:
+    """Keeps the weights and the optimizers of a worker's processes equal to those of its first process.
+
+    All processes must make the same calls in the same order.
+
+    Args:
+        group: the processes of the worker. For a collective method the default group must be that of the whole job.
+        job: of the worker. Only the first process needs it; by default it comes from the environment.
+        seed, options: see `Exchange`.
+
+    Attributes:
+        exchange: that of the worker in its first process, and None in the others.
+        flat: the weights of this process.
+        shard: the place of this process in the worker.
+        rank, workers: of this worker in the job, and the number of workers.
+
+    Raises:
+        UserError: the method, an option, the model or the group is not suitable.
+    """
+
+    def __init__(
+        self,
+        method: type[Exchange],
+        model: nn.Module | Sequence[nn.Module],
+        group: dist.ProcessGroup,
+        *,
+        job: Job | None = None,
+        seed: int = 0,
+        **options: Any,
+    ) -> None:
+        self.options = method.Options.of(**options)
+        method = method.variant(self.options)
+        self._modules = [model] if isinstance(model, nn.Module) else list(model)
+        if not supports_replication(method):
+            raise UserError(f"got a worker of several processes for {method.__name__}, which needs one process each")
+        if find_shard(self._modules) is not None:
+            raise UserError("got process_group= with a model that fully_shard distributes, expected only one of them")
+        self._group = group
+        self._cpu_group = _with_cpu_backend(group)
+        self.shard = Shard(group.rank(), group.size(), self._cpu_group)
+        if job is None:
+            self._check_ranks()
+        self._hooks: list[RemovableHandle] = []
+        self._lr_factor = 1.0
+        self._scaling = LearningRateScaling(lambda: self._lr_factor)
+        self._recoveries = 0
+        self._optimizers: list[Optimizer] = []
+        self.exchange: Exchange | None = None
+        self.rank, self.workers, fingerprint = self._result_of_first(
+            lambda: self._build(method, job, seed, options), self._broadcast
+        )
+        self.flat = FlatParameters(model) if self.exchange is None else self.exchange.flat
+        if any(self.shard.sum(self.flat.fingerprint != fingerprint)):
+            self.abandon()
+            raise UserError("got different models in the processes of a worker, expected the same in all")
+        if method.collective and self.workers > 1:
+            first_processes = self.shard.group_with_replicas(self.workers)
+            if isinstance(self.exchange, Collective):
+                self.exchange.group = first_processes
+        if self.exchange is None:  # a loop that calls `step` itself may never name its optimizer
+            self._scaling.search(parameter for module in self._modules for parameter in module.parameters())
+
+    def _check_ranks(self) -> None:
+        """Check that the ranks of a worker are consecutive, because its rank in the job is computed from them."""
+        ranks = dist.get_process_group_ranks(self._group)
+        if not are_consecutive(ranks):
+            raise UserError(
+                f"got process_group= with ranks {ranks}, expected consecutive ones, as dist.new_subgroups(N) gives them"
+            )
+        if dist.get_world_size() % len(ranks):
+            raise UserError(f"got process_group= of {len(ranks)} ranks, expected a divisor of {dist.get_world_size()}")
+
+    def _build(self, method: type[Exchange], job: Job | None, seed: int, options: dict[str, Any]) -> tuple[int, ...]:
+        """Build the exchange, for which the worker is this one process."""
+        job = dataclasses.replace(job or Job.from_environment(self.shard), shard=None)
+        self.exchange = method(self._modules, job=job, seed=seed, **options)
+        self.exchange.exchange_only_vector()
+        return job.rank, job.workers, self.exchange.flat.fingerprint
+
+    def wrap(self, model: nn.Module, find_unused_parameters: bool = False) -> nn.Module:
+        """Return the model in DDP: over the processes of this worker, or with `fully_sync` over those of the job."""
+        if not isinstance(self.options, FullySyncConfig):
+            return data_parallel(model, self._modules[1:], self._group, find_unused_parameters)
+        if isinstance(self.exchange, FullySync):
+            self.exchange.expect_averaged_gradients()
+        group = self._group if self.workers == 1 else None
+        unused = find_unused_parameters or self.options.find_unused_parameters
+        return data_parallel(model, self._modules[1:], group, unused)
+
+    def overlap(self, optimizer: Optimizer) -> None:
+        """Let the exchange follow an optimizer; see `Exchange.overlap`. It may then merge just before an update."""
+        if optimizer in self._optimizers:
+            return
+        self._optimizers.append(optimizer)
+        if self.exchange is None:
+            self._scaling.end_search()
+            self._scaling.attach(optimizer)
+        else:
+            self.exchange.overlap(optimizer)
+        self._hooks.append(optimizer.register_step_pre_hook(lambda *_: self.share()))
+
+    def average_buffers(self) -> None:
+        """Average the buffers, such as the statistics of batch normalization. Call this after each local step."""
+        flat = self.flat
+        flat.check()
+        buffers = slice(flat.parameter_size, flat.dimension)
+        if flat.dimension > flat.parameter_size:
+            dist.all_reduce(flat.vector[buffers], group=self._group)
+            flat.vector[buffers].div_(self.shard.count)
+            flat.write_back(buffers)
+
+    def share(self, value: Result | None = None) -> Result:
+        """Return the first process's `value`, and give all processes what its exchange has changed since the last call.
+
+        The value must suit `broadcast_plain`. The processes wait for each other, but not for their devices.
+        """
+        exchange, flat = self.exchange, self.flat
+        message = None
+        if exchange is None:
+            flat.synchronize()
+        else:
+            message = value, flat.take_changes(), exchange.lr_factor, exchange.recoveries
+        value, changes, self._lr_factor, recoveries = self._broadcast(message)
+        for start, stop in changes:
+            dist.broadcast(flat.vector[start:stop], group=self._group, group_src=0)
+            if exchange is None:
+                flat.write_back(slice(start, stop))
+        flat.take_changes()  # a broadcast may count as a change of its source
+        if exchange is None and recoveries > self._recoveries:
+            for optimizer in self._optimizers:
+                reset_state(optimizer)
+        self._recoveries = recoveries
+        return cast(Result, value)
+
+    def on_first(self, call: Callable[[Exchange], Result]) -> Result:
+        """Make a call with the exchange in the first process, and `share` its result.
+
+        All processes raise its `UserError`, `DivergedError`, `JobOverError` or `TimeoutError`.
+        """
+        return self._result_of_first(lambda: call(cast(Exchange, self.exchange)), self.share)
+
+    def _result_of_first(self, call: Callable[[], Result], send: Callable[[Any], Any]) -> Result:
+        try:
+            result = call() if self.shard.index == 0 else None
+        except _SHARED_ERRORS as error:
+            kind = next(kind for kind, known in enumerate(_SHARED_ERRORS) if isinstance(error, known))
+            send((str(error), kind))
+            raise
+        result, raised = send((result, None))
+        if raised is not None:
+            raise _SHARED_ERRORS[raised](result)
+        return cast(Result, result)
+
+    def _broadcast(self, value: Any) -> Any:
+        return broadcast_plain(value, self._cpu_group)
+
+    def detach(self) -> None:
+        """Remove all hooks. The processes are independent of each other from now on."""
+        self._scaling.close()
+        for hook in self._hooks:
+            hook.remove()
+
+    def abandon(self) -> None:
+        """Leave immediately after an error; see `Exchange.abandon`. This waits for no other process."""
+        self.detach()
+        if self.exchange is not None:
+            self.exchange.abandon()
+
+
+def _with_cpu_backend(group: dist.ProcessGroup) -> dist.ProcessGroup:
+    """Return a group of the same processes for tensors on the CPU. To read those of NCCL would wait for the GPU."""
+    if torch.device("cpu") in group._device_types:
+        return group
+    ranks = dist.get_process_group_ranks(group)
+    return cast(dist.ProcessGroup, dist.new_group(ranks, GROUP_TIMEOUT, "gloo", use_local_synchronization=True))

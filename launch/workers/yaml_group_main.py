@@ -1,0 +1,38 @@
+"""Runs a process of a YAML job's worker other than its first one (`train.shard`, `train.replicate`)."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NoReturn
+
+from gosgd.configs import load
+from gosgd.gossip.job import Job
+from gosgd.launch.errors import DONE
+from gosgd.launch.process_setup import add_working_directory_to_path
+from gosgd.launch.workers.group_processes import run_in_group
+from gosgd.trainers.config import Run
+from gosgd.trainers.replicated_trainer import follow_first_process
+from gosgd.trainers.run.run_directory import RunDirectory
+from gosgd.trainers.trainer import Worker
+
+
+def main(arguments: Sequence[str]) -> NoReturn:
+    """Train, then end this process. The arguments are `config.resolved.yaml`, 1 to resume or 0, and overrides."""
+    resolved, resume, *overrides = arguments
+
+    def train(job: Job) -> int:
+        add_working_directory_to_path()
+        run = load(resolved, overrides, Run).config
+        if run.train.replicate > 1:
+            follow_first_process(run, job)
+        else:
+            Worker(run, RunDirectory(Path(resolved).parent), job, resume == "1").work()
+        return DONE
+
+    run_in_group(train)
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])

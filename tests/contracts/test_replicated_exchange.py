@@ -1,0 +1,35 @@
+"""Two workers of two ranks with DDP, in a user's own loop under torchrun. The loop compares the ranks at each step."""
+
+import json
+import re
+from pathlib import Path
+
+from support.commands import Command, environment
+from support.interpreters import torchrun
+
+from gosgd.gossip.membership.job_directory import root
+
+
+def test_the_ranks_of_a_worker_keep_equal_weights_and_exchange_one_copy():
+    options = ["--standalone", "--nproc-per-node=4", str(Path(__file__).parent / "replicated_loop.py")]
+    with Command(Path.cwd(), options, environment() | {"OMP_NUM_THREADS": "1"}, torchrun) as job:
+        out, error = job.communicate()
+    assert job.returncode == 0, error[-3000:]
+    ranks = sorted(map(json.loads, re.findall(r"\{.*\}", out)), key=lambda line: line["rank"])
+    assert len(ranks) == 4
+    for rank in ranks:
+        assert max(rank["distances"]) < 1e-5  # as one process with all batches
+        assert "expected consecutive ones" in rank["refusals"][0]
+        assert "with peers=adaptive, expected at most 1" in rank["refusals"][1]
+        assert "got different gradients in the processes of a worker" in rank["refusals"][2]
+    for method in ("easgd", "gosgd"):
+        results = [rank[method] for rank in ranks]
+        assert results[0] == results[1]
+        assert results[2] == results[3]
+        (consensus,) = [result for result in results[::2] if result["holds_consensus"]]
+        assert consensus["loss"] < 1.4
+    first, second = ranks[0]["gosgd"], ranks[2]["gosgd"]
+    assert (first["recoveries"], second["recoveries"]) == (0, 1)
+    assert first["received"] > 5
+    assert first["merged_bytes"] == first["received"] * first["bytes"]
+    assert not list(root().glob("gosgd-*"))

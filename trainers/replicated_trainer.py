@@ -1,0 +1,128 @@
+"""Training of a worker whose processes hold equal models and average their gradients with DDP (`train.replicate`).
+
+The first process is an ordinary worker: it exchanges, evaluates, writes checkpoints and decides when to stop. The
+others follow its commands, and compute the gradients of their parts of each batch.
+"""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import nn
+
+from gosgd.gossip.devices.sharded_replicas import GROUP_TIMEOUT, group_of_replica
+from gosgd.gossip.job import Job
+from gosgd.gossip.membership.member import Member
+from gosgd.gossip.methods import METHODS
+from gosgd.gossip.methods.replication import Replication
+from gosgd.regularizers import Regularizer
+from gosgd.trainers import data as datasets
+from gosgd.trainers import tasks
+from gosgd.trainers.checkpoints.model_state import load_local_state, local_state
+from gosgd.trainers.config import Run, options, supervision_of_run
+from gosgd.trainers.data.base import Batches
+from gosgd.trainers.loop import regularizer_setup
+from gosgd.trainers.loop.device_and_threads import choose_device
+from gosgd.trainers.loop.train_step import LocalTrainer, initial_model, worker_batches
+from gosgd.trainers.runtime.profiling import Profile
+from gosgd.trainers.tasks import Task
+
+_LOAD, _STEP, _FIGURES, _END = range(4)
+"""The commands of the first process."""
+
+
+def replicate(run: Run, modules: Sequence[nn.Module], job: Job, device: torch.device) -> Replication:
+    """Connect the processes of a worker, and build its exchange in the first one.
+
+    Args:
+        modules: that are exchanged.
+        job: with the shard of this process.
+    """
+    supervision_of_run(run).join_group_of_shards(job, device)
+    group = group_of_replica(run.train.replicate, GROUP_TIMEOUT)
+    method = METHODS.get(run.exchange.method)
+    return Replication(method, modules, group, job=job, seed=run.seed, **options(run.exchange, "method"))
+
+
+class ReplicatedTrainer(LocalTrainer):
+    """Local training in one process of such a worker. The first one makes the calls, and the others `follow` them."""
+
+    def __init__(
+        self,
+        replication: Replication,
+        run: Run,
+        model: nn.Module,
+        batches: Batches,
+        device: torch.device,
+        regularizers: Sequence[Regularizer],
+        profile: Profile | None,
+        task: Task,
+    ) -> None:
+        wrapped = replication.wrap(model, run.train.find_unused_parameters)
+        super().__init__(run, wrapped, model, batches, device, regularizers, profile, task, replication.shard)
+        self._replication = replication
+        replication.overlap(self.optimizer)
+
+    def begin(self) -> None:
+        """Give the other processes the state that this one has after a checkpoint and the start of the exchange."""
+        packed = io.BytesIO()
+        torch.save((self.state_dict(), local_state(self.bare, self._replication.flat)), packed)
+        self._replication.share((_LOAD, packed.getvalue()))
+
+    def _load(self, packed: bytes) -> None:
+        of_trainer, of_model = torch.load(io.BytesIO(packed), map_location="cpu", weights_only=True)
+        self.load_state_dict(of_trainer)
+        load_local_state(self.bare, of_model)
+
+    def step(self, step: int) -> None:
+        """Update the weights of all processes once."""
+        self._replication.share((_STEP, step))
+        self._step_together(step)
+
+    def _step_together(self, step: int) -> None:
+        super().step(step)
+        self._replication.average_buffers()
+
+    def figures(self) -> dict[str, Any]:
+        """Return the figures of all processes together."""
+        self._replication.share((_FIGURES, None))
+        return super().figures()
+
+    def end(self) -> None:
+        """Let the other processes end. The first one needs none of them to leave the job."""
+        self._replication.share((_END, None))
+
+    def follow(self) -> None:
+        """Execute the commands of the first process until it calls `end`."""
+        while True:
+            message: tuple[int, Any] = self._replication.share()
+            command, argument = message
+            if command == _LOAD:
+                self._load(argument)
+            elif command == _STEP:
+                self._step_together(argument)
+            elif command == _FIGURES:
+                super().figures()
+            else:
+                return
+
+
+def follow_first_process(run: Run, job: Job) -> None:
+    """Train as a process of a worker other than its first one.
+
+    Args:
+        job: with the shard of this process.
+    """
+    device = choose_device(run, job)
+    data = datasets.build(run.data, device=device)
+    model = initial_model(run, data, device)
+    regularizers = regularizer_setup.build(run, model, data)
+    replication = replicate(run, regularizer_setup.exchanged_modules(run, model, regularizers), job, device)
+    reader: tuple[int, int] = replication.share()
+    batches = worker_batches(run, data, Member(*reader), job.workers, replication.shard.index)
+    task = tasks.build(run.task, data)
+    ReplicatedTrainer(replication, run, model, batches, device, regularizers, None, task).follow()
+    batches.close()
