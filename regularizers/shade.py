@@ -8,9 +8,9 @@ import torch
 from pydantic import Field
 from torch import Tensor, nn
 
+from gosgd.configs.support.compile_with_fallback import CompiledWithFallback
 from gosgd.configs.support.errors import UserError
 from gosgd.regularizers.base import REGULARIZERS, Regularizer, RegularizerConfig
-from gosgd.regularizers.compile_with_fallback import CompiledWithFallback
 from gosgd.regularizers.gradient_injection import loss_with_gradient
 from gosgd.regularizers.layer_selection import (
     attribute_name,

@@ -15,12 +15,12 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.nn.parameter import is_lazy
 
 from gosgd.configs.component_registry import Custom
+from gosgd.configs.support.compile_with_fallback import check_compiler_cache
 from gosgd.configs.support.errors import UserError
 from gosgd.configs.user_components import import_object
 from gosgd.gossip.devices.sharded_replicas import Shard
 from gosgd.gossip.membership.member import Member
 from gosgd.regularizers import Regularizer
-from gosgd.regularizers.compile_with_fallback import check_compiler_cache
 from gosgd.trainers import models, tasks
 from gosgd.trainers.config import Run
 from gosgd.trainers.data.base import Batches, Data

@@ -23,7 +23,7 @@ class CompiledWithFallback:
     """Function that runs compiled on large tensors, and uncompiled on small ones or if the compiler fails.
 
     Args:
-        function: of tensors, the activations first; without side effects.
+        function: of tensors, the largest first. It may write its results into arguments, which it must not read.
     """
 
     def __init__(self, function: Callable[..., Any]) -> None:
@@ -31,22 +31,22 @@ class CompiledWithFallback:
         self._compiled: Callable[..., Any] | None = None
         self._failed = False
 
-    def __call__(self, activations: Tensor, *others: Any) -> Any:
-        if self._failed or activations.numel() < SMALL or torch.compiler.is_compiling():
-            return self._plain(activations, *others)
+    def __call__(self, largest: Tensor, *others: Any) -> Any:
+        if self._failed or largest.numel() < SMALL or torch.compiler.is_compiling():
+            return self._plain(largest, *others)
         try:
             if self._compiled is None:
                 check_compiler_cache()
                 self._compiled = torch.compile(self._plain, dynamic=True, fullgraph=True)
-            return self._compiled(activations, *others)
+            return self._compiled(largest, *others)
         except Exception as error:  # missing and broken compilers raise different errors on each platform
             self._failed = True
             _log.warning(
-                "%s is not compiled and takes several passes over the activations: %s",
+                "%s is not compiled and takes several passes over its tensors: %s",
                 self._plain.__name__,
                 str(error).strip().partition("\n")[0],
             )
-            return self._plain(activations, *others)
+            return self._plain(largest, *others)
 
 
 def check_compiler_cache() -> None:
