@@ -35,8 +35,12 @@ def with_stored_settings(given: Loaded[Run], stored: Run) -> Loaded[Run]:
     data = copy.deepcopy(given.data)
     for (*parents, name), value in _unset(given.config, stored, ()):
         section: Any = data
+        options: Any = given.config
         for parent in parents:
-            section = section[parent] if isinstance(parent, int) else section.setdefault(parent, {})
+            options = options[parent] if isinstance(parent, int) else getattr(options, parent)
+            if isinstance(parent, str) and not isinstance(section.setdefault(parent, {}), dict | list):
+                section[parent] = options.model_dump(exclude_unset=True)  # a short form, such as `lora: 8`
+            section = section[parent]
         if dotted((*parents, name)) != _LOCATION:
             section[name] = value
     try:

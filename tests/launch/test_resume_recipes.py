@@ -1,0 +1,109 @@
+"""The command line that has started a run also resumes it, for every recipe."""
+
+import json
+import pickle
+from pathlib import Path
+
+import numpy as np
+import pytest
+import yaml
+from support.commands import main
+from support.idx_format import idx
+from support.run_files import lines
+from support.tiny_pretrained import TEXTS, make_model, write_lines
+
+from gosgd.configs.loader import recipe_path, recipes
+from gosgd.launch.programs.load_config import read
+from gosgd.trainers.run.run_directory import RunDirectory
+
+pytestmark = pytest.mark.usefixtures("job")
+DRAW = np.random.RandomState(0)
+
+
+def write_idx_files():
+    Path("data").mkdir()
+    for part in ("train", "t10k"):
+        Path(f"data/{part}-images-idx3-ubyte").write_bytes(idx(DRAW.randint(0, 256, (40, 28, 28))))
+        Path(f"data/{part}-labels-idx1-ubyte").write_bytes(idx(np.arange(40) % 10))
+    return []
+
+
+def write_cifar10():
+    Path("data").mkdir()
+    for name in [*(f"data_batch_{number}" for number in range(1, 6)), "test_batch"]:
+        batch = {"data": DRAW.randint(0, 256, (10, 3072), np.uint8), "labels": list(range(10))}
+        Path("data", name).write_bytes(pickle.dumps(batch, 2))
+    return ["optimizer.schedule.warmup=2"]
+
+
+SMALL_GPT = ["model.layers=1", "model.heads=1", "model.width=8", "data.context=8", "optimizer.schedule.warmup=2"]
+
+
+def write_text():
+    Path("novel.txt").write_text(" ".join(TEXTS))
+    return ["data.path=novel.txt", *SMALL_GPT]
+
+
+def write_tokens():
+    DRAW.randint(0, 300, 2000, np.uint16).tofile("train.bin")
+    return ["data.vocab_size=300", "train.compile=false", *SMALL_GPT]
+
+
+def write_model_and_corpus():
+    pytest.importorskip("peft")
+    write_lines(Path("corpus.jsonl"), [{"text": text} for text in TEXTS])
+    return [f"model.path={make_model('tiny')}", "model.lora=true", "optimizer.schedule.warmup=2"]
+
+
+PREPARATIONS = {
+    "cifar10": write_cifar10,
+    "fashion_mnist": write_idx_files,
+    "mnist": write_idx_files,
+    "gpt": write_text,
+    "gpt2": write_tokens,
+    "finetune": write_model_and_corpus,
+}
+"""Functions that write the files of a recipe, and return the keys that make it small."""
+
+
+@pytest.mark.parametrize(
+    "recipe", [pytest.param(name, marks=[pytest.mark.slow] * (name != "finetune")) for name in recipes()]
+)
+def test_a_recipe_is_resumed_by_its_own_command_line(recipe, capsys):
+    keys = PREPARATIONS.get(recipe, list)()
+    command = ["train", recipe, *keys, "run.log_every=1", "run.tensorboard=false", "--workers=2", "--resume=auto"]
+    assert main([*command, "train.steps=3"]) == 0
+    run = Path("runs", recipe)
+    before = {path: len(lines(path)) for path in run.glob("workers/*/metrics.jsonl")}
+    capsys.readouterr()
+    assert main([*command, "train.steps=6"]) == 0
+    changes = [line for line in capsys.readouterr().err.splitlines() if line.startswith(f"{run}: ")]
+    assert changes == [f"{run}: train.steps changes from 3 to 6"]
+    summary = json.loads((run / "final/summary.json").read_text())
+    assert (summary["job"], summary["interrupted"], summary["steps"] >= 6) == (1, False, True)
+    later = [line for path in run.glob("workers/*/metrics.jsonl") for line in lines(path)[before.get(path, 0) :]]
+    assert min(line["job_step"] for line in later) >= 3
+
+
+@pytest.mark.parametrize("in_file", [False, True])
+@pytest.mark.parametrize(
+    ("started", "resumed", "expected"),
+    [
+        ("true", "true", (16, 128.0)),
+        ("8", "8", (8, 128.0)),
+        ("{rank: 4, alpha: 8}", "true", (4, 8.0)),
+        ("{rank: 4, alpha: 8}", "2", (2, 8.0)),
+        ("8", "false", None),
+    ],
+)
+def test_a_short_form_sets_only_the_keys_that_it_stands_for(started, resumed, expected, in_file):
+    directory = RunDirectory("runs/finetune")
+    directory.prepare(read("finetune", [f"model.lora={started}"]), workers=2)
+    directory.release()
+    if in_file:
+        config = yaml.safe_load(recipe_path("finetune").read_text().replace("5e-5", "0.00005"))
+        config["model"]["lora"] = yaml.safe_load(resumed)
+        Path("job.yaml").write_text(yaml.safe_dump(config))
+    given = ("job.yaml", []) if in_file else ("finetune", [f"model.lora={resumed}"])
+    lora = read(*given, resume="auto").config.model.lora
+    assert (lora and (lora.rank, lora.alpha)) == expected
