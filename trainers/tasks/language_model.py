@@ -14,6 +14,7 @@ from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.data.batch import Batch, targets_of
 from gosgd.trainers.tasks.base import IGNORED, TASKS, Task, TaskConfig, logits_of
+from gosgd.trainers.tasks.router_loss import RoutedOutputs, forward_with_router_loss, router_weight
 
 
 class LanguageModelConfig(TaskConfig):
@@ -36,7 +37,11 @@ class LanguageModel(Task):
         self._vocabulary, self._bytes_per_token = data.classes, data.bytes_per_token
 
     def forward(self, model: nn.Module, batch: Batch) -> Any:
-        return model(**batch) if isinstance(batch, dict) else super().forward(model, batch)
+        if isinstance(batch, dict):
+            return model(**batch)
+        if weight := router_weight(model):
+            return forward_with_router_loss(model, batch[0], batch[1], weight)
+        return super().forward(model, batch)
 
     def _cross_entropy(self, outputs: Any, batch: Batch, reduction: str) -> Tensor:
         targets = targets_of(batch)
@@ -51,7 +56,9 @@ class LanguageModel(Task):
         )
 
     def loss(self, outputs: Any, batch: Batch) -> Tensor:
-        """Mean cross-entropy of a token."""
+        """Mean cross-entropy of a token, plus the router loss of a mixture of experts."""
+        if isinstance(outputs, RoutedOutputs):
+            return self._cross_entropy(outputs, batch, "mean") + outputs.router_loss
         if not isinstance(batch, dict):
             return self._cross_entropy(outputs, batch, "mean")
         loss = getattr(outputs, "loss", None)
