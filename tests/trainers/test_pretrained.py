@@ -195,6 +195,50 @@ def test_models_that_cannot_be_used_are_refused_in_two_lines(capsys, monkeypatch
     assert "[hub]" in refused()
 
 
+@pytest.mark.parametrize(
+    ("kind", "says"),
+    [("T5", "an encoder-decoder model"), ("Bart", "an encoder-decoder model"), ("DistilBert", "a model")],
+)
+def test_a_model_of_another_kind_is_refused_before_its_weights_are_read(kind, says, capsys):
+    getattr(transformers, f"{kind}Config")().save_pretrained("tiny")
+    Path("tiny/model.safetensors").unlink()
+    code, said = dry_run(capsys)
+    assert code == 2
+    assert f"got tiny, {says} of the type {kind.lower()}, expected a causal language model" in said
+
+
+def test_an_adapter_is_continued_with_the_context_and_the_tokenizer_of_its_base(capsys):
+    peft = pytest.importorskip("peft")
+    base = transformers.AutoModelForCausalLM.from_pretrained("tiny", use_kernels=False)
+    peft.get_peft_model(base, peft.LoraConfig(task_type="CAUSAL_LM")).save_pretrained("adapter")
+    for _ in ("without a tokenizer", "with one"):
+        code, said = dry_run(capsys, "model.path=adapter", "data.path=chat.jsonl")
+        assert code == 0, said
+        assert "context 64" in said
+        make_tokenizer().save_pretrained("adapter")
+
+
+@pytest.mark.parametrize("corpus", ["corpus.jsonl", "chat.jsonl"])
+def test_the_router_loss_of_a_mixture_of_experts_is_that_of_transformers(corpus):
+    sizes = {"hidden_size": 16, "intermediate_size": 8, "num_hidden_layers": 2, "num_attention_heads": 2}
+    config = transformers.MixtralConfig(
+        vocab_size=300, num_key_value_heads=2, output_router_logits=True, router_aux_loss_coef=0.5, **sizes
+    )
+    model = transformers.MixtralForCausalLM(config)
+    data = datasets.build(loaded(f"data.path={corpus}").config.data)
+    task, (inputs, targets) = tasks.build(None, data), next(data.train_eval_batches())
+    # Every chat ends with an answer, so what follows the last target is padding.
+    mask = torch.tensor([[at <= max(torch.nonzero(row >= 0)) for at in range(len(row))] for row in targets])
+    expected = model(inputs, attention_mask=mask.long(), labels=targets, shift_labels=targets)
+    outputs = task.forward(model, (inputs, targets))
+    loss = task.loss(outputs, (inputs, targets))
+    torch.testing.assert_close(loss, expected.loss)
+    gates = [weight for name, weight in model.named_parameters() if name.endswith(".gate.weight")]
+    torch.testing.assert_close(*(torch.autograd.grad(one, gates) for one in (loss, expected.loss)))
+    held_out = task.test_loss(outputs, (inputs, targets)) / task.count((inputs, targets))
+    torch.testing.assert_close(held_out, expected.loss - 0.5 * expected.aux_loss)
+
+
 class RefusingHub(BaseHTTPRequestHandler):
     """Answers as the Hub does to a user without a token."""
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import importlib
+import json
 import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -39,6 +40,21 @@ def split_revision(name: str) -> tuple[str, str | None]:
     """Return the repository and the revision of `owner/name@revision`. The revision is None if the name has none."""
     repository, _, revision = name.partition("@")
     return repository, revision or None
+
+
+def base_of_adapter(path: str) -> str | None:
+    """Return the folder or the name of the model for which the adapter in a folder was made; None for other paths.
+
+    Raises:
+        UserError: the adapter's configuration is damaged.
+    """
+    file = Path(path).expanduser() / "adapter_config.json"
+    if not file.is_file():
+        return None
+    with explained("model.path", path):
+        config = json.loads(file.read_text())
+        base = str(config["base_model_name_or_path"])
+    return f"{base}@{config['revision']}" if config.get("revision") and not Path(base).exists() else base
 
 
 def load(key: str, name: str, loader: Callable[..., Loaded], trust_remote_code: bool) -> Loaded:
@@ -119,7 +135,7 @@ def explained(key: str, name: str) -> Iterator[None]:
         raise
     except Exception as error:
         if "trust_remote_code" in str(error):
-            section = key.partition(".")[0]
+            section = "data" if key.startswith("data.") else "model"
             raise UserError(
                 f"{key}: got {name}, which needs to run its own Python code; read the code, and if you trust it set"
                 f" {section}.trust_remote_code=true"

@@ -28,6 +28,8 @@ def load_tokenizer(name: str, trust_remote_code: bool = False) -> Tokenizer:
         UserError: the extra `hub` is missing, or the tokenizer cannot be loaded.
     """
     hub.require("transformers", f"the tokenizer of {name}")
+    if not (Path(name).expanduser() / "tokenizer_config.json").is_file():
+        name = hub.base_of_adapter(name) or name
     try:
         return hub.load("data.tokenizer", name, _from_pretrained, trust_remote_code)
     except UserError as error:
@@ -54,6 +56,7 @@ def longest_sequence(name: str, tokenizer: Tokenizer) -> int:
     """Return the largest number of tokens that the model of a tokenizer reads. It is huge if it is unknown."""
     longest = int(tokenizer.model_max_length)
     transformers = hub.require("transformers", "data.tokenizer")
+    name = hub.base_of_adapter(name) or name
     folder = Path(name).expanduser()
     source, revision = (str(folder), None) if folder.exists() else hub.split_revision(name)
     with contextlib.suppress(OSError, ValueError, AttributeError):  # a tokenizer need not come with a model

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 from typing import Any, ClassVar, Literal
 
@@ -70,28 +69,26 @@ def pretrained(config: PretrainedConfig, shape: Shape, classes: int) -> nn.Modul
     """
     hub.require("transformers", "model 'pretrained'")
     device = torch.get_default_device()  # `meta` if only the sizes matter
-    adapter = Path(config.path).expanduser() / "adapter_config.json"
+    base = hub.base_of_adapter(config.path)
     with torch.device("cpu"):  # transformers refuses `meta` as the default device
-        if adapter.is_file():
-            with hub.explained("model.path", config.path):
-                base = json.loads(adapter.read_text())["base_model_name_or_path"]
-            model = _load(config, base, torch.device("cpu"))
+        if base is not None:
+            model = _load(config, f"the base model of {config.path}", base, torch.device("cpu"))
         else:
-            model = _load(config, config.path, device)
+            model = _load(config, "model.path", config.path, device)
         _check_data(model, config, shape, classes)
         if config.gradient_checkpointing:
             _enable_checkpointing(model)
-        if adapter.is_file():
+        if base is not None:
             peft = hub.require("peft", f"the adapter {config.path}")
             with hub.explained("model.path", config.path):
-                model = peft.PeftModel.from_pretrained(model, str(adapter.parent), is_trainable=True)
+                model = peft.PeftModel.from_pretrained(model, str(Path(config.path).expanduser()), is_trainable=True)
         elif config.lora is not None:
             model = _with_lora(model, config.lora, config.path)
     trained: nn.Module = model.train()
     return trained
 
 
-def _load(config: PretrainedConfig, name: str, device: torch.device) -> Any:
+def _load(config: PretrainedConfig, key: str, name: str, device: torch.device) -> Any:
     transformers = hub.require("transformers", "model 'pretrained'")
 
     def from_pretrained(source: str, **options: Any) -> Any:
@@ -102,16 +99,33 @@ def _load(config: PretrainedConfig, name: str, device: torch.device) -> Any:
             source, dtype=getattr(torch, config.dtype), use_kernels=False, output_loading_info=True, **options
         )
 
-    model, report = hub.load("model.path", name, from_pretrained, config.trust_remote_code)
-    kinds = model.config.architectures or []
-    if any(kind.endswith(("ForMaskedLM", "ForPreTraining")) for kind in kinds):
-        raise UserError(f"model.path: got a {kinds[0]}, which sees later tokens; expected a causal language model")
+    _check_kind(hub.load(key, name, transformers.AutoConfig.from_pretrained, config.trust_remote_code), key, name)
+    model, report = hub.load(key, name, from_pretrained, config.trust_remote_code)
     if missing := sorted(report["missing_keys"]):
         raise UserError(
-            f"model.path: {name} lacks {len(missing)} of the weights of {type(model).__name__}, such as {missing[0]},"
+            f"{key}: {name} lacks {len(missing)} of the weights of {type(model).__name__}, such as {missing[0]},"
             " which would be random; expected a complete causal language model"
         )
     return model
+
+
+def _check_kind(config: Any, key: str, name: str) -> None:
+    """Refuse a model that is no causal language model, before its weights are downloaded."""
+    transformers = hub.require("transformers", "model 'pretrained'")
+    kinds = config.architectures or []
+    has_own_code = "AutoModelForCausalLM" in (getattr(config, "auto_map", None) or {})
+    if config.is_encoder_decoder:  # transformers would load the decoder alone
+        got = f"an encoder-decoder model of the type {config.model_type}"
+    elif any(kind.endswith(("ForMaskedLM", "ForPreTraining")) for kind in kinds):
+        got = f"a {kinds[0]}, which sees later tokens"
+    elif not has_own_code and type(config) not in transformers.MODEL_FOR_CAUSAL_LM_MAPPING:
+        got = f"a model of the type {config.model_type}"
+    else:
+        return
+    raise UserError(
+        f"{key}: got {name}, {got}, expected a causal language model such as GPT-2 or Llama; train other models with a"
+        " script of your own under `gosgd run`"
+    )
 
 
 def _check_data(model: Any, config: PretrainedConfig, shape: Shape, classes: int) -> None:
