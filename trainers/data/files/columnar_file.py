@@ -12,6 +12,7 @@ import pyarrow.parquet as pq
 
 from gosgd.trainers.data.files.data_file import BLOCK, DataFile
 from gosgd.trainers.data.files.read_errors import unreadable
+from gosgd.trainers.data.files.record_limits import LARGEST_RECORD, too_large
 
 
 class ColumnarFile:
@@ -34,15 +35,34 @@ class ColumnarFile:
             return sum(batch.num_rows for batch in _arrow_batches(reader))
 
     def batches(self, rows: int, columns: Sequence[str] | None = None) -> Iterator[pa.RecordBatch]:
-        """Read the given columns, or all, in batches of at most so many rows."""
+        """Read the given columns, or all, in batches of at most so many rows. Refuse a row that is too large."""
+        before = 0
+        for batch in self._batches(rows, columns):
+            if (row := _first_large_row(batch)) is not None:
+                raise too_large(f"{self._file.path}, row {before + row + 1}", "bytes")
+            yield batch
+            before += batch.num_rows
+
+    def _batches(self, rows: int, columns: Sequence[str] | None) -> Iterator[pa.RecordBatch]:
         with self._reader() as reader:
             if self._is_parquet:
+                self._check_row_groups(reader.metadata, columns)
                 yield from reader.iter_batches(rows, columns=columns, use_threads=False)
                 return
             for batch in _arrow_batches(reader):
                 selected = batch if columns is None else batch.select(columns)
                 for start in range(0, batch.num_rows, rows):
                     yield selected.slice(start, rows)
+
+    def _check_row_groups(self, metadata: Any, columns: Sequence[str] | None) -> None:
+        """Refuse a file before it is decompressed if the mean size of a group's rows is above the limit."""
+        before = 0
+        for group in map(metadata.row_group, range(metadata.num_row_groups)):
+            chunks = map(group.column, range(group.num_columns))
+            read = [one for one in chunks if columns is None or one.path_in_schema.partition(".")[0] in columns]
+            if sum(chunk.total_uncompressed_size for chunk in read) > LARGEST_RECORD * max(1, group.num_rows):
+                raise too_large(f"{self._file.path}, rows {before + 1} to {before + group.num_rows}", "bytes")
+            before += group.num_rows
 
     @contextmanager
     def _reader(self) -> Iterator[Any]:
@@ -63,6 +83,23 @@ class ColumnarFile:
         if self._file.head.startswith(b"ARROW1"):
             return pa.ipc.open_file(source)
         return pa.ipc.open_stream(source)
+
+
+def _first_large_row(batch: pa.RecordBatch) -> int | None:
+    if batch.nbytes <= LARGEST_RECORD:
+        return None
+    # The size of a slice includes the whole dictionary, which all rows share.
+    batch = batch.select([at for at, field in enumerate(batch.schema) if not pa.types.is_dictionary(field.type)])
+    # Halving needs few slices even if the batch has many rows and columns.
+    waiting = [(0, batch.num_rows)]
+    while waiting:
+        start, count = waiting.pop()
+        if batch.slice(start, count).nbytes > LARGEST_RECORD:
+            if count == 1:
+                return start
+            half = count // 2
+            waiting += [(start + half, count - half), (start, half)]
+    return None
 
 
 def _arrow_batches(reader: Any) -> Iterator[pa.RecordBatch]:

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from gosgd.configs.support.errors import UserError
+from gosgd.trainers.data.files.record_limits import LARGEST_RECORD, too_large
 from gosgd.trainers.data.files.text_file import TextFile
 from gosgd.trainers.data.summary_line import counted
 
@@ -27,15 +28,29 @@ def csv_rows(file: TextFile, delimiter: str, skip: int, *, strict: bool) -> Iter
 
     Args:
         strict: whether misplaced quotes raise a `UserError`. Otherwise they are dropped.
+
+    Raises:
+        UserError: a row is invalid or too large.
     """
-    csv.field_size_limit(_LONGEST_CELL)
-    reader = csv.reader(islice(file.lines(), skip, None), delimiter=delimiter, strict=strict)
     line = skip + 1
+    size = 0
+
+    def lines() -> Iterator[str]:
+        nonlocal size
+        for text in islice(file.lines(), skip, None):
+            size += len(text)  # a row has several lines if a cell has line breaks
+            if size > LARGEST_RECORD + len("\n"):
+                raise too_large(f"{file.path}, line {line}")
+            yield text
+
+    csv.field_size_limit(_LONGEST_CELL)
+    reader = csv.reader(lines(), delimiter=delimiter, strict=strict)
     try:
         for cells in reader:
             if "".join(cells).strip():
                 yield CsvRow(line, cells)
             line = skip + reader.line_num + 1
+            size = 0
     except csv.Error as error:
         raise UserError(
             f"{file.path}:{line}: got invalid CSV ({error}), expected quotes around the whole cell, with inner quotes"

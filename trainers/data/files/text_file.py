@@ -7,12 +7,14 @@ import io
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import IO, Annotated, Literal
 
 from pydantic import AfterValidator
 
 from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.files.data_file import BLOCK, DataFile
+from gosgd.trainers.data.files.record_limits import LARGEST_RECORD, too_large
 
 # The mark of UTF-32 begins with that of UTF-16.
 _BYTE_ORDER_MARKS = {
@@ -26,6 +28,12 @@ _UNDECODED = re.compile("[\udc80-\udcff]")
 _CONTROL = re.compile("[\x00-\x08\x0e-\x1a]")
 _NOT_WESTERN = re.compile(rb"[\xc2\xc3][\x80-\xbf]|[\xe2\xef][\x80-\xbf]{2}|[\x80-\xff]{4}")
 """Letters and punctuation in UTF-8, or a word of another alphabet."""
+_LEAST_INSPECTED = 2**27
+_MOST_EXPANSION = 20
+"""The encoding follows from at most so many times the size of a compressed file, or else from `_LEAST_INSPECTED` bytes.
+
+Text is rarely compressed more. A small file that expands to gigabytes would delay its refusal by minutes.
+"""
 
 Guess = Literal["always", "if western", "never"]
 
@@ -86,17 +94,23 @@ class TextFile:
         return encoding
 
     def _is_valid(self, encoding: str) -> bool:
+        decoder = codecs.getincrementaldecoder(encoding)()
         try:
-            for _ in codecs.iterdecode(self._byte_blocks(), encoding):
-                pass
+            for block in self._byte_blocks():
+                decoder.decode(block, final=not block)
         except UnicodeDecodeError:
             return False
         return True
 
     def _byte_blocks(self) -> Iterator[bytes]:
+        """Read the bytes that decide on the encoding. An empty block follows if they are the whole file."""
+        inspected = max(_LEAST_INSPECTED, _MOST_EXPANSION * self.path.stat().st_size)
         with self._file.open() as file:
-            while block := file.read(BLOCK):
+            for _ in range(inspected // BLOCK):
+                block = file.read(BLOCK)
                 yield block
+                if not block:
+                    return
 
     @contextmanager
     def open(self, newline: str | None = None) -> Iterator[IO[str]]:
@@ -124,9 +138,11 @@ class TextFile:
                 yield block
 
     def lines(self) -> Iterator[str]:
-        """Read the lines with their line feeds, and raise a `UserError` at an invalid byte."""
+        """Read the lines with their line feeds, and raise a `UserError` at an invalid byte or too long a line."""
         with self.open() as file:
-            for number, line in enumerate(file, start=1):
+            for number, line in enumerate(iter(partial(file.readline, LARGEST_RECORD + 1), ""), start=1):
+                if len(line) > LARGEST_RECORD and not line.endswith("\n"):
+                    raise too_large(f"{self.path}, line {number}")
                 self._check_decoded(line, number)
                 yield line.removeprefix("\ufeff")  # of files that were concatenated
 

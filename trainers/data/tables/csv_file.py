@@ -44,7 +44,7 @@ class CsvTable(TableFile):
         super().__init__(file.path)
         # A wrong guess garbles only the names of columns and classes.
         self._text = TextFile(file, config.encoding, guess="always")
-        self.most_rows = 1 + sum(block.count("\n") for block in self._text.blocks())
+        self.most_rows = 1 + sum(1 for _ in self._text.lines())
         self.delimiter = config.delimiter
         if self.delimiter in '"\r\n':
             raise UserError(f"got data.delimiter {self.delimiter!r}, expected a character such as ';'")

@@ -79,7 +79,7 @@ class CorpusFile(DataFile):
         line = self.head.decode(self._unicode or "utf-8", errors="replace").lstrip().partition("\n")[0]
         try:
             record = json.loads(line) if line.startswith("{") else {}
-        except ValueError:
+        except (ValueError, RecursionError):
             return False
         return any(column in record for column in (self._options.column, "text", "messages"))
 

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import csv
 import itertools
-import json
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 from gosgd.configs.support.errors import UserError, clip, suggestion
 from gosgd.trainers.data.files.csv_rows import csv_rows, wrong_width
 from gosgd.trainers.data.files.formats import LFS_POINTER, describe_format
+from gosgd.trainers.data.files.json_records import json_records
 from gosgd.trainers.data.files.read_errors import require_pyarrow
+from gosgd.trainers.data.files.record_limits import is_too_deep, too_deep
 from gosgd.trainers.data.text.corpus.corpus_file import CorpusFile
 
 Row = tuple[str, dict[str, Any]]
@@ -64,43 +65,8 @@ def rows(file: CorpusFile, column: str | None) -> Iterator[Row]:
 
 
 def _json_rows(file: CorpusFile, column: str | None) -> Iterator[Row]:
-    lines = file.text().lines()
-    first = True
-    for number, line in enumerate(lines, start=1):
-        if not line.strip():
-            continue
-        try:
-            value = json.loads(line)
-        except json.JSONDecodeError as error:
-            is_unfinished = error.pos >= len(line.rstrip())
-            if first and is_unfinished:
-                yield from _indented_json_rows(file, line + "".join(lines), number, column)
-                return
-            raise _invalid_json(file, error, number) from None
-        yield from _rows_in(value, f"{file.path}, line {number}", column)
-        first = False
-
-
-def _indented_json_rows(file: CorpusFile, text: str, first_line: int, column: str | None) -> Iterator[Row]:
-    """Read JSON values that span several lines, such as one array of all rows. The file has to fit into memory."""
-    decoder = json.JSONDecoder()
-    position = 0
-    while position < len(text):
-        if text[position].isspace():
-            position += 1
-            continue
-        try:
-            value, position = decoder.raw_decode(text, position)
-        except json.JSONDecodeError as error:
-            raise _invalid_json(file, error, first_line + error.lineno - 1) from None
-        yield from _rows_in(value, str(file.path), column)
-
-
-def _invalid_json(file: CorpusFile, error: json.JSONDecodeError, line: int) -> UserError:
-    return UserError(
-        f"{file.path}, line {line}: got invalid JSON ({error.msg.removesuffix(' at')} at column {error.colno}),"
-        " expected one object a line; repair or remove the line"
-    )
+    for place, value in json_records(file.text()):
+        yield from _rows_in(value, place, column)
 
 
 def _rows_in(value: Any, place: str, column: str | None) -> Iterator[Row]:
@@ -165,7 +131,10 @@ def _columnar_rows(file: CorpusFile, column: str | None) -> Iterator[Row]:
     batches = table.batches(_ROWS_AT_ONCE, needed_columns(file.path, table.schema.names, column))
     all_values = (values for batch in batches for values in batch.to_pylist())
     for number, values in enumerate(all_values, start=1):
-        yield f"{file.path}, row {number}", values
+        place = f"{file.path}, row {number}"
+        if is_too_deep(values):
+            raise too_deep(place)
+        yield place, values
 
 
 def needed_columns(where: object, names: Sequence[str], column: str | None) -> list[str]:
