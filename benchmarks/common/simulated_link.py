@@ -1,0 +1,167 @@
+"""Slow links between workers that run in simulated time, each of them as a host of its own.
+
+The workers use the real protocol on shared memory. As between real hosts, a receiver sees the announcement of a message
+only when the message has arrived. The other control words arrive at once and take no bandwidth.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from functools import partial
+from statistics import median
+from typing import Any
+from unittest import mock
+
+from gosgd.gossip.membership import control_words
+from gosgd.gossip.membership.control_words import Lanes, Words
+from gosgd.gossip.membership.lanes import Announcement, LaneReader
+from gosgd.gossip.membership.member import Member
+from gosgd.gossip.methods import gosgd
+from gosgd.gossip.transports.shared_memory import SharedMemory
+
+_REMEMBERED_TRANSFERS = 7
+
+
+@dataclass
+class _Transfer:
+    size: int
+    arrived: Callable[[float], None]
+    left: float
+    began: float
+
+
+class Uplink:
+    """What one host sends. Its connections share the bandwidth equally, and each carries one message at a time.
+
+    Attributes:
+        sent_bytes: of all messages that have arrived.
+    """
+
+    def __init__(self, bytes_per_s: float) -> None:
+        self._bytes_per_s = bytes_per_s
+        self._connections: defaultdict[int, deque[_Transfer]] = defaultdict(deque)
+        self._at = 0.0
+        self.sent_bytes = 0
+
+    def send(self, receiver: int, size: int, arrived: Callable[[float], None]) -> None:
+        """Queue a message. `arrived` gets the bytes per second at which it has travelled."""
+        self.advance()
+        self._connections[receiver].append(_Transfer(size, arrived, size, self._at))
+
+    def set_bandwidth(self, bytes_per_s: float) -> None:
+        """Change the bandwidth from now on."""
+        self.advance()
+        self._bytes_per_s = bytes_per_s
+
+    def advance(self) -> None:
+        """Deliver the messages that have arrived by now."""
+        now = time.monotonic()
+        while self._at < now and (busy := [queue for queue in self._connections.values() if queue]):
+            speed = self._bytes_per_s / len(busy)
+            until_now = (now - self._at) * speed
+            carried = min(until_now, *(queue[0].left for queue in busy))
+            self._at = now if carried == until_now else self._at + carried / speed
+            for queue in busy:
+                queue[0].left -= carried
+                if queue[0].left <= 0:
+                    self._deliver(queue)
+        self._at = now
+
+    def _deliver(self, queue: deque[_Transfer]) -> None:
+        transfer = queue.popleft()
+        self.sent_bytes += transfer.size
+        transfer.arrived(transfer.size / (self._at - transfer.began))
+        if queue:
+            queue[0].began = self._at
+
+
+class SimulatedLinks:
+    """The links of all workers of a job.
+
+    Args:
+        bytes_per_s: bandwidth of what each worker sends.
+
+    Attributes:
+        uplinks: by rank.
+        arrived: the newest announcement that has arrived, by its sender and its index in the sender's control words.
+        throughputs: of the last messages that each rank has received.
+    """
+
+    def __init__(self, workers: int, bytes_per_s: float) -> None:
+        self.uplinks = [Uplink(bytes_per_s) for _ in range(workers)]
+        self.arrived: dict[tuple[Member, int], int] = {}
+        self.throughputs: list[deque[float]] = [deque(maxlen=_REMEMBERED_TRANSFERS) for _ in range(workers)]
+
+    @contextlib.contextmanager
+    def in_use(self) -> Iterator[None]:
+        """Let the exchanges that are built in this block send their messages over these links."""
+        with mock.patch.object(gosgd, "SharedMemory", partial(_LinkedMemory, self)):
+            yield
+
+
+class _WatchedWords:
+    """Control words that call a function before a read of some of them, or after a write."""
+
+    def __init__(
+        self, words: Words, readers: dict[int, Callable[[], int]], writers: dict[int, Callable[[], None]]
+    ) -> None:
+        self._words = words
+        self._readers = readers
+        self._writers = writers
+
+    def __getitem__(self, index: int) -> int:
+        return self._readers[index]() if index in self._readers else self._words[index]
+
+    def __setitem__(self, index: int, value: int) -> None:
+        self._words[index] = value
+        if index in self._writers:
+            self._writers[index]()
+
+
+class _LinkedMemory(SharedMemory):
+    """The transport of one worker."""
+
+    def __init__(self, links: SimulatedLinks, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self._links = links
+        self._lanes = Lanes(self.capacity, self.blocks)
+        ends = [(rank, block) for rank in range(self.capacity) for block in range(self.blocks)]
+        self.words = _WatchedWords(self.words, {}, {self._index(*end): partial(self._send, *end) for end in ends})
+        self._inboxes = [self._index(self.me.rank, block) for block in range(self.blocks)]
+
+    def _index(self, receiver: int, block: int) -> int:
+        return control_words.announcement(self._lanes.of(receiver, block))
+
+    def _send(self, receiver: int, block: int) -> None:
+        index = self._index(receiver, block)
+        word = self.words[index]
+
+        def arrived(throughput: float) -> None:
+            self._links.arrived[self.me, index] = word
+            self._links.throughputs[receiver].append(throughput)
+
+        announcement = Announcement.decode(word)
+        if announcement.outstanding:
+            details = LaneReader(self.words, self._lanes).details(receiver, block, announcement.sequence)
+            self._links.uplinks[self.me.rank].send(receiver, self.slot(self.me, details.location).nbytes, arrived)
+
+    def _arrived(self, sender: Member, index: int) -> int:
+        self._links.uplinks[sender.rank].advance()
+        return self._links.arrived.get((sender, index), 0)
+
+    def open(self, member: Member) -> Words:
+        words = super().open(member)
+        if member == self.me:
+            return words
+        return _WatchedWords(words, {index: partial(self._arrived, member, index) for index in self._inboxes}, {})
+
+    def same_host(self, one: Member, other: Member) -> bool:
+        return one.rank == other.rank
+
+    def link_throughput(self) -> float | None:
+        recent = self._links.throughputs[self.me.rank]
+        return median(recent) if recent else None

@@ -1,0 +1,43 @@
+"""The simulated link delays the real messages of gossip by the time that their bytes take."""
+
+import time
+
+import pytest
+import torch
+
+import gosgd
+from benchmarks.common.simulated_clock import in_simulated_time, simulated_job
+from benchmarks.common.simulated_link import SimulatedLinks, Uplink
+
+
+def test_connections_share_the_bandwidth_and_each_carries_one_message_at_a_time():
+    def throughputs():
+        uplink, arrived = Uplink(bytes_per_s=100), {}
+        for name, receiver, size in [("long", 1, 300), ("short", 2, 100), ("queued", 1, 100)]:
+            uplink.send(receiver, size, lambda throughput, name=name: arrived.update({name: throughput}))
+        time.sleep(4.9)
+        uplink.advance()
+        early = dict(arrived)
+        time.sleep(0.2)
+        uplink.advance()
+        return early, arrived
+
+    ((early, arrived),) = in_simulated_time([throughputs])
+    assert early == pytest.approx({"short": 100 / 2, "long": 300 / 4}, rel=1e-3)
+    assert arrived["queued"] == pytest.approx(100, rel=1e-3)
+
+
+def test_a_message_is_merged_when_its_bytes_have_arrived():
+    def first_merge(job):
+        model = torch.nn.Linear(1024, 1, bias=False)
+        with gosgd.build("gosgd", model, job=job, rho=1.0, peers="uniform") as exchange:
+            exchange.start()
+            while not exchange.stats()["received"]:
+                exchange.step()
+                time.sleep(0.01)
+            return exchange.steps, exchange.transport.link_throughput()
+
+    with SimulatedLinks(2, bytes_per_s=4096 / 0.2).in_use():
+        for steps, throughput in simulated_job(2, first_merge):
+            assert 20 <= steps <= 23
+            assert throughput == pytest.approx(4096 / 0.2)
