@@ -87,6 +87,14 @@ def add_tokenizer(parser: argparse.ArgumentParser) -> None:
     )
 
 
+def add_trust_remote_code(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--trust-remote-code",
+        action="store_true",
+        help="run the Python code that comes with the model (default: as its run did)",
+    )
+
+
 def duration(text: str) -> float:
     """Seconds of a duration such as `90`, `90s`, `1.5m` or `2h`.
 

@@ -49,7 +49,7 @@ NOT_HERE = {
     r"gosgd train .*--join": "needs a job that is running: tests/launch/test_join.py",
     r"gosgd train .*--hosts .*--run": "starts torchrun on three hosts: tests/launch/test_hosts_option.py",
     r"gosgd (train|preview) finetune": "downloads a model: tests/trainers/test_pretrained.py",
-    r"gosgd sample": "needs a language model: tests/trainers/test_tasks.py",
+    r"gosgd (sample|merge)": "needs a language model: tests/trainers/test_final_language_model.py",
     r"gosgd chaos": "takes two runs: tests/launch/test_chaos.py",
     r"gosgd doctor": "tests/launch/test_doctor.py",
     r"torchrun --nnodes": "needs several hosts: tests/launch/test_train_hosts.py",

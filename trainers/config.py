@@ -117,6 +117,7 @@ class RunOptions(Config):
         checkpoint_every: steps of the job between checkpoints; 0: only at the end. A step of the job is one step of
             every worker, or as many steps of some of them.
         eval_every: steps of the job between evaluations of the consensus model; 0: only at the end.
+        eval_at_start: also evaluate the initial weights; null: if they are those of a pretrained model of transformers.
         eval_samples: largest number of test samples in evaluations during training, which delay the evaluating worker;
             null: all. The final model is evaluated on all.
         tensorboard: also write the metrics for TensorBoard.
@@ -133,6 +134,7 @@ class RunOptions(Config):
     log_every: int = Field(default=50, ge=1)
     checkpoint_every: int = Field(default=0, ge=0)
     eval_every: int = Field(default=0, ge=0)
+    eval_at_start: bool | None = None
     eval_samples: int | None = Field(default=None, ge=1)
     tensorboard: bool = True
     loggers: list[str] = Field(default_factory=list)

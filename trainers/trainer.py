@@ -204,7 +204,9 @@ class Worker:
     def _start(self) -> None:
         """Restore a checkpoint, join the job, and find this worker's place in the data."""
         exchange = self.exchange
-        exchange.start(self._checkpoints.restore(self._resume), lambda: self._interrupted)
+        steps = self._checkpoints.restore(self._resume)
+        self._evaluation.keep_initial_weights(steps)
+        exchange.start(steps, lambda: self._interrupted)
         (self._first_step,) = self._shard.agree(exchange.steps)
         exchange.continue_at(self._first_step)
         self._coordination.started(resumed=self._resume and self._first_step > 0)
@@ -212,6 +214,7 @@ class Worker:
             devices = describe_devices(self.run, self.job, exchange.memory_in_use)
             samples = self.local.batches.batch_size * self.run.train.grad_accum_steps
             self.directory.add_to_environment(**devices, samples_per_step=samples, steps=self.local.steps)
+        self._evaluation.evaluate_initial_weights()
         self._job_step = self._read_job_step()
         self.local.batches.join(self._job_step * self.run.train.grad_accum_steps)
         self.local.begin()

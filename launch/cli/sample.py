@@ -3,6 +3,7 @@
 examples:
   gosgd sample runs/gpt "def "
   gosgd sample runs/gpt "import " --length 500 --temperature 0.5 --seed 1
+  gosgd sample runs/finetune/final "What is 2 + 2?"
   gosgd sample runs/tokens "464 3290" --length 20
   gosgd sample runs/tokens "The dog" --tokenizer my_tokenizer:gpt2
 """
@@ -12,18 +13,28 @@ from __future__ import annotations
 import contextlib
 import math
 from argparse import ArgumentParser, Namespace
-from collections.abc import Callable
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from gosgd.configs.support.errors import UserError
-from gosgd.launch.argument_parser import add_tokenizer, add_value
-from gosgd.launch.errors import DONE
+from gosgd.launch.argument_parser import add_tokenizer, add_trust_remote_code, add_value
+from gosgd.launch.errors import DONE, say
 from gosgd.launch.process_setup import add_working_directory_to_path
+
+if TYPE_CHECKING:
+    from torch import nn
+
+    from gosgd.trainers.evaluation.text_model import TextModel
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    parser.add_argument("run_dir", metavar="RUN_DIR", type=Path, help="run directory of a finished language model")
+    parser.add_argument(
+        "run_dir",
+        metavar="RUN_DIR",
+        type=Path,
+        help="run directory of a finished language model, a copy of its final/, or a merged model",
+    )
     parser.add_argument(
         "prompt",
         metavar="TEXT",
@@ -32,7 +43,14 @@ def add_arguments(parser: ArgumentParser) -> None:
     add_value(parser, "--length", 200, "N", "most tokens to add; without a tokenizer, each byte is a token")
     add_value(parser, "--temperature", 0.8, "T", "below 1 prefers probable tokens, 0 takes the most probable one")
     add_value(parser, "--seed", 0, "N", "seed of the random draws")
+    parser.add_argument(
+        "--as",
+        dest="text_as",
+        choices=["message", "beginning"],
+        help="whether TEXT is answered or continued (default: answered after training on chats)",
+    )
     add_tokenizer(parser)
+    add_trust_remote_code(parser)
 
 
 def run(given: Namespace) -> int:
@@ -41,56 +59,68 @@ def run(given: Namespace) -> int:
     Raises:
         UserError: an option is invalid, or the directory contains no finished language model.
     """
-    import torch
-
-    from gosgd.gossip.devices.device_assignment import own_device
-    from gosgd.trainers.data.batch import targets_of
-    from gosgd.trainers.data.text.conversations import ConversationData
-    from gosgd.trainers.data.text.token_coding import choose_coding
-    from gosgd.trainers.evaluation.completed_run import load_completed_run, load_config
+    from gosgd.trainers.data.text.token_coding import Coding, choose_coding
     from gosgd.trainers.evaluation.text_generation import generate
+    from gosgd.trainers.evaluation.text_model import ModelFolder
     from gosgd.trainers.hub.tokenizer import end_ids, prompt_ids
-    from gosgd.trainers.run.run_directory import RunDirectory
     from gosgd.trainers.runtime.precision import Precision
 
+    _check_options(given)
+    add_working_directory_to_path()
+    folder = ModelFolder(given.run_dir, given.trust_remote_code)
+    loaded = folder.load()
+    inputs = loaded.inputs
+    is_chat = _is_chat(given, loaded)
+    ends: list[int] = []
+    if given.tokenizer is None and loaded.tokenizer is not None:
+        coding = Coding(
+            partial(prompt_ids, loaded.tokenizer, is_chat=is_chat),
+            partial(loaded.tokenizer.decode, skip_special_tokens=True),
+        )
+        ends = end_ids(loaded.tokenizer, loaded.model)
+    else:
+        coding = choose_coding(given.tokenizer, None, inputs.is_bytes)
+    tokens = coding.encode(given.prompt)
+    most = inputs.classes - 1 if inputs.classes else math.inf
+    if not tokens or min(tokens) < 0 or max(tokens) > most:
+        raise UserError(f"TEXT: got token ids {tokens[:5]}, expected at least one, each from 0 to {most}")
+    if folder.run is None or folder.run.run.device == "auto":
+        _move_to_gpu(loaded.model)
+    options = given.length, inputs.context, given.temperature, given.seed, inputs.classes or None, ends
+    # Some kernels for GPUs accept only 16 bits.
+    device = next(loaded.model.parameters()).device
+    with Precision(inputs.precision, device).forward() if device.type != "cpu" else contextlib.nullcontext():
+        added = generate(loaded.model, tokens, *options)
+    print(coding.decode(added if is_chat else [*tokens, *added]))
+    return DONE
+
+
+def _check_options(given: Namespace) -> None:
     if given.length < 1:
         raise UserError(f"--length: got {given.length}, expected 1 or more")
     if not 0 <= given.seed < 1 << 63:
         raise UserError(f"--seed: got {given.seed}, expected 0 or more, and less than 2^63")
     if not 0 <= given.temperature < float("inf"):
         raise UserError(f"--temperature: got {given.temperature}, expected 0 or more")
-    add_working_directory_to_path()
-    directory = RunDirectory(given.run_dir)
-    finished = None
-    if load_config(directory).run.device == "auto":
-        with contextlib.suppress(RuntimeError):  # another job fills the GPU, or the model needs several
-            finished = load_completed_run(directory, own_device(0, workers=1))
-    if finished is None:
+
+
+def _is_chat(given: Namespace, loaded: TextModel) -> bool:
+    """Return whether the text is a user's message."""
+    if given.text_as == "message" and getattr(loaded.tokenizer, "chat_template", None) is None:
+        raise UserError("--as: got message for a model without a chat template, expected beginning")
+    if given.text_as is None and loaded.is_guessed and loaded.inputs.is_chat:
+        say("TEXT is taken as a chat message, because the tokenizer has a template; `--as beginning` continues it")
+    return loaded.inputs.is_chat if given.text_as is None else bool(given.text_as == "message")
+
+
+def _move_to_gpu(model: nn.Module) -> None:
+    """Move the model to a GPU if there is one that has room for it."""
+    import torch
+
+    from gosgd.gossip.devices.device_assignment import own_device
+
+    try:
+        model.to(own_device(0, workers=1))
+    except RuntimeError:  # another job fills the GPU, or the model needs several
+        model.to("cpu")
         torch.cuda.empty_cache()  # the other job may need it
-        finished = load_completed_run(directory)
-    data = finished.data
-    if data.task != "language_model":
-        raise UserError(f"{given.run_dir}: got a run with data for {data.task}, expected a language model")
-    is_chat = isinstance(data, ConversationData)
-    ends: list[int] = []
-    encode: Callable[[str], list[int]]
-    decode: Callable[[list[int]], str]
-    if given.tokenizer is None and data.tokenizer is not None:
-        encode = partial(prompt_ids, data.tokenizer, is_chat=is_chat)
-        decode = partial(data.tokenizer.decode, skip_special_tokens=True)
-        ends = end_ids(data.tokenizer, finished.model)
-    else:
-        encode, decode = choose_coding(given.tokenizer, None, is_bytes=data.bytes_per_token == 1)
-    tokens = encode(given.prompt)
-    most = data.classes - 1 if data.classes else math.inf
-    if not tokens or min(tokens) < 0 or max(tokens) > most:
-        raise UserError(f"TEXT: got token ids {tokens[:5]}, expected at least one, each from 0 to {most}")
-    context = targets_of(data.example()).shape[1] if data.tokenizer is None else data.shape[0]
-    options = given.length, context, given.temperature, given.seed, data.classes or None, ends
-    # Some kernels for GPUs accept only 16 bits.
-    device = next(finished.model.parameters()).device
-    on_gpu = device.type != "cpu"
-    with Precision(finished.run.train.precision, device).forward() if on_gpu else contextlib.nullcontext():
-        added = generate(finished.model, tokens, *options)
-    print(decode(added if is_chat else [*tokens, *added]))
-    return DONE

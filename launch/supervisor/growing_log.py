@@ -11,11 +11,11 @@ from tqdm import tqdm
 
 
 class GrowingLog:
-    """Reads the lines that another process appends to a file."""
+    """Reads the lines that another process appends to a file, from the byte `position` on."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, position: int = 0) -> None:
         self._path = path
-        self._position = 0
+        self._position = position
 
     def new_lines(self) -> list[str]:
         """Return the new complete lines, without progress bars."""

@@ -1,12 +1,12 @@
 """Progress bar of a running job, and the table of results at its end.
 
-The bar shows counters that the workers keep in shared memory, and the evaluations in `metrics.jsonl`.
+The bar shows counters that the workers keep in shared memory, and the newest lines of the metrics.
 """
 
 from __future__ import annotations
 
 import contextlib
-import json
+import math
 import os
 import sys
 import textwrap
@@ -24,6 +24,7 @@ from gosgd.gossip.membership.job_history import JobHistory
 from gosgd.gossip.membership.job_view import JobView
 from gosgd.launch.output import figure_format, number, table
 from gosgd.launch.supervisor.job_spec import JobSpec
+from gosgd.launch.supervisor.new_metrics import NewMetrics
 from gosgd.trainers.run.run_summary import task_figures
 
 _PERIOD_S = 0.5
@@ -59,9 +60,8 @@ class Progress:
             )
         self._last_drawn = time.monotonic()
         self._history: deque[tuple[float, int]] = deque()
-        self._metrics = plan.directory.metrics
-        self._read = self._metrics.stat().st_size if self._metrics.exists() else 0
-        self._newest = ""
+        self._metrics = NewMetrics(plan.directory, self._workers)
+        self._evaluation = ""
         self._shown = set(plan.directory.read_environment())  # a launcher that joins a job does not repeat them
         self._last_read = 0.0
         self._stop = threading.Event()
@@ -88,7 +88,10 @@ class Progress:
                 self._draw(now)
 
     def _show_news(self) -> None:
-        """Show what the workers have added to `env.json`: their devices, if they have accelerators, and their rate."""
+        """Show what the workers have added to `env.json`: their devices, if they have accelerators, and their rate.
+
+        Also read the new evaluations.
+        """
         self._last_read = time.monotonic()
         self._total = self._workers * self._plan.known_steps()  # a script tells its length when it has started
         known = self._plan.directory.read_environment()
@@ -97,6 +100,10 @@ class Progress:
             if known.get(key) and key not in self._shown:
                 self._shown.add(key)
                 self.say(known[key])
+        for line in self._metrics.evaluations():
+            self._evaluation = format_evaluation(line)
+            if line.get("step") == 0:  # the result is compared with it, so it must stay visible
+                self.say(f"before the first step: {self._evaluation}")
 
     def _position(self) -> int:
         completed = self._plan.supervision.completed_steps(self._view, self._workers, self._plan.workers)
@@ -114,7 +121,12 @@ class Progress:
         then, before = self._history[0]
         _, after = self._history[-1]
         rate = (after - before) * self._plan.known_samples() / (now - then) if now > then else 0.0
-        figures = ", ".join(part for part in (f"{rate:,.0f} samples/s" if rate else "", self._evaluation()) if part)
+        parts = (
+            _format_loss(self._metrics.training_loss()),
+            f"{rate:,.0f} samples/s" if rate else "",
+            self._evaluation,
+        )
+        figures = ", ".join(filter(None, parts))
         position = self._position()
         if self._bar is None:
             of_all = f" of {self._total:,}" if self._total else ""
@@ -123,20 +135,6 @@ class Progress:
         self._bar.total = self._total or None
         self._bar.n = position
         self._bar.set_postfix_str(figures, refresh=True)
-
-    def _evaluation(self) -> str:
-        """Return the newest evaluation of this job, without those of an earlier job in the same file."""
-        try:
-            with self._metrics.open("rb") as file:
-                file.seek(self._read)
-                whole, _, _ = file.read().rpartition(b"\n")
-            if whole:
-                self._read += len(whole) + 1
-                line: dict[str, Any] = json.loads(whole.rpartition(b"\n")[2])
-                self._newest = format_evaluation(line)
-        except (OSError, ValueError, KeyError):  # no file yet, or an incomplete line
-            pass
-        return self._newest
 
     def say(self, text: str) -> None:
         """Print a line above the bar."""
@@ -174,6 +172,12 @@ class Progress:
 
     def __exit__(self, *exception: object) -> None:
         self.close()
+
+
+def _format_loss(loss: float | None) -> str:
+    if loss is None:
+        return ""
+    return f"train loss {loss:.4f}" if math.isfinite(loss) else "train loss not finite"
 
 
 def format_evaluation(line: dict[str, Any]) -> str:

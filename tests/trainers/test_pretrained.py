@@ -12,6 +12,7 @@ import pytest
 import torch
 from support import commands
 from support.ports import free_port
+from support.run_files import lines
 from support.tiny_pretrained import TEXTS, chat, make_model, make_tokenizer, write_lines
 from torch.nn import functional
 
@@ -94,6 +95,12 @@ def test_transformers_loads_the_final_folder_with_the_reported_loss(overrides, c
     summary = json.loads(directory.summary.read_text())
     assert summary["loss"] == pytest.approx(loss, abs=1e-4)
     assert summary["bits_per_byte"] == pytest.approx(loss / math.log(2) / worker.data.bytes_per_token, abs=1e-3)
+    evaluations = lines(directory.metrics)
+    assert [line["step"] for line in evaluations] == ([0, 4] if "GPT2" not in str(overrides) else [4])
+    if len(evaluations) == 2:
+        base = transformers.AutoModelForCausalLM.from_pretrained("tiny", use_kernels=False)
+        before = functional.cross_entropy(base(inputs).logits.flatten(0, 1), targets.flatten()).item()
+        assert evaluations[0]["test_loss"] == pytest.approx(before, abs=1e-4)
     assert main(["sample", "run", "Café number", "--length", "3"]) == 0
     assert capsys.readouterr().out.startswith("Café number") != is_lora
 

@@ -13,6 +13,7 @@ from support.remote_objects import until
 from support.run_files import lines
 from support.train_workers import train as train_workers
 from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
 
 from gosgd.configs import load
 from gosgd.gossip.health.recovery import DivergedError
@@ -80,6 +81,20 @@ def test_one_worker_trains_and_leaves_a_whole_run_directory(tmp_path, method):
     assert all(tensor.isfinite().all() for tensor in weights.values())
     assert (directory.path / "config.yaml").read_text() == CONFIG
     assert json.loads((directory.path / "env.json").read_text())["packages"]["torch"] == torch.__version__
+
+
+def loaders():
+    """A DataLoader with a sampler of its own draws from the global generator whenever it is iterated."""
+    x = torch.linspace(-1, 1, 256).view(64, 4)
+    points = TensorDataset(x, (x.sum(1) > 0).long())
+    return [DataLoader(points, batch_sampler=[range(start, start + 8) for start in range(0, 64, 8)])] * 2
+
+
+def test_an_evaluation_before_the_first_step_does_not_change_the_training(tmp_path):
+    data = f"data={{name: '{__name__}:loaders', classes: 2}}"
+    runs = [train(tmp_path / given, data, f"run.eval_at_start={given}") for given in ("true", "false")]
+    assert [[line["step"] for line in lines(run.metrics)] for run in runs] == [[0, 20, 40], [20, 40]]
+    torch.testing.assert_close(*(load_file(run.final / "model.safetensors") for run in runs), rtol=0, atol=0)
 
 
 def test_a_clock_that_is_set_back_does_not_change_the_throughput(tmp_path, monkeypatch):

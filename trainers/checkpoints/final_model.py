@@ -18,7 +18,13 @@ from gosgd.trainers.checkpoints.tensor_file import TensorFile, Writers
 TENSORS, OTHERS = "model.safetensors", "extra_state.pt"
 
 
-def save_model(model: nn.Module, folder: Path, writers: Writers | None = None, with_base: bool = True) -> None:
+def save_model(
+    model: nn.Module,
+    folder: Path,
+    writers: Writers | None = None,
+    with_base: bool = True,
+    metadata: dict[str, str] | None = None,
+) -> None:
     """Write `model.safetensors`, and `extra_state.pt` if the model has state that safetensors cannot store.
 
     A model of peft also gets `adapter_model.safetensors`.
@@ -26,16 +32,18 @@ def save_model(model: nn.Module, folder: Path, writers: Writers | None = None, w
     Args:
         writers: processes that hold the model.
         with_base: whether a model of peft also gets `model.safetensors`, with the weights that were not trained.
+        metadata: further entries in the header of these files.
 
     Raises:
         OSError: a file cannot be written, for example on a full disk.
     """
+    metadata = {"format": "pt", **(metadata or {})}
     if has_adapter(model):
-        TensorFile(adapter_state(model), {"format": "pt"}, writers).write(folder / ADAPTER)
+        TensorFile(adapter_state(model), metadata, writers).write(folder / ADAPTER)
         if not with_base:
             return
     tensors, others = split_state(model)
-    TensorFile(tensors, {"format": "pt"}, writers).write(folder / TENSORS)
+    TensorFile(tensors, metadata, writers).write(folder / TENSORS)
     if others and (writers is None or writers.shard.index == 0):
         write_atomically(folder / OTHERS, lambda path: _write_others(others, path))
 

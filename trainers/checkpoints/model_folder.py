@@ -34,6 +34,17 @@ def _of_transformers(model: Any) -> Any:
     return inner if _is_instance(inner, "transformers.modeling_utils", "PreTrainedModel") else None
 
 
+def is_pretrained(model: nn.Module) -> bool:
+    """Return whether transformers has loaded the weights of a model."""
+    inner = _of_transformers(model)
+    return inner is not None and bool(inner.name_or_path)
+
+
+def is_of_transformers(folder: Path) -> bool:
+    """Return whether a folder has the configuration of a model of transformers, or of an adapter."""
+    return (folder / "config.json").is_file() or (folder / "adapter_config.json").is_file()
+
+
 def adapter_state(model: nn.Module) -> dict[str, Tensor]:
     """Return the tensors of an adapter under the names of peft's files."""
     peft: Any = importlib.import_module("peft")
@@ -51,7 +62,7 @@ def load_adapter(model: nn.Module, state: dict[str, Tensor]) -> None:
 def tokenizer_warning(model: nn.Module, data: Data) -> str | None:
     """Return a warning if a model with pretrained weights gets ids that are not those of its tokenizer."""
     inner = _of_transformers(model)
-    if inner is None or not inner.name_or_path or data.task != "language_model" or not data.classes:
+    if not is_pretrained(model) or data.task != "language_model" or not data.classes:
         return None
     name = inner.name_or_path
     vocabulary = len(inner.get_input_embeddings().weight)
@@ -78,8 +89,12 @@ def _own_tokenizer(model: Any) -> Tokenizer | None:
     return None
 
 
-def save_descriptions(model: Any, data: Data, folder: Path) -> None:
+def save_descriptions(model: Any, tokenizer: Tokenizer | None, is_bytes: bool, folder: Path) -> None:
     """Write the configuration of a model of transformers or of its adapter, and the tokenizer if it is known.
+
+    Args:
+        tokenizer: the one that has made the ids of the data.
+        is_bytes: whether each byte is a token.
 
     Raises:
         OSError: a file cannot be written.
@@ -91,9 +106,8 @@ def save_descriptions(model: Any, data: Data, folder: Path) -> None:
         adapter.save_pretrained(str(folder))
     elif inner is not None:
         _save_configuration(inner, folder)
-    tokenizer = data.tokenizer
     if tokenizer is None and inner is not None:
-        tokenizer = byte_tokenizer() if data.bytes_per_token == 1 else _own_tokenizer(inner)
+        tokenizer = byte_tokenizer() if is_bytes else _own_tokenizer(inner)
     if tokenizer is not None:
         tokenizer.save_pretrained(folder)
 

@@ -218,6 +218,8 @@ class Data(ABC):
     """Mean length of a token in a text; None if unknown."""
     tokenizer: Any = None
     """Tokenizer of transformers that has made the token ids; None if there is none, or if it is unknown."""
+    is_chat: bool = False
+    """Whether the chat template of the tokenizer has formatted the samples."""
     summary: str | None = None
     """One line that says what was read from the user's files and what was skipped; the launcher prints it once."""
     warnings: Sequence[str] = ()

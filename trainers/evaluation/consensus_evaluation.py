@@ -13,7 +13,8 @@ from gosgd.gossip.methods import Exchange
 from gosgd.gossip.queue.mass import TOTAL
 from gosgd.gossip.queue.mass_audit import audit
 from gosgd.trainers.checkpoints.final_model import save_model
-from gosgd.trainers.checkpoints.model_folder import save_descriptions
+from gosgd.trainers.checkpoints.model_folder import is_pretrained, save_descriptions
+from gosgd.trainers.checkpoints.model_inputs import inputs_of_run
 from gosgd.trainers.checkpoints.tensor_file import Writers
 from gosgd.trainers.config import Run
 from gosgd.trainers.data.base import Data
@@ -25,6 +26,7 @@ from gosgd.trainers.run import loggers
 from gosgd.trainers.run.run_directory import RunDirectory
 from gosgd.trainers.run.run_summary import summarize, write_summary
 from gosgd.trainers.runtime.precision import Precision
+from gosgd.trainers.runtime.rng_state import restore_all, state_of_all
 
 _LEDGER_S = 0.1
 """Time in which the mass must stand still for a moment. With hundreds of workers it never does."""
@@ -60,6 +62,40 @@ class ConsensusEvaluation:
         written = self._shard.index == 0
         self._metrics = loggers.open_metrics(directory.metrics, run, directory, "consensus", written)
         self._due: int | None = None
+        self._begins_run = False
+        self._initial_weights: Tensor | None = None
+
+    def keep_initial_weights(self, steps: int) -> None:
+        """Copy the weights for `evaluate_initial_weights`, before they can be mixed with those of faster workers.
+
+        Args:
+            steps: that the weights contain, after a resume.
+        """
+        wanted = self._run.run.eval_at_start
+        if wanted is None:
+            wanted = is_pretrained(self._local.bare)
+        me = self._exchange.me
+        begins_run, evaluates = self._shard.agree(wanted and steps == 0 and me.generation == 0, me.rank == 0)
+        self._begins_run = bool(begins_run)
+        if begins_run and evaluates:
+            self._initial_weights = self._exchange.flat.vector.clone()
+
+    def evaluate_initial_weights(self) -> None:
+        """Write the evaluation of step 0 if it is due. The exchange method decides whether the others wait for it."""
+        if self._begins_run:
+            evaluates = self._initial_weights is not None
+            self._exchange.coordination.evaluation_is_due(evaluates, self._evaluate_initial, self._stopping)
+            self._evaluate_initial()
+
+    def _evaluate_initial(self) -> None:
+        weights = self._initial_weights
+        self._initial_weights = None
+        if weights is None:
+            return
+        self._exchange.coordination.evaluation_begins()
+        generators = state_of_all(weights.device)  # a loader of the user draws numbers, which would change the training
+        self._evaluate(0, Consensus(weights, error=0.0, steps=[0] * self._exchange.job.workers))
+        restore_all(generators, weights.device)
 
     def begin(self, step: int) -> None:
         """Publish the weights of this worker for an evaluation at a step of the job.
@@ -85,12 +121,12 @@ class ConsensusEvaluation:
         self._due = None
         if step is None:
             return
-        exchange = self._exchange
-        exchange.coordination.evaluation_begins()
-        consensus = self._consensus()
-        if consensus is None:
-            return
-        with exchange.flat.replaced(consensus.vector):
+        self._exchange.coordination.evaluation_begins()
+        if (consensus := self._consensus()) is not None:
+            self._evaluate(step, consensus)
+
+    def _evaluate(self, step: int, consensus: Consensus) -> None:
+        with self._exchange.flat.replaced(consensus.vector):
             score = self._score(consensus.vector)
         if score is not None:
             self._write(step, score, consensus, self._ledger())
@@ -173,10 +209,7 @@ class ConsensusEvaluation:
         summary = summarize(self._run.name, self._run.exchange.method, exchange, self._directory, samples, began)
         failure = None
         try:
-            with_base = not isinstance(self._run.model, PretrainedConfig)
-            save_model(self._local.bare, self._directory.final, self._writers, with_base)
-            if self._shard.index == 0:
-                save_descriptions(self._local.bare, self._data, self._directory.final)
+            self._save_final_model()
         except OSError as error:
             failure = error
         if self._shard.any(failure is not None):
@@ -194,6 +227,16 @@ class ConsensusEvaluation:
         summary["interrupted"] = score is None
         if self._shard.index == 0:
             write_summary(self._directory, summary, score or dict.fromkeys(("loss", *self._local.reported)))
+
+    def _save_final_model(self) -> None:
+        model = self._local.bare
+        folder = self._directory.final
+        with_base = not isinstance(self._run.model, PretrainedConfig)
+        # Without a shape, the context is known only from a batch of the user's loader, which may fail.
+        inputs = inputs_of_run(self._run, self._data) if self._data.shape else None
+        save_model(model, folder, self._writers, with_base, None if inputs is None else inputs.metadata())
+        if self._shard.index == 0:
+            save_descriptions(model, self._data.tokenizer, self._data.bytes_per_token == 1, folder)
 
     def close(self, timeout_s: float) -> None:
         """Close the metrics; see `Metrics.close`."""

@@ -138,7 +138,7 @@ def explained(key: str, name: str) -> Iterator[None]:
             section = "data" if key.startswith("data.") else "model"
             raise UserError(
                 f"{key}: got {name}, which needs to run its own Python code; read the code, and if you trust it set"
-                f" {section}.trust_remote_code=true"
+                f" {section}.trust_remote_code=true (for sample and merge, --trust-remote-code)"
             ) from error
         raise UserError(
             f"{key}: got {name}, which cannot be loaded ({type(error).__name__}: {_first_line(error)}); check the"

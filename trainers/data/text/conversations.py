@@ -67,6 +67,7 @@ class ConversationData(Data):
     """
 
     task = "language_model"
+    is_chat = True
 
     def __init__(
         self,

@@ -1,0 +1,42 @@
+"""`gosgd merge`: add a LoRA adapter to its base model, and save a model that needs neither of them.
+
+examples:
+  gosgd merge runs/finetune merged
+  gosgd merge runs/finetune/final merged --dtype bfloat16
+"""
+
+from __future__ import annotations
+
+from argparse import ArgumentParser, Namespace
+from pathlib import Path
+
+from gosgd.launch.argument_parser import add_trust_remote_code, add_value
+from gosgd.launch.errors import DONE
+
+
+def add_arguments(parser: ArgumentParser) -> None:
+    parser.add_argument("adapter", metavar="DIR", type=Path, help="run directory, or the folder of an adapter")
+    parser.add_argument("output", metavar="OUTPUT", type=Path, help="new folder for the model and its tokenizer")
+    add_value(
+        parser,
+        "--dtype",
+        "float32",
+        None,
+        "of the weights; bfloat16 needs half the memory, but rounds small updates away",
+        choices=["float32", "bfloat16"],
+    )
+    add_trust_remote_code(parser)
+
+
+def run(given: Namespace) -> int:
+    """Write the merged model.
+
+    Raises:
+        UserError: there is no adapter, its base cannot be loaded, or the output exists.
+    """
+    from gosgd.trainers.evaluation.merged_model import save_merged
+    from gosgd.trainers.evaluation.text_model import ModelFolder
+
+    save_merged(ModelFolder(given.adapter, given.trust_remote_code), given.output, given.dtype)
+    print(f"{given.output}: the merged model in {given.dtype}, with its tokenizer")
+    return DONE

@@ -1,0 +1,46 @@
+"""Follows the metrics that the workers of a running job write, without those of earlier jobs in the same files."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from pathlib import Path
+from typing import Any
+
+from gosgd.launch.supervisor.growing_log import GrowingLog
+from gosgd.trainers.run.run_directory import RunDirectory, timed_objects
+
+
+class NewMetrics:
+    """Reads the lines that are written from now on.
+
+    Args:
+        workers: number of workers whose training loss is averaged.
+    """
+
+    def __init__(self, directory: RunDirectory, workers: int) -> None:
+        self._directory = directory
+        existing = [path for path in (directory.metrics, *self._files_of_workers()) if path.exists()]
+        self._logs = {path: GrowingLog(path, path.stat().st_size) for path in existing}
+        self._losses: deque[float] = deque(maxlen=workers)
+
+    def evaluations(self) -> list[dict[str, Any]]:
+        """Return the evaluations since the last call."""
+        return self._new_lines(self._directory.metrics)
+
+    def training_loss(self) -> float | None:
+        """Return the mean loss in the newest lines, as many as there are workers; None before the first line.
+
+        The last line of each worker would include old losses of those that have died.
+        """
+        lines = [line for path in self._files_of_workers() for line in self._new_lines(path) if "loss" in line]
+        for line in sorted(lines, key=lambda line: line["time"]):
+            self._losses.append(math.nan if line["loss"] is None else line["loss"])
+        return sum(self._losses) / len(self._losses) if self._losses else None
+
+    def _files_of_workers(self) -> list[Path]:
+        return list(self._directory.path.glob("workers/*/metrics.jsonl"))
+
+    def _new_lines(self, path: Path) -> list[dict[str, Any]]:
+        lines = self._logs.setdefault(path, GrowingLog(path)).new_lines()
+        return list(timed_objects("\n".join(lines)))

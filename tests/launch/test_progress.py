@@ -1,0 +1,67 @@
+"""What the launcher shows of the losses of a job."""
+
+import pytest
+from support.commands import main
+from support.run_files import lines
+
+from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.launch.programs.load_config import read
+from gosgd.launch.programs.yaml_plan import make_plan
+from gosgd.launch.supervisor import progress
+from gosgd.trainers import data as datasets
+from gosgd.trainers import tasks
+from gosgd.trainers.evaluation.held_out_metrics import evaluate
+from gosgd.trainers.loop.train_step import initial_model
+from gosgd.trainers.run.loggers import Metrics
+
+
+def test_the_line_has_the_mean_training_loss_of_this_job(job, capsys, monkeypatch):
+    monkeypatch.setattr(progress, "_LINE_PERIOD_S", 0.0)
+    plan = make_plan(read("small.yaml", []), "never")
+
+    def write(rank, loss):
+        metrics = Metrics(plan.directory.worker_folder(rank) / "metrics.jsonl")
+        metrics.write(10, {"loss": loss})
+        metrics.close()
+
+    def line_after(*losses):
+        for rank, loss in losses:
+            write(rank, loss)
+        shown.update()
+        return capsys.readouterr().err
+
+    write(0, 9.0)  # of an earlier job
+    directory = JobDirectory.create(2, 2)
+    try:
+        with progress.Progress(plan, directory) as shown:
+            assert line_after() == "0 of 120 steps\n"
+            assert line_after((0, 2.0), (1, 3.0)) == "0 of 120 steps, train loss 2.5000\n"
+            assert line_after((0, 1.5), (0, 0.5)) == "0 of 120 steps, train loss 1.0000\n", "worker 1 has died"
+            assert line_after((0, float("nan"))) == "0 of 120 steps, train loss not finite\n"
+    finally:
+        directory.remove()
+
+
+@pytest.mark.parametrize(
+    "override",
+    [
+        "exchange.method=gosgd",
+        "exchange={method: fully_sync}",
+        *(
+            pytest.param(one, marks=pytest.mark.slow)
+            for one in ("exchange={method: downpour}", "train.shard=2", "train.replicate=2")
+        ),
+    ],
+)
+def test_the_loss_before_the_first_step_is_that_of_the_initial_weights(job, capsys, override):
+    run = read("small.yaml", []).config
+    data = datasets.build(run.data)
+    expected = evaluate(tasks.build(None, data), initial_model(run, data, data.device), data.test_batches())["loss"]
+    command = ["train", "small.yaml", override, "run.eval_at_start=true", "--resume=auto"]
+    assert main(command) == 0
+    (said,) = (line for line in capsys.readouterr().err.splitlines() if line.startswith("before the first step: test"))
+    assert float(said.rpartition("loss ")[2]) == pytest.approx(expected, abs=1e-4)
+    assert main([*command, "train.steps=70"]) == 0
+    assert "before the first step" not in capsys.readouterr().err
+    (first,) = (line for line in lines(job / "runs/small/metrics.jsonl") if line["step"] == 0)
+    assert first["test_loss"] == pytest.approx(expected)

@@ -1,0 +1,142 @@
+"""Loads a final language model without its training data: from a run directory, or from a copy of its final/."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from torch import nn
+
+from gosgd.configs.support.errors import UserError
+from gosgd.trainers import models
+from gosgd.trainers.checkpoints.final_model import TENSORS, load_model, weights_file
+from gosgd.trainers.checkpoints.model_folder import has_adapter, is_of_transformers
+from gosgd.trainers.checkpoints.model_inputs import ModelInputs, inputs_of_run, stored_inputs
+from gosgd.trainers.config import Run
+from gosgd.trainers.evaluation.completed_run import load_completed_run, load_config
+from gosgd.trainers.hub.tokenizer import Tokenizer, load_tokenizer, longest_sequence
+from gosgd.trainers.models.gpt import GptConfig
+from gosgd.trainers.models.pretrained import PretrainedConfig
+from gosgd.trainers.run.run_directory import RunDirectory
+from gosgd.trainers.runtime.rng_state import seed_all
+
+
+@dataclass
+class TextModel:
+    """A language model on the CPU.
+
+    Attributes:
+        tokenizer: None for bytes and for ids of unknown origin.
+        is_guessed: whether `inputs` were derived from the tokenizer, because the weights do not describe them.
+    """
+
+    model: nn.Module
+    inputs: ModelInputs
+    tokenizer: Tokenizer | None
+    is_guessed: bool = False
+
+
+class ModelFolder:
+    """The folder with a model's files, and the run to which it belongs.
+
+    Args:
+        path: a run directory, its final/, or any other folder with a model.
+        trust_remote_code: whether code that comes with the model may run, even if no run says so.
+
+    Attributes:
+        run: None if the folder is not in a run directory.
+
+    Raises:
+        UserError: the path has no model, or a later release wrote the run.
+    """
+
+    def __init__(self, path: Path, trust_remote_code: bool) -> None:
+        directory = RunDirectory(path)
+        if not directory.resolved.is_file() and path.resolve().name == directory.final.name:
+            directory = RunDirectory(path.parent if path.name == directory.final.name else path.resolve().parent)
+        self._directory = directory
+        directory.check_version()
+        self.run: Run | None = None
+        self.path = path
+        if directory.resolved.is_file():
+            self.run = load_config(directory)
+            directory.stored_summary()  # checks its version
+            self.path = directory.final
+            sections = (self.run.model, self.run.data)
+            trust_remote_code |= any(getattr(section, "trust_remote_code", False) for section in sections)
+        self._trust_remote_code = trust_remote_code
+        if not weights_file(self.path).is_file() and not is_of_transformers(self.path):
+            raise UserError(
+                f"got {path} without {TENSORS} or final/{TENSORS}, expected a finished run or the folder of a model"
+            )
+        self._inputs = stored_inputs(weights_file(self.path))
+
+    def load(self, **options: Any) -> TextModel:
+        """Load the model.
+
+        Args:
+            options: replace those of the model `pretrained`.
+
+        Raises:
+            UserError: it is no language model, or its files or the user's code cannot be loaded.
+        """
+        inputs = self._inputs
+        if inputs is not None and isinstance(inputs.model, GptConfig):
+            return self._built(inputs.model, inputs)
+        if self.run is not None and (inputs is None or inputs.model is None) and not options:
+            try:
+                return self._with_data() if inputs is None else self._built(self.run.model, inputs)
+            except UserError:  # its data or its code may be elsewhere
+                if not is_of_transformers(self.path):
+                    raise
+        if not is_of_transformers(self.path):
+            raise UserError(
+                f"got {self.path}, whose model only the configuration of its run can build; expected the run directory"
+            )
+        return self._of_transformers(options)
+
+    def _built(self, config: Any, inputs: ModelInputs) -> TextModel:
+        if self.run is not None:
+            seed_all(self.run.seed)  # the user's model may have random constants that it does not save
+        model = models.build(config, inputs.shape, inputs.classes)
+        load_model(model, self.path)
+        return TextModel(model, inputs, self._tokenizer() if inputs.has_tokenizer else None)
+
+    def _with_data(self) -> TextModel:
+        """Load weights that do not describe their inputs, as those of gosgd 0.2."""
+        completed = load_completed_run(self._directory)
+        inputs = inputs_of_run(completed.run, completed.data)
+        if inputs is None:
+            raise UserError(
+                f"{self._directory.path}: got a run with data for {completed.data.task}, expected a language model"
+            )
+        return TextModel(completed.model, inputs, completed.data.tokenizer)
+
+    def _of_transformers(self, options: dict[str, Any]) -> TextModel:
+        inputs = self._inputs or self._guessed_inputs()
+        if isinstance(inputs.model, PretrainedConfig):
+            options = {"dtype": inputs.model.dtype} | options
+        config = PretrainedConfig(path=str(self.path), trust_remote_code=self._trust_remote_code, **options)
+        model: Any = models.build(config, (), 0)
+        saved_class = (model.config.architectures or [type(model).__name__])[0]
+        if inputs.model is None and not has_adapter(model) and saved_class != type(model).__name__:
+            raise UserError(
+                f"got {self.path} with a {saved_class}, which only the configuration and the code of its run can build;"
+                " expected the run directory, and the working directory of the training"
+            )
+        return TextModel(model, inputs, self._tokenizer() if inputs.has_tokenizer else None, self._inputs is None)
+
+    def _guessed_inputs(self) -> ModelInputs:
+        tokenizer = self._tokenizer()
+        context = longest_sequence(str(self.path), tokenizer)
+        return ModelInputs(
+            model=PretrainedConfig(path=str(self.path)),
+            shape=(context,),
+            classes=len(tokenizer),
+            context=context,
+            is_chat=tokenizer.chat_template is not None,
+        )
+
+    def _tokenizer(self) -> Tokenizer:
+        return load_tokenizer(str(self.path), self._trust_remote_code)
