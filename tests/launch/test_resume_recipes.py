@@ -67,7 +67,7 @@ PREPARATIONS = {
 
 
 @pytest.mark.parametrize(
-    "recipe", [pytest.param(name, marks=[pytest.mark.slow] * (name != "finetune")) for name in recipes()]
+    "recipe", [pytest.param(name, marks=[pytest.mark.slow] * (name != "digits")) for name in recipes()]
 )
 def test_a_recipe_is_resumed_by_its_own_command_line(recipe, capsys):
     keys = PREPARATIONS.get(recipe, list)()
