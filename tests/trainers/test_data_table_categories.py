@@ -20,6 +20,7 @@ FRAME = pd.DataFrame(
         "kind": DRAW.choice(["a", "b"], 60),
     }
 )
+ONE_NUMBER = FRAME.drop(columns="y").replace("New York, NY", "New York")
 WORDS = FRAME[["member", "city", "age", "kind"]]
 
 
@@ -41,6 +42,7 @@ def with_test_file(content, **options):
 FILES = {
     "csv": (FRAME, FRAME.to_csv(index=False)),
     "spreadsheet": (FRAME, FRAME.to_csv(sep=";", decimal=",").replace(";Yes", "; YES ", 3) + ";;;;;;\n"),
+    "one column with a decimal comma": (ONE_NUMBER, ONE_NUMBER.to_csv(index=False, sep=";", decimal=",")),
     "parquet": (FRAME, FRAME.to_parquet()),
     "parquet with dictionaries": (FRAME, FRAME.astype({"city": "category"}).to_parquet()),
     "gaps": (FRAME.replace("Aix", ""), FRAME.replace("Aix", None).to_parquet()),

@@ -140,7 +140,7 @@ class CellReader:
             fix = "add the empty column to data.ignore"
         elif self.rows + row == 0 and self.file.names is None:
             fix = "correct the cell, or set data.header=true if this row names the columns"
-        elif cell and folded(cell) not in MISSING:
+        elif cell and folded(cell) not in MISSING and 2 * len(set(self.file.cells(column))) <= len(self.file.preview):
             fix += ", or name the column in data.categorical or data.ignore"
         return UserError(
             f"{self.file.place(self.rows + row)}: column {self.file.name(column)}: got {clip(cell, 60)!r}, expected a"

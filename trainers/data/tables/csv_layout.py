@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
+from typing import NamedTuple
 
 from gosgd.trainers.data.files.csv_rows import CsvRow
 from gosgd.trainers.data.tables.base import Cells
@@ -33,20 +34,28 @@ class Layout:
     doubtful: bool = False
 
 
+class _Score(NamedTuple):
+    """Counts of the rows that have the usual width and a number, of their cells, and of their numbers."""
+
+    rows: int
+    cells: int
+    numbers: int
+
+
 def find_delimiter(records_with: Callable[[str], Sequence[CsvRow]]) -> str:
     """Return the delimiter that separates the most numbers, given a function that splits the first rows by one."""
     scores = {delimiter: _score(records_with(delimiter)) for delimiter in _DELIMITERS}
-    best = max(scores, key=scores.__getitem__)
-    if scores[best] > (0, 0.0):
+    best = max(scores, key=lambda delimiter: (scores[delimiter].rows, scores[delimiter].numbers))
+    if scores[best].rows:
         return best
-    rows_with_spaces, share_of_numbers = _score(records_with(" "))
-    if share_of_numbers >= 0.5:
+    with_spaces = _score(records_with(" "))
+    if with_spaces.rows and 2 * with_spaces.numbers >= with_spaces.cells:
         return " "
     # A table of categories has no numbers. Its cells may contain spaces, also before a number.
     best = max(_DELIMITERS, key=lambda delimiter: _rows_of_one_width(records_with(delimiter)))
     if 2 * _rows_of_one_width(records_with(best)) > len(records_with(best)):
         return best
-    return " " if rows_with_spaces else ","
+    return " " if with_spaces.rows else ","
 
 
 def _rows_of_one_width(records: Sequence[CsvRow]) -> int:
@@ -54,13 +63,12 @@ def _rows_of_one_width(records: Sequence[CsvRow]) -> int:
     return max(Counter(len(record.cells) for record in records if len(record.cells) > 1).values(), default=0)
 
 
-def _score(records: Sequence[CsvRow]) -> tuple[int, float]:
-    """Return the number of rows that have the usual width and a number, and the share of numbers in their cells."""
+def _score(records: Sequence[CsvRow]) -> _Score:
     rows = [record.cells for record in records if len(record.cells) > 1 and _numbers(record)]
     if not rows:
-        return 0, 0.0
+        return _Score(0, 0, 0)
     width, count = Counter(map(len, rows)).most_common(1)[0]
-    return count, sum(is_number(cell) for row in rows if len(row) == width for cell in row) / (count * width)
+    return _Score(count, count * width, sum(is_number(cell) for row in rows if len(row) == width for cell in row))
 
 
 def find_layout(
