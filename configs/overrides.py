@@ -41,6 +41,8 @@ def override(document: Document, text: str, schema: type[BaseModel]) -> None:
         if following is None:
             break
         inner = section.get(at) if isinstance(section, dict) else (section[at:] or [None])[0]
+        if inner is not None and hasattr(annotation, "long_form"):
+            inner = section[at] = annotation.long_form(part, inner)
         if inner is None:
             inner = [] if following == "0" else {}
             _set_item(section, at, inner)

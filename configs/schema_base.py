@@ -33,6 +33,11 @@ class Config(BaseModel):
         return self
 
     @classmethod
+    def long_form(cls, key: str, value: Any) -> Any:
+        """Return the section for which the value of a key stands, or the value itself if it is no short form."""
+        return value
+
+    @classmethod
     def of(cls, **options: Any) -> Self:
         """Create options from keyword arguments.
 

@@ -107,3 +107,9 @@ def test_a_short_form_sets_only_the_keys_that_it_stands_for(started, resumed, ex
     given = ("job.yaml", []) if in_file else ("finetune", [f"model.lora={resumed}"])
     lora = read(*given, resume="auto").config.model.lora
     assert (lora and (lora.rank, lora.alpha)) == expected
+
+
+@pytest.mark.parametrize(("short", "rank"), [("true", 16), ("false", 16), ("8", 8)])
+def test_a_key_is_set_inside_a_short_form(short, rank):
+    lora = read("finetune", [f"model.lora={short}", "model.lora.alpha=32"]).config.model.lora
+    assert (lora.rank, lora.alpha) == (rank, 32.0)

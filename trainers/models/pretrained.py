@@ -52,12 +52,19 @@ class PretrainedConfig(Config):
     dtype: Literal["float32", "bfloat16"] = "float32"
     trust_remote_code: bool = False
 
+    @classmethod
+    def long_form(cls, key: str, value: Any) -> Any:
+        """Expand `lora: true`, `lora: false` and `lora: RANK`."""
+        if key != "lora" or not isinstance(value, int):
+            return value
+        if isinstance(value, bool):
+            return {} if value else None
+        return {"rank": value}
+
     @field_validator("lora", mode="before")
     @classmethod
-    def _short_forms(cls, lora: Any) -> Any:
-        if isinstance(lora, bool):
-            return {} if lora else None
-        return {"rank": lora} if isinstance(lora, int) else lora
+    def _expand_lora(cls, lora: Any) -> Any:
+        return cls.long_form("lora", lora)
 
 
 @MODELS.register(PretrainedConfig)
