@@ -59,9 +59,6 @@ class Participant(Protocol):
     @property
     def me(self) -> Member: ...
 
-    @property
-    def mass(self) -> int: ...
-
     def allocate_publication(self) -> None: ...
 
     def publish(self) -> None: ...
@@ -87,17 +84,14 @@ class Coordination:
     Attributes:
         resume_together: number of workers that must resume from the same step, or 0 if each chooses its own.
         own_checkpoints_only: whether the checkpoints of other workers are of no use to this one.
-        has_ledger: whether the workers have mass, for which the metrics account.
     """
 
     own_checkpoints_only = True
-    has_ledger = False
 
     def __init__(self, exchange: Participant) -> None:
         self._exchange = exchange
         self._shard = exchange.job.shard or Shard()
         self.resume_together = 0
-        self._answer_at = 0.0
 
     # ---- resume and restart
 
@@ -154,7 +148,6 @@ class Coordination:
 
     def evaluation_begins(self) -> None:
         """Prepare for reading the published weights. Only the worker that evaluates calls this."""
-        self._answer_at = 0.0
 
     def between_test_batches(self, own_weights: Tensor) -> None:
         """Serve the other workers during an evaluation.
@@ -162,12 +155,6 @@ class Coordination:
         Args:
             own_weights: the weights of this worker, while its model has those of the consensus.
         """
-        exchange = self._exchange
-        if self._shard.any(exchange.mass > 0 and time.monotonic() >= self._answer_at):
-            began = time.monotonic()
-            with exchange.flat.replaced(own_weights):
-                exchange.answer()
-            self._answer_at = time.monotonic() + _PAUSE * (time.monotonic() - began)
 
     # ---- stop and final model
 
@@ -209,7 +196,7 @@ class RejoiningCoordination(Coordination):
 class GossipCoordination(RejoiningCoordination):
     """Coordination of gossip workers. No process but the workers has weights, so they keep a copy for restarts."""
 
-    has_ledger = True
+    _answer_at = 0.0
 
     def reads_checkpoint(self, resume: bool, restarted: bool) -> bool:
         """Return whether the job resumes and, for a restarted worker, whether no peer has weights to send yet."""
@@ -229,6 +216,19 @@ class GossipCoordination(RejoiningCoordination):
         """Publish the weights with which the job continues if all its workers die at once."""
         if not self._exchange.status.has_published(job_step):  # an evaluation may have been due at the same step
             self._exchange.publish()
+
+    def evaluation_begins(self) -> None:
+        """Answer messages after the first batch."""
+        self._answer_at = 0.0
+
+    def between_test_batches(self, own_weights: Tensor) -> None:
+        """Answer messages from time to time."""
+        exchange = self._exchange
+        if self._shard.any(time.monotonic() >= self._answer_at):
+            began = time.monotonic()
+            with exchange.flat.replaced(own_weights):
+                exchange.answer()
+            self._answer_at = time.monotonic() + _PAUSE * (time.monotonic() - began)
 
     def final_model_failed(self) -> None:
         """End the job. Otherwise a restarted worker would replace the final model by weights of its own."""

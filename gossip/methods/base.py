@@ -111,6 +111,8 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
     """Whether a server process keeps a central variable."""
     gossips: ClassVar[bool] = False
     """Whether workers send each other messages without waiting, so that the job goes on if any of them dies."""
+    has_mass: ClassVar[bool] = False
+    """Whether workers and messages have mass, for which the metrics account."""
     shards: ClassVar[bool] = False
     """Whether the method exchanges models that FSDP2 shards over the ranks of a worker."""
     averages_published: ClassVar[bool] = True

@@ -5,21 +5,19 @@ from __future__ import annotations
 import math
 import random
 import time
-from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Literal
 
 from torch import Event, Tensor
 
-from gosgd.configs.support.errors import UserError
 from gosgd.gossip.analysis.trace import message
 from gosgd.gossip.devices.sharded_replicas import Shard
 from gosgd.gossip.health.divergence import Magnitude
 from gosgd.gossip.health.recovery import Replacement
-from gosgd.gossip.lifecycle.startup import agree_on_weights, wait_for_founders
-from gosgd.gossip.membership.member import Finish, JobPhase, Member, State
-from gosgd.gossip.methods.base import Exchange, log
+from gosgd.gossip.membership.member import Finish, Member, State
+from gosgd.gossip.methods.base import log
 from gosgd.gossip.methods.gosgd_options import WIRES, GoSGDConfig
+from gosgd.gossip.methods.peer_exchange import PeerExchange
 from gosgd.gossip.queue import joining_and_leaving, weight_request
 from gosgd.gossip.queue.automatic_rate import AUTO, AutomaticRate
 from gosgd.gossip.queue.compensation import Compensation
@@ -34,19 +32,14 @@ from gosgd.gossip.queue.protocol import MessageQueue
 from gosgd.gossip.queue.push_policy import AdaptivePushes, ByteBudget, ProportionalPushes, PushPolicy, RandomPushes
 from gosgd.gossip.transports.vector_layout import VectorSpec
 
-_STAY_PERIOD_S = 0.002
-_WAIT_TO_BEGIN_S = 5.0
-"""If no worker has weights, a joining worker waits this long for the worker that should begin."""
 
-
-class VectorGossip(Exchange):
+class VectorGossip(PeerExchange):
     """The part of `GoSGD` that its groups of further tensors have too. A subclass opens the transport."""
 
     Options = GoSGDConfig
     options: GoSGDConfig
-    rejoins = True
-    shards = True
-    gossips = True
+    queue: MessageQueue
+    has_mass = True
 
     def _message_spec(self, slots: int) -> VectorSpec:
         spec = self._vector_spec(slots, WIRES[self.options.wire_dtype])
@@ -134,95 +127,12 @@ class VectorGossip(Exchange):
         """Mass of this worker in shares; the job has `gosgd.gossip.queue.mass.TOTAL`."""
         return self.queue.mass
 
-    def start(self, steps: int = 0, interrupted: Callable[[], bool] = lambda: False) -> bool:
-        """Join the job.
-
-        The first workers of a job agree on initial weights and wait until all of them are ready. A later worker waits
-        for its first message, which sets its weights and its step count.
-
-        Args:
-            steps: local steps that the weights already contain, after a resume.
-            interrupted: ends the wait when it returns True. A later worker has no weights then: it publishes nothing,
-                and `close` lets it leave at once.
-        """
-        self._resume(steps)
-        self._interrupted = interrupted
-        if self.status.state == State.ACTIVE:  # the first forward pass has started it
-            return False
-        deadline = time.monotonic() + self.options.start_timeout_s
-        founder = self.initial > 0 and not self.view.has_begun()
-        if founder:
-            self.transport.appear()
-            agree_on_weights(self.transport, self.queue.joining, self.flat.vector, steps > 0, deadline, interrupted)
-            if not self.transport.slots():  # all first workers decide together whether slots are in GPU memory
-                wait_for_founders(self.transport, self.queue.joining, deadline, interrupted, ready=False)
-        self.transport.reserve()
-        self._weights_ready()
-        if founder:
-            self.status.become_active()
-        else:
-            self.status.become_joining()
-            self.transport.appear()
-        wait_for_founders(self.transport, self.queue.joining, deadline, interrupted)
-        received = not founder and self._join(interrupted)
-        if self.status.state == State.JOINING:
-            return False  # it was interrupted, and has no weights
-        self.status.set_job_phase(JobPhase.BEGUN)
+    def _maintain(self) -> None:
         joining_and_leaving.maintain(self.queue, self.steps)
-        if received and self.job.hosts is not None:
+
+    def _joined(self) -> None:
+        if self.job.hosts is not None:
             joining_and_leaving.pass_weights_on(self.queue, self.steps)
-        self.flat.forget_gathered()
-        return received
-
-    def _join(self, interrupted: Callable[[], bool]) -> bool:
-        """Wait for the first message, or begin if no worker has weights. Return whether a message arrived."""
-        began = time.monotonic()
-        warned = began
-        others_had_weights = began
-        while not interrupted():
-            joining_and_leaving.maintain(self.queue, self.steps)
-            if self.status.state == State.ACTIVE:
-                return True
-            now = time.monotonic()
-            if not joining_and_leaving.weights_are_lost(self.queue):
-                others_had_weights = now
-            elif self.view.phase() == JobPhase.OVER:
-                raise joining_and_leaving.JobOverError(f"worker {self.me.rank} started after all others had left")
-            elif now - others_had_weights > _WAIT_TO_BEGIN_S or self._is_first_to_begin():
-                if self.queue.joining.may_begin_with_own_weights() or self.publishing.newest_weights() is not None:
-                    self._continue_from_published()
-                    break
-                if now - others_had_weights > 2 * _WAIT_TO_BEGIN_S:
-                    raise UserError(
-                        "got no worker that has weights and can be reached, expected a running job; if all its hosts"
-                        " are lost, resume it from the run directory of one of them"
-                    )
-            if now - warned > 10:
-                warned = now
-                log.warning("worker %d: has waited %.0f s for its first message", self.me.rank, now - began)
-            time.sleep(0.001)
-        return False
-
-    def _is_first_to_begin(self) -> bool:
-        """Return whether this worker is the one that begins if no worker has weights."""
-        # Founders on other hosts appear only after a while, and one of them may come first.
-        all_known = all(self.view.has_joined(rank) for rank in range(self.job.directory.founders))
-        return all_known and joining_and_leaving.must_begin(self.queue)
-
-    def _continue_from_published(self) -> None:
-        """Begin with the newest weights that any worker has published, or with this worker's own if there are none."""
-        # A restarted worker has read a checkpoint if it knew of no worker that had begun.
-        contained = self._steps_in_checkpoint()
-        self.status.set_earlier_steps(contained)
-        newest = self.publishing.newest_weights()
-        if newest is not None:
-            self.flat.vector.copy_(newest.vector)
-            self.steps = newest.step
-            contained = self.view.status(newest.member).published_at * self.job.workers
-            self._weights_ready()
-        lost = max(0, self.total_steps(earlier=True) - contained)  # steps of other hosts may be unknown here
-        self.status.set_lost_steps(lost + self.view.lost_steps())
-        self.status.begin_again()
 
     def step(self) -> None:
         """Push if it is time for it, then merge the received messages."""
@@ -358,40 +268,6 @@ class VectorGossip(Exchange):
         version, internal, gauss = state["generator"]
         self._generator.setstate((version, tuple(internal), gauss))
 
-    def leave(self, timeout_s: float = 60.0, stay: bool = True) -> bool:
-        """Leave the job. A worker that has no weights, or has not started and must not stay, leaves at once."""
-        if not self.status.started and not stay and self.transport.capacity > 1:
-            self._weights_ready()
-        elif self.status.state != State.JOINING or self._guard.recovery.pending:
-            return super().leave(timeout_s, stay)
-        self.abandon()
-        return False
-
-    def _stay(self, timeout_s: float) -> None:
-        """Answer messages until all workers have made their local steps, or no worker has made one for `timeout_s`.
-
-        If finished workers left immediately, the slowest one would train alone, and w~ would not be an average.
-        """
-        progress = -1
-        deadline = 0.0
-        while not self._interrupted():
-            self.answer()
-            training = [
-                peer for peer in self.queue.expected() if not peer.status.finished and peer.state() < State.LEAVING
-            ]
-            if not training:
-                break
-            done = sum(peer.status.steps_made for peer in training)
-            if done != progress:
-                progress = done
-                deadline = time.monotonic() + timeout_s
-            elif time.monotonic() > deadline:
-                log.warning("worker %d: leaves; %d workers have stopped making steps", self.me.rank, len(training))
-                break
-            time.sleep(_STAY_PERIOD_S)
-        if self.publishing.allocated:
-            self.publish()
-
     def _leave(self, timeout_s: float) -> bool:
         """Leave the queue, and return whether this worker has ended with the whole mass."""
         shard = self.job.shard
@@ -408,13 +284,6 @@ class VectorGossip(Exchange):
             self._answer_while(lambda: bool(self.queue.expected()), timeout_s)
         self._leave_queue(timeout_s)
         return bool(flag)
-
-    def _answer_while(self, condition: Callable[[], bool], timeout_s: float) -> None:
-        """Merge messages while a condition holds, for `timeout_s` at most."""
-        deadline = time.monotonic() + timeout_s
-        while condition() and time.monotonic() < deadline:
-            joining_and_leaving.maintain(self.queue, self.steps)
-            time.sleep(0.001)
 
     def _leave_queue(self, timeout_s: float) -> bool:
         deadline = time.monotonic() + timeout_s

@@ -6,15 +6,15 @@ No function that is called during training waits for another worker.
 from __future__ import annotations
 
 import time
+from typing import Any
 
 from gosgd.gossip.membership.member import Member, State
 from gosgd.gossip.membership.status import MemberStatus, any_joining
 from gosgd.gossip.queue.mass import split
 from gosgd.gossip.queue.message import Peer
+from gosgd.gossip.queue.peers import Peers
 from gosgd.gossip.queue.protocol import MessageQueue
 
-_CHECK_S = 0.1
-"""Time between two searches for dead peers, which need a system call for each peer."""
 _PASS_ON_S = 3.0
 _ACTIVE = int(State.ACTIVE)  # compared after every step; a look-up in an Enum takes longer than reading the state
 
@@ -31,11 +31,7 @@ def maintain(queue: MessageQueue, step: int) -> None:
         queue.mint()
         if any_joining(queue.peer_statuses):
             bootstrap(queue, step)
-    now = time.monotonic()
-    if now - queue.checked_at > _CHECK_S:
-        queue.checked_at = now
-        queue.joining.check_membership()
-        queue.remove_dead()
+    queue.check_members(time.monotonic())
 
 
 def bootstrap(queue: MessageQueue, step: int) -> None:
@@ -68,7 +64,7 @@ def pass_weights_on(queue: MessageQueue, step: int) -> None:
         time.sleep(0.001)
 
 
-def weights_are_lost(queue: MessageQueue) -> bool:
+def weights_are_lost(queue: Peers[Any]) -> bool:
     """Return whether all other workers are reachable and joining, too. Then none has weights, and one must begin.
 
     Workers that have been out of reach for long are ignored, because their host may never return.
@@ -78,7 +74,7 @@ def weights_are_lost(queue: MessageQueue) -> bool:
     return all(queue.transport.reachable(peer.member) and peer.state() == State.JOINING for peer in queue.expected())
 
 
-def must_begin(queue: MessageQueue) -> bool:
+def must_begin(queue: Peers[Any]) -> bool:
     """Return whether this joining worker must begin: it is the lowest with initial mass, or the lowest of all.
 
     Two may begin if one has just appeared. This is harmless, because both continue from the same published weights.

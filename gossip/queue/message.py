@@ -8,10 +8,8 @@ from typing import NamedTuple
 
 from torch import Event
 
-from gosgd.gossip.membership.control_words import Words
-from gosgd.gossip.membership.lanes import LaneReader
 from gosgd.gossip.membership.member import Member
-from gosgd.gossip.membership.status import MemberStatus
+from gosgd.gossip.queue.peers import KnownPeer
 from gosgd.gossip.transports.base import Slot
 
 
@@ -56,36 +54,21 @@ Copies = dict[int, PendingSend]
 """Messages whose slots contain the current weights, by block."""
 
 
-@dataclass(slots=True)
-class Peer:
+@dataclass(slots=True, eq=False)
+class Peer(KnownPeer):
     """Another worker of the job, and the state of the two queues between it and this one.
 
     Attributes:
-        words: its control words.
-        status: its state, steps and mass.
-        lanes: its announcements and acknowledgements.
-        seen: the last announcement of every block that was handled.
         pending: the messages to it that it has not acknowledged, by block.
-        valid: False after an invalid announcement; then it is neither read nor chosen.
         slot_lost: whether the slot of its last message was lost before its process had ended, as at a normal exit.
         next_block: the block with which to continue if it is joining, so that every block gets a slot in turn.
         net_sent: shares that this worker has sent to it, minus those that it has received from it.
     """
 
-    member: Member
-    words: Words
-    status: MemberStatus
-    lanes: LaneReader
-    seen: list[int]
     pending: dict[int, PendingSend] = field(default_factory=dict)
-    valid: bool = True
     slot_lost: bool = False
     next_block: int = 0
     net_sent: int = 0
-
-    def state(self) -> int:
-        """Return the peer's `State`."""
-        return self.status.state
 
 
 @dataclass(slots=True)

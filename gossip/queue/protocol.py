@@ -15,23 +15,20 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
 
 from gosgd.configs.support.errors import UserError
 from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.control_words import Lanes
 from gosgd.gossip.membership.lanes import Announcement, Details, LaneReader, LaneWriter
 from gosgd.gossip.membership.member import Member, State
 from gosgd.gossip.membership.memory_fence import load as load_fence
 from gosgd.gossip.membership.open_file_limit import limit_reached
-from gosgd.gossip.membership.status import MemberStatus
 from gosgd.gossip.queue.completion_queue import CompletionQueue
 from gosgd.gossip.queue.mass import LIMIT, SCANT, merge_weight, shares_to_mint
 from gosgd.gossip.queue.message import Copies, Counters, Merge, MessageId, Peer, PendingSend, Write
+from gosgd.gossip.queue.peers import Peers
 from gosgd.gossip.transports.base import Slot, SlotLostError, Transport
-from gosgd.gossip.transports.join_policy import JoinPolicy
 from gosgd.gossip.transports.vector_layout import with_block
 
 _log = logging.getLogger("gosgd")
@@ -52,8 +49,7 @@ class _Place(NamedTuple):
     filled: bool
 
 
-@dataclass
-class MessageQueue:
+class MessageQueue(Peers[Peer]):
     """One worker's end of the queues between it and all others.
 
     Args:
@@ -68,34 +64,32 @@ class MessageQueue:
             slot is added for such messages.
         approve: returns whether the weights that were written for a message may be sent. It is called once the copy is
             complete. A message that it refuses is never announced, and its mass stays.
-        joining: says from whom a worker gets its first weights.
 
     Attributes:
         masses: shares that this worker holds, by block.
-        peers: the other workers, except for removed ones.
-        peer_statuses: the status of each of them.
-        checked_at: time of the last search for dead peers, on the monotonic clock.
     """
 
-    transport: Transport
-    mass: int
-    write: Write
-    merge: Merge
-    patience: int = 50
-    counters: Counters = field(default_factory=Counters)
-    masses: list[int] = field(init=False)
-    peers: list[Peer] = field(default_factory=list)
-    checked_at: float = 0.0
-    slot_limit: int = 0
-    transit_steps: int = 0
-    approve: Callable[[MessageId], bool] | None = None
-    joining: JoinPolicy = field(default_factory=JoinPolicy)
-
-    def __post_init__(self) -> None:
-        transport = self.transport
+    def __init__(
+        self,
+        transport: Transport,
+        mass: int,
+        write: Write,
+        merge: Merge,
+        patience: int = 50,
+        slot_limit: int = 0,
+        transit_steps: int = 0,
+        approve: Callable[[MessageId], bool] | None = None,
+    ) -> None:
+        super().__init__(transport, Peer)
+        self.mass = mass
+        self.write = write
+        self.merge = merge
+        self.patience = patience
+        self.slot_limit = slot_limit
+        self.transit_steps = transit_steps
+        self.approve = approve
+        self.counters = Counters()
         blocks = transport.blocks
-        self.status = transport.status
-        self._lanes = Lanes(transport.capacity, blocks)
         self._writer = LaneWriter(transport.words, self._lanes)
         self._fence = load_fence()
         self._completions = CompletionQueue()
@@ -103,8 +97,6 @@ class MessageQueue:
         self._inboxes = [
             (block, control_words.announcement(self._lanes.of(transport.me.rank, block))) for block in range(blocks)
         ]
-        self._known_generations = [0] * transport.capacity
-        self.peer_statuses: list[MemberStatus] = []
         self._undiscarded = transport.ended_predecessors()
         # Running totals, by lane.
         self._sequence = [0] * self._lanes.total
@@ -124,63 +116,6 @@ class MessageQueue:
         return LaneReader(self.transport.open(member), self._lanes)
 
     # ---- peers
-
-    def discover(self) -> None:
-        """Add workers that have appeared since the last call, even dead ones, because they may have sent messages.
-
-        A newer process with a rank proves the death of the older one. The older one is removed before anything is sent
-        to the newer, because this worker announces messages to both in the same control word.
-
-        Raises:
-            UserError: this worker has no weights yet, and another one runs another model.
-        """
-        counts = [*self.transport.generations()]
-        if counts == self._known_generations:
-            return
-        newest = []
-        for rank, count in enumerate(counts):
-            known = self._known_generations[rank]
-            if rank != self.transport.me.rank and count > known:
-                members = self.transport.members_of(rank, count)
-                *outdated, last = [self._peer(member) for member in members if member.generation >= known]
-                self._set_peers(self.peers + outdated)
-                newest.append(last)
-        self._known_generations = counts
-        self.remove_dead()
-        self._set_peers(self.peers + newest)
-
-    def _set_peers(self, peers: list[Peer]) -> None:
-        self.peers = peers
-        self.peer_statuses = [peer.status for peer in peers]
-
-    def _peer(self, member: Member) -> Peer:
-        words = self.transport.open(member)
-        seen = [0] * self.transport.blocks
-        peer = Peer(member, words, MemberStatus(words), LaneReader(words, self._lanes), seen)
-        try:
-            self.transport.check(member)
-        except UserError as error:
-            if self.status.state < State.ACTIVE:
-                raise
-            peer.valid = False  # the new worker has to end, not those that train already
-            _log.warning("worker %d: ignored: %s", member.rank, error)
-        self.transport.map_slots(member)
-        return peer
-
-    def reachable(self) -> list[Peer]:
-        """Return the reachable peers whose announcements have been valid."""
-        reachable = self.transport.reachable
-        return [peer for peer in self.peers if peer.valid and reachable(peer.member)]
-
-    def reachable_statuses(self) -> list[MemberStatus]:
-        """Return the status of each peer in `reachable`."""
-        if self.transport.reaches_all:
-            return [peer.status for peer in self.peers if peer.valid]
-        return [peer.status for peer in self.reachable()]
-
-    def expected(self) -> list[Peer]:
-        """Return the peers that a leaving worker waits for: all that have not been out of reach for long."""
-        return [peer for peer in self.peers if not self.transport.long_unreachable(peer.member)]
 
     def available(self, step: int) -> list[Peer]:
         """Return the peers that a message may go to: active, in reach, and reading within `patience` steps."""
@@ -468,13 +403,6 @@ class MessageQueue:
         self._writer.give_up(receiver, block, sequence, message.shares)
         if block == 0:
             self.counters.given_up += 1
-
-    def _gone(self, peer: Peer) -> bool:
-        replaced = self._known_generations[peer.member.rank] > peer.member.generation + 1
-        return replaced or (self.transport.reachable(peer.member) and self._ended(peer.member))
-
-    def _ended(self, member: Member) -> bool:
-        return self.transport.status_of(member).gone or self.transport.dead(member)
 
     def _discard(self, member: Member) -> bool:
         """Free the slots of an ended worker, unless they hold an unread message to a living one. Return if they are."""

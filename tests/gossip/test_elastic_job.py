@@ -135,7 +135,7 @@ def test_a_new_host_never_trains_its_own_initial_weights(monkeypatch):
 
 def test_a_new_host_ends_if_the_last_worker_with_weights_is_lost_while_it_joins(monkeypatch):
     monkeypatch.setattr(f"{REMOTE}.network_thread.SILENCE_S", 0.2)
-    monkeypatch.setattr("gosgd.gossip.methods.vector_gossip._WAIT_TO_BEGIN_S", 0.1)
+    monkeypatch.setattr("gosgd.gossip.methods.peer_exchange._WAIT_TO_BEGIN_S", 0.1)
     with elastic_job(founders=1, capacity=2) as job:
         (first,) = job.start("A", 0)
         second = job.build("B", 1)

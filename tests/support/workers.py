@@ -19,7 +19,7 @@ from gosgd.gossip.analysis.replay import Replay, read
 from gosgd.gossip.central.server import Server
 from gosgd.gossip.membership.host_members import JobMembers
 from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.methods import vector_gossip
+from gosgd.gossip.methods import peer_exchange
 from gosgd.gossip.queue import joining_and_leaving
 from gosgd.gossip.queue.mass import Ledger
 from gosgd.gossip.queue.mass_audit import audit
@@ -183,7 +183,7 @@ class Impatient(Worker):
     """Worker that waits for a second only if no worker has weights and another one should begin."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
-        vector_gossip._WAIT_TO_BEGIN_S = 1.0
+        peer_exchange._WAIT_TO_BEGIN_S = 1.0
         super().__init__(*arguments, **options)
 
 
