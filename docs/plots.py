@@ -59,6 +59,7 @@ METHOD_OPTIONS: dict[str, Sequence[dict[str, Any]]] = {
     "easgd": [{"tau": 10}, {"tau": 1}, {"tau": 10, "alpha": 0.2}],
     "downpour": [{"n_fetch": 10, "n_push": 10}, {"n_fetch": 1, "n_push": 1}],
     "gosgd": [{"rho": 0.02}, {"rho": 0.1}, {"rho": 0.1, "peers": "uniform"}, {"rho": 0.4}],
+    "async_diloco": [{"period": 10}, {"period": 40}],
     "matrix": [{"schedule": RING}],
 }
 

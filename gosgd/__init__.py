@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from gosgd.gossip import (
         EASGD,
         METHODS,
+        AsyncDiLoCo,
         DivergedError,
         Downpour,
         Exchange,
@@ -36,6 +37,7 @@ __version__ = "0.3.0"
 __all__ = [
     "EASGD",
     "METHODS",
+    "AsyncDiLoCo",
     "DivergedError",
     "Downpour",
     "Exchange",

@@ -20,6 +20,7 @@ from gosgd.gossip.membership.published_weights import consensus_of
 from gosgd.gossip.methods import (
     EASGD,
     METHODS,
+    AsyncDiLoCo,
     Downpour,
     Exchange,
     FullySync,
@@ -33,6 +34,7 @@ from gosgd.gossip.methods.replicated_exchange import ReplicatedExchange
 __all__ = [
     "EASGD",
     "METHODS",
+    "AsyncDiLoCo",
     "DivergedError",
     "Downpour",
     "Exchange",
@@ -192,7 +194,7 @@ def build(
     """Build an exchange whose `step()` the loop calls after `optimizer.step()`, and `close()` at the end.
 
     Args:
-        method: a name (`none`, `fully_sync`, `persyn`, `easgd`, `downpour`, `gosgd`, `matrix`) or
+        method: a name (`none`, `fully_sync`, `persyn`, `easgd`, `downpour`, `gosgd`, `async_diloco`, `matrix`) or
             `package.module:Class` of an Exchange of your own.
         model: the model, on its device, or a list of the model and the modules that are exchanged with it, such as
             regularizers with parameters.

@@ -131,6 +131,27 @@ class Flush(Move):
 
 
 @dataclass(frozen=True)
+class ShareUpdate(Move):
+    """d = sender - w~ and sender <- w~; then w~ and all `rows` += share d. This is a packet of async_diloco."""
+
+    sender: Row
+    rows: Sequence[Row]
+    center: Row
+    share: float
+
+    @property
+    def vectors(self) -> int:
+        return len(self.rows) - 1
+
+    def apply(self, state: StackedState) -> None:
+        update = self.share * (state[self.sender] - state[self.center])
+        state[self.sender][...] = state[self.center]
+        for row in (self.center, *self.rows):
+            target = state[row]
+            target += update
+
+
+@dataclass(frozen=True)
 class Mix(Move):
     """rows <- K rows for any matrix K [n, n]."""
 

@@ -20,7 +20,7 @@ from gosgd.gossip.membership import control_words
 from gosgd.gossip.membership.control_words import Lanes, Words
 from gosgd.gossip.membership.lanes import Announcement, LaneReader
 from gosgd.gossip.membership.member import Member
-from gosgd.gossip.methods import gosgd
+from gosgd.gossip.methods import async_diloco, gosgd
 from gosgd.gossip.transports.shared_memory import SharedMemory
 
 _REMEMBERED_TRANSFERS = 7
@@ -99,7 +99,8 @@ class SimulatedLinks:
     @contextlib.contextmanager
     def in_use(self) -> Iterator[None]:
         """Let the exchanges that are built in this block send their messages over these links."""
-        with mock.patch.object(gosgd, "SharedMemory", partial(_LinkedMemory, self)):
+        linked = partial(_LinkedMemory, self)
+        with mock.patch.object(gosgd, "SharedMemory", linked), mock.patch.object(async_diloco, "SharedMemory", linked):
             yield
 
 
@@ -142,12 +143,14 @@ class _LinkedMemory(SharedMemory):
 
         def arrived(throughput: float) -> None:
             self._links.arrived[self.me, index] = word
+            self.words[index + control_words.TRANSFER_NS] = round(1e9 * size / throughput)
             self._links.throughputs[receiver].append(throughput)
 
         announcement = Announcement.decode(word)
         if announcement.outstanding:
             details = LaneReader(self.words, self._lanes).details(receiver, block, announcement.sequence)
-            self._links.uplinks[self.me.rank].send(receiver, self.slot(self.me, details.location).nbytes, arrived)
+            size = self.slot(self.me, details.location).nbytes
+            self._links.uplinks[self.me.rank].send(receiver, size, arrived)
 
     def _arrived(self, sender: Member, index: int) -> int:
         self._links.uplinks[sender.rank].advance()

@@ -74,6 +74,7 @@ GIVEN_UP_MASS = 1  # shares of all messages to this rank that were given up
 DETAILS = 2
 DETAILS_SIZE = 4
 SLOT, MASS, AT_STEP, SENT = range(DETAILS_SIZE)
+TRANSFER_NS = DETAILS + 2 * DETAILS_SIZE  # duration of the read; only in the copy of the words on another host
 
 SLOT_INDEX = (1 << 32) - 1
 """The part of a SLOT word that holds the slot's number; `gosgd.gossip.transports.vector_layout` uses bits above it."""

@@ -127,10 +127,15 @@ class JobView:
         stayed = [member for member in members if self.status(member).finish != Finish.WITHDRAWN]
         return stayed or members
 
-    def all_published(self, job_step: int) -> bool:
-        """Return whether all active workers that train have published their weights since this step of the job."""
+    def all_published(self, job_step: int, on_host_of: Member | None = None) -> bool:
+        """Return whether all active workers that train have published their weights since this step of the job.
+
+        Args:
+            on_host_of: a member, if only the workers of its host count.
+        """
         return all(
             self.status(member).published_at >= job_step
             for member in self._evaluated()
             if self.status(member).state == State.ACTIVE and self.trains(member)
+            if on_host_of is None or self._table.same_host(member, on_host_of)
         )

@@ -88,6 +88,10 @@ class LaneReader:
         location = self._words[first + control_words.SLOT]
         return Details(shares, step, location)
 
+    def transfer_s(self, rank: int, block: int) -> float:
+        """Return the time in which the announced message has crossed the network. It is 0 within a host."""
+        return self._words[control_words.announcement(self._lanes.of(rank, block)) + control_words.TRANSFER_NS] / 1e9
+
     def has_acknowledged(self, sender: Member, block: int, sequence: int) -> bool:
         """Return whether the member has acknowledged a message, or a later one in the same lane."""
         lane = self._lanes.of(sender.rank, block)

@@ -168,7 +168,7 @@ class MemberStatus:
         claim = self._words[control_words.CLAIM]
         return claim if self._words[control_words.CLAIM_CHECK] == (claim + checksum) & MASK else None
 
-    # ---- measurements for `rho: auto`, which are 0 until the member has made them
+    # ---- measurements for `rho: auto` and `period: auto`, which are 0 until the member has made them
 
     @property
     def step_s(self) -> float:
@@ -284,7 +284,7 @@ class OwnStatus(MemberStatus):
             self.become_active()
 
     def begin_again(self) -> None:
-        """Become active without a message, because no living worker has weights. The caller has chosen them."""
+        """Become active with weights that the caller has provided, for example because no living worker has any."""
         self._missing_blocks.clear()
         self.become_active()
 
@@ -356,6 +356,10 @@ class OwnStatus(MemberStatus):
     def set_costs(self, step_s: float, message_s: float) -> None:
         """Set `step_s` and `message_s`. Neither becomes 0, which would mean that it is unknown."""
         self._words[control_words.MESSAGE_NS] = max(1, round(message_s * _NANOSECONDS))
+        self.set_step_s(step_s)
+
+    def set_step_s(self, step_s: float) -> None:
+        """Set `step_s`, which does not become 0."""
         self._words[control_words.STEP_NS] = max(1, round(step_s * _NANOSECONDS))
 
     def set_link_interval_s(self, seconds: float) -> None:

@@ -3,6 +3,7 @@
 from importlib import import_module
 from pkgutil import iter_modules
 
+from gosgd.gossip.methods.async_diloco import AsyncDiLoCo
 from gosgd.gossip.methods.base import METHODS, Exchange
 from gosgd.gossip.methods.downpour import Downpour
 from gosgd.gossip.methods.easgd import EASGD
@@ -12,7 +13,18 @@ from gosgd.gossip.methods.matrix import MatrixExchange
 from gosgd.gossip.methods.none import NoExchange
 from gosgd.gossip.methods.persyn import PerSyn
 
-__all__ = ["EASGD", "METHODS", "Downpour", "Exchange", "FullySync", "GoSGD", "MatrixExchange", "NoExchange", "PerSyn"]
+__all__ = [
+    "EASGD",
+    "METHODS",
+    "AsyncDiLoCo",
+    "Downpour",
+    "Exchange",
+    "FullySync",
+    "GoSGD",
+    "MatrixExchange",
+    "NoExchange",
+    "PerSyn",
+]
 
 for _module in iter_modules(__path__):
     import_module(f"{__name__}.{_module.name}")

@@ -180,8 +180,10 @@ class SharedMemory(JobMembers, Transport):
                 self._exhausted.add(storage)
                 _log.warning("worker %d: no further slot, messages are skipped: %s", self.me.rank, error)
 
-        megabytes = (count - storage.count) * self.spec.block_size * self.spec.dtype.itemsize >> 20
-        level = logging.WARNING if count > self.spec.blocks and not planned else logging.INFO  # above one copy
+        spec = self.spec
+        megabytes = (count - storage.count) * spec.slot_size * spec.slot_dtype.itemsize >> 20
+        above_one_copy = count > spec.blocks and not spec.slot_bytes
+        level = logging.WARNING if above_one_copy and not planned else logging.INFO
         _log.log(level, "worker %d: %s; allocating %d MB for more", self.me.rank, reason, megabytes)
         self._background = threading.Thread(target=add, name="gosgd-slots", daemon=True)
         self._background.start()

@@ -26,7 +26,7 @@ def map_tensor(path: Path, elements: int, dtype: torch.dtype, create: bool = Fal
 
 
 class SlotStorage(ABC):
-    """Slots in one kind of memory; each takes one block of the weights.
+    """Slots in one kind of memory; each takes one message.
 
     Args:
         me: this worker, which owns the slots that it adds.
@@ -98,8 +98,8 @@ class HostSlots(SlotStorage):
     def add(self) -> None:
         """Allocate one more slot: its pages are reserved and touched."""
         path = self._file(self._me, self.count)
-        self._slots[self._me, self.count] = map_tensor(path, self._spec.block_size, self._spec.dtype, create=True)
+        self._slots[self._me, self.count] = map_tensor(path, self._spec.slot_size, self._spec.slot_dtype, create=True)
         self.count += 1
 
     def _map(self, path: Path) -> Tensor:
-        return map_tensor(path, self._spec.block_size, self._spec.dtype)
+        return map_tensor(path, self._spec.slot_size, self._spec.slot_dtype)

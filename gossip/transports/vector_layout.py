@@ -12,6 +12,7 @@ from gosgd.gossip.transports.int8_format import Int8Layout
 
 _WIRE_DTYPES = (None, torch.float32, torch.float16, torch.bfloat16, torch.int8)
 # From its lowest bit on, a SLOT word holds the slot's number, the index of the message's dtype, ON_GPU, and the block.
+# In slots of bytes, the length in words of 8 bytes takes the place of the block.
 _DTYPE_SHIFT = 32
 _DTYPE_MASK = 0xFF
 _BLOCK_SHIFT = 41
@@ -29,6 +30,11 @@ def with_block(word: int, block: int) -> int:
     return word | block << _BLOCK_SHIFT if is_int8 else word
 
 
+def with_length(word: int, nbytes: int) -> int:
+    """Add the length of a message to the SLOT word of a slot of bytes, so that other hosts read no more than that."""
+    return word | -(-nbytes // 8) << _BLOCK_SHIFT
+
+
 @dataclass(frozen=True)
 class VectorSpec:
     """The weight vectors of a job, and the slots that a worker has for messages.
@@ -40,6 +46,7 @@ class VectorSpec:
         wire_dtype: dtype of the weights in messages; None for `dtype`.
         blocks: number of blocks that the vector is exchanged in.
         buffers: number of elements at the end of the vector that are buffers, which int8 messages do not round.
+        slot_bytes: size of a slot if messages are bytes of any length; 0 if each is a block of the weights.
     """
 
     dimension: int
@@ -49,6 +56,17 @@ class VectorSpec:
     wire_dtype: torch.dtype | None = None
     blocks: int = 1
     buffers: int = 0
+    slot_bytes: int = 0
+
+    @property
+    def slot_size(self) -> int:
+        """Elements of a slot."""
+        return self.slot_bytes or self.block_size
+
+    @property
+    def slot_dtype(self) -> torch.dtype:
+        """Dtype of the elements of a slot."""
+        return torch.uint8 if self.slot_bytes else self.dtype
 
     @property
     def block_size(self) -> int:
@@ -84,6 +102,8 @@ class VectorSpec:
         Raises:
             ValueError: there is no such format; the sender runs another version.
         """
+        if self.slot_bytes:
+            return slot[: 8 * (word >> _BLOCK_SHIFT)]
         number = word >> _DTYPE_SHIFT & _DTYPE_MASK
         if number >= len(_WIRE_DTYPES):
             raise ValueError(f"got a message in format {number}, expected 0 to {len(_WIRE_DTYPES) - 1}")

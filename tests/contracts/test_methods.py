@@ -48,7 +48,7 @@ def test_a_consensus_is_a_fixed_point(team, method, workers):
         np.testing.assert_allclose(vector, before[0], rtol=0 if workers == 2 else 1e-6, atol=0)
 
 
-@pytest.mark.parametrize("method", ["fully_sync", "persyn", "gosgd", *CENTRAL])
+@pytest.mark.parametrize("method", ["fully_sync", "persyn", "gosgd", "async_diloco", *CENTRAL])
 def test_workers_that_were_built_apart_start_together(team, method):
     job = team(method, 2, spread=1.0)
     job.ask("start")
@@ -88,11 +88,16 @@ def test_consensus_is_reached_without_local_steps(team, method):
 def test_one_worker_ends_with_the_mean(team, method):
     job = team(method, 3)
     job.ask("start")
+    common = job.vectors()[0]
     job.ask("perturb")
     before, masses = job.vectors(), job.ask("mass")
     last = job.last(job.ask("close"))
     weights = [mass / TOTAL for mass in masses] if any(masses) else None
-    np.testing.assert_allclose(last.ask("vector"), np.average(before, 0, weights), rtol=1e-5, atol=1e-6)
+    mean = np.average(before, 0, weights)
+    if method == "async_diloco":  # its last packets have two bits
+        assert np.linalg.norm(last.ask("vector") - mean) < 0.45 * np.linalg.norm(mean - common)
+    else:
+        np.testing.assert_allclose(last.ask("vector"), mean, rtol=1e-5, atol=1e-6)
     assert last.ask("mass") == (TOTAL if method == "gosgd" else 0)
     assert job.ask("close") == [False] * 3, "a second call does nothing"
 

@@ -7,6 +7,7 @@ OPTIONS = {
     "fully_sync": {},
     "persyn": {"tau": 3},
     "gosgd": {"rho": 0.5},
+    "async_diloco": {"period": 3},
     "easgd": {"tau": 3},
     "easgd_async": {"tau": 3, "mode": "async"},
     "downpour": {"n_fetch": 3, "n_push": 2},

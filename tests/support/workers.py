@@ -164,7 +164,11 @@ class Worker:
 
     def published(self) -> list[tuple[int, int, np.ndarray]]:
         """(rank, step, weights) of the newest snapshot of each worker."""
-        return [(one.member.rank, one.step, one.vector.double().numpy()) for one in self.exchange.published()]
+        workers = zip(*map(self.exchange.published, range(self.exchange.transport.blocks)), strict=True)
+        return [
+            (blocks[0].member.rank, blocks[0].step, torch.cat([one.vector for one in blocks]).double().numpy())
+            for blocks in workers
+        ]
 
     def total_done(self) -> int:
         return self.exchange.total_steps()

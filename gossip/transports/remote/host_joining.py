@@ -25,9 +25,13 @@ _FOUNDED = "founded"
 
 
 class HostJoining(JoinPolicy):
-    """Joining across hosts. Build it before the member appears."""
+    """Joining across hosts. Build it before the member appears.
 
-    def __init__(self, transport: MultiHost) -> None:
+    Args:
+        names_sponsor: False if the protocol of the method asks a member for the weights itself.
+    """
+
+    def __init__(self, transport: MultiHost, names_sponsor: bool = True) -> None:
         self._transport = transport
         self._status = transport.status
         self._answered = False
@@ -38,7 +42,8 @@ class HostJoining(JoinPolicy):
             transport.directory.claim(_FOUNDED)
         nbytes = transport.spec.dimension * transport.spec.dtype.itemsize
         self._sponsor = SponsorChoice(me, self._status, transport.local_host.living, nbytes)
-        transport.regular_tasks.append(self._serve_joining)
+        if names_sponsor:
+            transport.regular_tasks.append(self._serve_joining)
 
     def check_membership(self) -> None:
         transport = self._transport

@@ -49,6 +49,7 @@ class MultiHost(SharedMemory):
 
     Attributes:
         regular_tasks: functions that the network thread calls again and again, with the time.
+        reads_remote_publications: whether the weights that other hosts publish may cross the network.
 
     Raises:
         UserError: the rank does not exist or a living process has it, or there is too little memory.
@@ -78,6 +79,7 @@ class MultiHost(SharedMemory):
         self._registered: dict[str, int] = {}
         self._final: Tensor | None = None
         self.regular_tasks: list[Callable[[float], None]] = []
+        self.reads_remote_publications = True
         self._metadata = b""
         codec = Codec(hosts.key)
         words = self._words[self.me]
@@ -111,7 +113,7 @@ class MultiHost(SharedMemory):
                 _log.warning("worker %d: messages go through host memory: %s", self.me.rank, error)
                 self.status.set_reads_gpu(False)
                 self.reserve()
-        buffers = [whole_pages(spec.block_size, dtype=spec.dtype) for _ in range(count)]
+        buffers = [whole_pages(spec.slot_size, dtype=spec.slot_dtype) for _ in range(count)]
         agent.register(*buffers)
         return buffers
 
@@ -376,7 +378,7 @@ class MultiHost(SharedMemory):
             if create:
                 self._published = found
             return found
-        self._fetcher.watching = self.evaluated_here(member)
+        self._fetcher.watching = self.reads_remote_publications and self.evaluated_here(member)
         if remote.snapshots is None:
             raise FileNotFoundError(f"no snapshot of worker {member.rank} has arrived yet")
         return remote.snapshots

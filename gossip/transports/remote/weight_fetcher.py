@@ -94,7 +94,9 @@ class WeightFetcher:
         began = time.monotonic()
 
         def show() -> None:
-            self._throughputs.append(vector.nbytes / (time.monotonic() - began))
+            seconds = time.monotonic() - began
+            words[control_words.announcement(lane) + control_words.TRANSFER_NS] = round(seconds * 1e9)
+            self._throughputs.append(vector.nbytes / seconds)
             self.throughput = median(self._throughputs)
             words[where] = buffer | slot & ~SLOT_INDEX
             for index in sorted(words, reverse=True):

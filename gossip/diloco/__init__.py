@@ -1,0 +1,1 @@
+"""Parts of `async_diloco`: the base, compressed packets, their delivery, and the period."""

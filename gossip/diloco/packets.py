@@ -1,0 +1,99 @@
+"""Blocks of the weights, and the format of a packet.
+
+A packet has a header, the exact values of the buffers of its block, and one or two *planes*. A plane is the scales and
+signs of the parameters of the block. A second plane compresses what the first one has left out.
+"""
+
+from __future__ import annotations
+
+import itertools
+import struct
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from gosgd.gossip.diloco.sign_compression import SCALE, STRIPE, compressed_bytes, groups_in
+
+_FEWEST_BLOCKS, _MOST_BLOCKS = 8, 32
+_LARGE_BLOCK = 1 << 20
+_HEADER = struct.Struct("<fB?2x")
+
+
+class Header(NamedTuple):
+    """The first bytes of a packet.
+
+    Attributes:
+        share: 1 divided by the number of workers that trained when the packet was made.
+        planes: bits for each parameter.
+        final: whether the sender has made all its steps, so that its buffers count in the final model.
+    """
+
+    share: float
+    planes: int
+    final: bool
+
+    @classmethod
+    def of(cls, packet: Tensor) -> Header:
+        """Read the header of a packet in host memory."""
+        return cls(*_HEADER.unpack_from(packet.numpy().data))
+
+    def write(self, packet: Tensor) -> None:
+        """Write the header of a packet in host memory."""
+        _HEADER.pack_into(packet.numpy().data, 0, *self)
+
+
+class Body(NamedTuple):
+    """Views of the rest of a packet: buffers [n], scales [planes, groups] and signs [planes, parameters / 8]."""
+
+    buffers: Tensor
+    scales: Tensor
+    signs: Tensor
+
+
+class Block(NamedTuple):
+    """The elements of the vector that one packet is about: a part of the parameters, and a part of the buffers."""
+
+    parameters: slice
+    buffers: slice
+
+    @property
+    def parameter_count(self) -> int:
+        """Number of elements in `parameters`."""
+        return int(self.parameters.stop - self.parameters.start)
+
+    @property
+    def buffer_count(self) -> int:
+        """Number of elements in `buffers`."""
+        return int(self.buffers.stop - self.buffers.start)
+
+    def packet_bytes(self, planes: int, dtype: torch.dtype) -> int:
+        """Return the size of a packet whose buffers have this dtype."""
+        return _HEADER.size + self.buffer_count * dtype.itemsize + planes * compressed_bytes(self.parameter_count)
+
+    def body(self, packet: Tensor, planes: int, dtype: torch.dtype) -> Body:
+        """Return the parts of a packet on any device."""
+        scale_bytes = planes * groups_in(self.parameter_count) * SCALE.itemsize
+        sizes = [_HEADER.size, self.buffer_count * dtype.itemsize, scale_bytes, planes * self.parameter_count // 8]
+        _, buffers, scales, signs = torch.split(packet, sizes)
+        return Body(buffers.view(dtype), scales.view(SCALE).view(planes, -1), signs.view(planes, -1))
+
+
+def split_into_blocks(parameters: int, buffers: int) -> list[Block]:
+    """Divide a vector that has this many elements of parameters, a multiple of 8, and then of buffers."""
+    stripes = -(-parameters // STRIPE)
+    count = min(stripes, max(_FEWEST_BLOCKS, min(_MOST_BLOCKS, parameters // _LARGE_BLOCK)))
+    parameter_bounds = [min(parameters, stripes * block // count * STRIPE) for block in range(count + 1)]
+    buffer_bounds = [parameters + buffers * block // count for block in range(count + 1)]
+    pairs = zip(itertools.pairwise(parameter_bounds), itertools.pairwise(buffer_bounds), strict=True)
+    return [Block(slice(*of_parameters), slice(*of_buffers)) for of_parameters, of_buffers in pairs]
+
+
+def base_dtype(weights: torch.dtype) -> torch.dtype:
+    """Return the dtype of the base. With 16 bits, its sums would depend too much on the order of the packets."""
+    return torch.promote_types(weights, torch.float32)
+
+
+def round_bytes(blocks: list[Block], planes: int, weights: torch.dtype) -> int:
+    """Return the size of one packet of every block."""
+    return sum(block.packet_bytes(planes, base_dtype(weights)) for block in blocks)

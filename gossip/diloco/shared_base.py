@@ -1,0 +1,121 @@
+"""Connects the base on its device with the protocol, which knows only bytes in host memory."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+import torch
+from torch import Event
+
+from gosgd.gossip.diloco.base_weights import BaseWeights
+from gosgd.gossip.diloco.delivery import Delivery, Sizes
+from gosgd.gossip.diloco.packets import Header
+from gosgd.gossip.health.divergence import Magnitude, event_recorder
+from gosgd.gossip.queue.channels import Bytes
+from gosgd.gossip.queue.completion_queue import CompletionQueue
+from gosgd.gossip.transports.base import Transport
+from gosgd.gossip.weights.flat_parameters import FlatParameters
+from gosgd.gossip.weights.tensor_pieces import checksum
+
+_SMALLEST_LOG = 64 << 20
+"""Packets are kept up to the size of the base, or up to this many bytes if that is more."""
+
+
+class SharedBase:
+    """The base of one worker, which follows the packets of all. Only `begin` and `finish` wait for a GPU.
+
+    Args:
+        approve: returns whether a packet whose scales have this magnitude may be sent.
+
+    Attributes:
+        packets_sent: number of packets with the first block so far.
+    """
+
+    def __init__(
+        self, flat: FlatParameters, weights: BaseWeights, transport: Transport, approve: Callable[[Magnitude], bool]
+    ) -> None:
+        self._flat = flat
+        self._approve = approve
+        self._record = event_recorder(flat.vector)
+        self._completions = CompletionQueue()
+        self.weights = weights
+        self.blocks = range(len(weights.blocks))
+        self.delivery = Delivery(transport, self, self._sizes(transport))
+        self.packets_sent = 0
+
+    def _sizes(self, transport: Transport) -> Sizes:
+        base, count, slot_bytes = self.weights.vector, len(self.blocks), transport.spec.slot_bytes
+        packet_bytes = min(block.packet_bytes(1, base.dtype) for block in self.weights.blocks)
+        return Sizes(
+            blocks=count,
+            slot_bytes=slot_bytes,
+            timed_bytes=min(packet_bytes, slot_bytes),
+            log_bytes=max(base.nbytes, _SMALLEST_LOG) // count,
+            requests=1 + transport.blocks * slot_bytes * count // base.nbytes,  # enough to fill all lanes
+        )
+
+    def _event(self) -> Event | None:
+        return None if self._record is None else self._record()
+
+    def _changed(self, block: int) -> None:
+        for part in self.weights.blocks[block]:
+            if part.start < part.stop:
+                self._flat.write_back(part)
+
+    # ---- calls of the method
+
+    def begin(self) -> None:
+        """Make the weights of this worker the base."""
+        for block in self.blocks:
+            self.weights.take_weights(block)
+        self.delivery.begin(int(checksum(self.weights.vector)))
+
+    def send(self, block: int, header: Header) -> None:
+        """Make a packet from the progress of a block. On a GPU it is added and sent once it is in host memory."""
+        packet = self.weights.make_packet(block, header)
+        self._changed(block)
+        self._completions.add(self._event(), partial(self._send_if_good, block, packet))
+
+    def _send_if_good(self, block: int, packet: torch.Tensor) -> None:
+        if not self._approve(Magnitude(self.weights.scales(block, packet).float(), None)):
+            self.weights.forget_unsent(block)
+        elif self.delivery.complete:
+            self.delivery.send(block, packet.numpy())
+            self.packets_sent += block == 0
+
+    def keep_progress(self, block: int) -> None:
+        """Move a block of the base to the weights without a packet, because this worker is alone."""
+        self.weights.take_weights(block)
+        self.delivery.count_without_packet(block)
+
+    def exchange(self, now: float) -> None:
+        """Add the packets that have arrived or are complete, and send what the peers lack."""
+        self._completions.run_completed()
+        self.delivery.exchange(now)
+
+    def finish(self) -> None:
+        """Wait until the device has completed all packets, and add them."""
+        self._completions.finish()
+
+    def reset_weights(self) -> None:
+        """Give the worker the weights of the base."""
+        for block in self.blocks:
+            self.weights.reset_weights(block)
+        self._flat.write_back()
+
+    # ---- calls of the protocol
+
+    def add(self, block: int, packet: Bytes) -> None:
+        """Add a packet to the base and to the weights."""
+        self.weights.add(block, torch.frombuffer(packet, dtype=torch.uint8))
+        self._changed(block)
+
+    def copy(self, block: int) -> tuple[Bytes, Event | None]:
+        """Return a copy of a block of the base, and the event after which it is complete."""
+        return self.weights.copy_block(block).numpy(), self._event()
+
+    def load(self, block: int, data: Bytes) -> None:
+        """Set a block of the base and of the weights to the copy of another worker."""
+        self.weights.load_block(block, torch.frombuffer(data, dtype=torch.uint8))
+        self._changed(block)

@@ -1,0 +1,258 @@
+"""Asynchronous DiLoCo: workers send their updates to all others in about one bit per weight, and wait for nobody.
+
+All workers have the same *base*, which is the sum of all packets. A worker's weights are the base plus its progress
+since its last packet. gossip/diloco has the arithmetic and the protocol.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor
+
+from gosgd.configs.support.errors import UserError
+from gosgd.gossip.diloco.base_weights import BaseWeights
+from gosgd.gossip.diloco.leaving import Leaving
+from gosgd.gossip.diloco.packets import Header, round_bytes
+from gosgd.gossip.diloco.period import BlockSchedule, Period
+from gosgd.gossip.diloco.shared_base import SharedBase
+from gosgd.gossip.health.recovery import Replacement
+from gosgd.gossip.membership.member import Finish, State
+from gosgd.gossip.methods.async_diloco_options import RECEIVE_BUFFERS, SLOTS, AsyncDiLoCoConfig, slot_bytes
+from gosgd.gossip.methods.base import METHODS, log
+from gosgd.gossip.methods.peer_exchange import PeerExchange
+from gosgd.gossip.queue import joining_and_leaving
+from gosgd.gossip.queue.channels import Channels, seconds_per_byte
+from gosgd.gossip.queue.weight_request import PATIENCE_S
+from gosgd.gossip.transports.base import Transport
+from gosgd.gossip.transports.remote.host_joining import HostJoining
+from gosgd.gossip.transports.remote.multi_host import MultiHost
+from gosgd.gossip.transports.shared_memory import SharedMemory
+
+_FINGERPRINT = 0xD110C0
+"""Changes the fingerprint of the model, so that workers of other methods are refused."""
+
+
+@METHODS.register(AsyncDiLoCoConfig)
+class AsyncDiLoCo(PeerExchange):
+    """Compressed updates to all workers, with error feedback; `step()` waits only to get the base after a long gap."""
+
+    Options = AsyncDiLoCoConfig
+    options: AsyncDiLoCoConfig
+    queue: Channels
+    resumes_own_weights = False
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        flat = self.flat
+        weights = BaseWeights(flat.vector, flat.parameter_size, self.options.outer_lr, self.options.outer_momentum)
+        self._base = SharedBase(flat, weights, self.transport, self._guard.watch.approves)
+        self.delivery = self._base.delivery
+        self.queue = self.delivery.channels
+        nbytes = round_bytes(weights.blocks, self.options.bits, flat.vector.dtype)
+        self._period = Period(self.options.period, self.queue, nbytes)
+        self._schedule = BlockSchedule(len(weights.blocks), self.me.rank, self.job.workers)
+        self._present = 1
+        self._had_base = False
+        if isinstance(self.transport, MultiHost):
+            self.queue.joining = HostJoining(self.transport, names_sponsor=False)
+            self.transport.reads_remote_publications = False
+            self.publish_regularly(False)  # the consensus is the base
+
+    def _open_transport(self) -> Transport:
+        job = self.job
+        spec = self._vector_spec(SLOTS)
+        spec = replace(
+            spec, slot_bytes=slot_bytes(self.flat.vector.nbytes), fingerprint=spec.fingerprint ^ _FINGERPRINT
+        )
+        if job.hosts is None:
+            return SharedMemory(job.directory, job.rank, spec)
+        return MultiHost(job.directory, job.rank, spec, job.hosts, buffers=RECEIVE_BUFFERS)
+
+    @property
+    def base(self) -> Tensor:
+        """The base [D], on the device of the weights. Do not change it."""
+        return self._base.weights.vector
+
+    @property
+    def period(self) -> float:
+        """Local steps between two packets with the same block. With `period="auto"` it is the one in effect now."""
+        return self._period.steps
+
+    def record(self, folder: Path, updates: bool, job_step: Callable[[], int] | None = None) -> None:
+        """Refuse a trace."""
+        raise UserError("async_diloco cannot record a trace, because compressed updates cannot be replayed")
+
+    # ---- start
+
+    def start(self, steps: int = 0, interrupted: Callable[[], bool] = lambda: False) -> bool:
+        """Join the job; see `PeerExchange.start`. Founders that resume all take the weights of the first one."""
+        received = super().start(steps, interrupted)
+        self._count_workers()
+        return received
+
+    def _begin_with_own_weights(self) -> None:
+        self._base.begin()
+        self._had_base = True
+
+    # ---- steps
+
+    def step(self) -> None:
+        """Add the packets that have arrived, and send those of the blocks that are due."""
+        self.count_step()
+        self._period.after_step(time.monotonic())
+        self._count_workers()
+        if self.delivery.complete:
+            for block in self._schedule.after_step(self.period):
+                self._send(block, self.options.bits)
+        self._maintain()
+        if not self.delivery.complete:
+            self._wait_for_base()
+
+    def _count_workers(self) -> None:
+        """Count the workers whose updates are averaged. Those that have made all their steps still count."""
+        statuses = [peer.status for peer in self.queue.expected() if peer.valid]
+        self._present = 1 + sum(
+            status.state in (State.ACTIVE, State.LEAVING) and status.finish != Finish.WITHDRAWN for status in statuses
+        )
+
+    def _send(self, block: int, planes: int, final: bool = False) -> None:
+        if self._present == 1 and not self.queue.peers:
+            self._base.keep_progress(block)
+        else:
+            self._base.send(block, Header(1 / self._present, planes, final))
+
+    def _maintain(self) -> None:
+        now = time.monotonic()
+        self.queue.discover()
+        self.queue.check_members(now)
+        self._base.exchange(now)
+        state = self.status.state
+        if state == State.ACTIVE and not self.delivery.complete:
+            log.warning("worker %d: lacks packets that others no longer keep, and takes their base", self.me.rank)
+            self.status.join_again()
+        elif state == State.JOINING and self.delivery.complete:
+            self._take_over()
+        elif state == State.JOINING and self._had_base and self._must_begin_again():
+            self._base.reset_weights()
+            self._base.begin()
+            self.status.begin_again()
+
+    def _take_over(self) -> None:
+        """Become active with the base that has arrived."""
+        if not self._had_base:
+            self.steps = max((peer.status.step for peer in self.queue.peers), default=self.steps)
+        self._had_base = True
+        self._base.reset_weights()  # steps while blocks were missing were computed with a mixture of two models
+        self.status.begin_again()
+
+    def _must_begin_again(self) -> bool:
+        """Return whether all workers wait for a base, and this is the first of those that have had one."""
+        others = [peer for peer in self.queue.expected() if peer.status.steps_made]
+        return joining_and_leaving.weights_are_lost(self.queue) and all(self.me < peer.member for peer in others)
+
+    def _wait_for_base(self) -> None:
+        """Wait while the base arrives. If nothing does, the peers may be waiting for this worker in their script."""
+        received = -1
+        deadline = 0.0
+        while not self.delivery.complete and not self._interrupted():
+            if received != self.queue.received_bytes:
+                received = self.queue.received_bytes
+                deadline = time.monotonic() + PATIENCE_S
+            elif time.monotonic() > deadline:
+                break
+            time.sleep(0.001)
+            self._maintain()
+        self.flat.forget_gathered()
+
+    def answer(self) -> None:
+        """Add and pass on packets in a pause, so that the others need not keep them for this worker."""
+        if not self._consensus.in_model and self._trains():
+            self.flat.synchronize()
+            self._maintain()
+            self._consensus.publish_if_due()
+
+    # ---- divergence
+
+    def check_weights(self) -> bool:
+        """Make sure that the weights have not diverged, and are not being replaced; see `Exchange.check_weights`."""
+        return super().check_weights() and self.status.state != State.JOINING
+
+    def _replace_weights(self) -> Replacement:
+        """Continue from the base, which no packet of diverged weights has reached."""
+        if not self.queue.peers:  # alone, the base follows the weights unchecked
+            return Replacement.IMPOSSIBLE
+        self._base.finish()
+        self._base.reset_weights()
+        self.flat.forget_gathered()
+        return Replacement.DONE
+
+    # ---- consensus, metrics and checkpoints
+
+    def central(self) -> Tensor | None:
+        """Return a copy of the base in a job on several hosts, where it is the consensus, and None on one host."""
+        if self.job.hosts is None or not self.delivery.complete:
+            return None
+        return self.base.to("cpu", self.flat.vector.dtype, copy=True)
+
+    def all_published(self, job_step: int) -> bool:
+        """Return whether the workers of this host that train have published since this step of the job."""
+        if self.job.hosts is None:
+            return super().all_published(job_step)
+        return self.view.all_published(job_step, on_host_of=self.me)
+
+    def stats(self) -> dict[str, float | None]:
+        """Return counts since the start, and the period."""
+        return {
+            "sent": self._base.packets_sent,
+            "received": self.delivery.packets_received,
+            "merged_bytes": self.queue.received_bytes,
+            "kept_bytes": sum(log.kept_bytes for log in self.delivery.logs),
+            "bases_received": self.delivery.bases_received,
+            "peers": len(self.queue.peers),
+            "period": self.period,
+            **super().stats(),
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore the result of `state_dict`, which is the progress of the job. Call it before `start`."""
+        self._check_state(state, "job_step")
+        self._loaded_job_step = state["job_step"]
+
+    # ---- end
+
+    def _stay(self, timeout_s: float) -> None:
+        self._send_last_packets(final=True)
+        super()._stay(timeout_s)
+
+    def _send_last_packets(self, final: bool) -> None:
+        if self.delivery.closed:
+            return
+        if self.delivery.complete:
+            # No later packet corrects the last one. So it has two bits, unless all would wait for a link to carry them.
+            planes = self.options.bits if seconds_per_byte(self.queue.peers) else 2
+            for block in self._base.blocks:
+                self._send(block, planes, final)
+        self._base.finish()
+        self.delivery.close()
+
+    def _leave(self, timeout_s: float) -> bool:
+        """Deliver the last packets, take the weights of the base, and return whether this worker reports them."""
+        self._send_last_packets(final=False)
+        leaving = Leaving(self.delivery, self.job, self._maintain, timeout_s)
+        shard = self.job.shard
+        if shard is None or shard.index == 0:
+            holds = leaving.run()
+            if shard is not None:
+                shard.from_first(holds, self.flat.vector.device)[1].wait()
+        else:  # the processes of a sharded worker must all hold their parts of the consensus, or none of them
+            self.status.become_leaving()
+            flag, decision = shard.from_first(False, self.flat.vector.device)
+            self._answer_while(lambda: not decision.is_completed(), float("inf"))
+            holds = leaving.run(decided=bool(flag))
+        self._base.reset_weights()
+        return holds
