@@ -137,3 +137,14 @@ def test_a_model_is_merged_in_bfloat16_and_overwrites_nothing(capsys):
     assert main(["merge", "run", "new"]) == 2
     assert "the base model of run/final: found no folder" in capsys.readouterr().err
     assert not Path("new").exists()
+
+
+def test_a_classifier_of_transformers_is_not_sampled_as_a_language_model(capsys):
+    """Its embedding would serve as the output layer."""
+    directory = RunDirectory("run")
+    directory.prepare(load("digits", [], Run), workers=1)
+    directory.release()
+    transformers.AutoModelForSequenceClassification.from_pretrained("tiny").save_pretrained("run/final")
+    transformers.AutoTokenizer.from_pretrained("tiny").save_pretrained("run/final")
+    assert main(["sample", "run", "abc", "--length=1"]) == 2
+    assert "with a LlamaForSequenceClassification, expected a causal language model" in capsys.readouterr().err

@@ -120,10 +120,10 @@ class ModelFolder:
         config = PretrainedConfig(path=str(self.path), trust_remote_code=self._trust_remote_code, **options)
         model: Any = models.build(config, (), 0)
         saved_class = (model.config.architectures or [type(model).__name__])[0]
-        if inputs.model is None and not has_adapter(model) and saved_class != type(model).__name__:
+        if not has_adapter(model) and saved_class.lower() != type(model).__name__.lower():  # LLaMA was renamed
             raise UserError(
-                f"got {self.path} with a {saved_class}, which only the configuration and the code of its run can build;"
-                " expected the run directory, and the working directory of the training"
+                f"got {self.path} with a {saved_class}, expected a causal language model of transformers; a class of"
+                " your own needs its run directory, and the working directory of the training"
             )
         return TextModel(model, inputs, self._tokenizer() if inputs.has_tokenizer else None, self._inputs is None)
 
