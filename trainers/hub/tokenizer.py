@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import importlib.metadata
 import json
 from collections.abc import Iterable
 from pathlib import Path
@@ -19,6 +20,17 @@ Tokenizer = Any
 
 BYTES = "bytes"
 """Value of `data.tokenizer` with which each byte is a token."""
+
+_ENDS_OF_TEXT = ("<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>")
+"""End tokens of base models. Models for chats keep them, although their `eos_token` is the end of a turn."""
+_INSTRUCTION_TEMPLATE = (
+    "{% for message in messages %}"
+    "{% if message.role == 'system' %}{{ message.content + '\\n\\n' }}"
+    "{% elif message.role == 'user' %}{{ '### Instruction:\\n' + message.content + '\\n\\n### Response:\\n' }}"
+    "{% elif message.role == 'assistant' %}"
+    "{% generation %}{{ message.content }}{{ eos_token }}{% endgeneration %}"
+    "{% endif %}{% endfor %}"
+)
 
 
 def load_tokenizer(name: str, trust_remote_code: bool = False) -> Tokenizer:
@@ -84,7 +96,11 @@ def token_dtype(tokenizer: Tokenizer) -> str:
 def fingerprint(tokenizer: Tokenizer) -> str:
     """Return a text that changes whenever the tokenizer would give other ids."""
     rules = plain_backend(tokenizer).to_str()
-    return json.dumps([rules, tokenizer.special_tokens_map, tokenizer.chat_template], default=str)
+    trl = None
+    if tokenizer.chat_template:
+        with contextlib.suppress(importlib.metadata.PackageNotFoundError):
+            trl = importlib.metadata.version("trl")  # see `training_template`
+    return json.dumps([rules, tokenizer.special_tokens_map, tokenizer.chat_template, trl], default=str)
 
 
 def bytes_per_token(tokenizer: Tokenizer, rows: Iterable[Tensor]) -> float | None:
@@ -108,7 +124,9 @@ def prompt_ids(tokenizer: Tokenizer, prompt: str, is_chat: bool) -> list[int]:
         messages = [{"role": "user", "content": prompt}]
         text = tokenizer.apply_chat_template(messages, add_generation_prompt=True, tokenize=False)
         return list(tokenizer.encode(text, add_special_tokens=False))
-    return start_ids(tokenizer) + list(tokenizer.encode(prompt, add_special_tokens=False))
+    ids = list(tokenizer.encode(prompt, add_special_tokens=False))
+    start = start_ids(tokenizer)
+    return ids if ids[:1] == start else start + ids
 
 
 def start_ids(tokenizer: Tokenizer) -> list[int]:
@@ -120,7 +138,66 @@ def end_ids(tokenizer: Tokenizer, model: Any) -> list[int]:
     """Return the tokens that end a document or an answer."""
     of_model = getattr(getattr(model, "generation_config", None), "eos_token_id", None)
     ids = [tokenizer.eos_token_id, *(of_model if isinstance(of_model, list) else [])]
-    return [one for one in ids if one is not None]
+    ids += _answer_end_ids(tokenizer)
+    return list(dict.fromkeys(one for one in ids if one is not None))
+
+
+def _answer_end_ids(tokenizer: Tokenizer) -> list[int]:
+    """Return the special token after an answer in the chat template. A base model does not list it as an end."""
+    messages = [{"role": "user", "content": "Question"}, {"role": "assistant", "content": "Probe-reply"}]
+    try:
+        text = tokenizer.apply_chat_template(messages, tokenize=False)
+    except Exception:  # there is no template, or it raises anything
+        return []
+    following = text.partition("Probe-reply")[2].lstrip()
+    found = [token for token in added_tokens(tokenizer) if following.startswith(token)]
+    return [tokenizer.convert_tokens_to_ids(max(found, key=len))] if found else []
+
+
+def added_tokens(tokenizer: Tokenizer) -> tuple[str, ...]:
+    """Return the texts that the tokenizer never splits, without those that are only spaces."""
+    return tuple(token.content for token in tokenizer.added_tokens_decoder.values() if token.content.strip())
+
+
+def end_texts(tokenizer: Tokenizer) -> tuple[str, ...]:
+    """Return the tokens after which a text needs no further end token."""
+    return tuple(token for token in added_tokens(tokenizer) if token == tokenizer.eos_token or token in _ENDS_OF_TEXT)
+
+
+def chat_template(tokenizer: Tokenizer, has_tools: bool) -> str:
+    """Return the chat template. Some tokenizers have a second one for conversations with tools.
+
+    Raises:
+        UserError: the tokenizer has several templates, and no default.
+    """
+    try:
+        return str(tokenizer.get_chat_template(tools=[] if has_tools else None))
+    except ValueError as error:
+        names = ", ".join(tokenizer.chat_template)
+        raise UserError(
+            f"got the chat templates {names}, expected one named default; set data.chat_template"
+        ) from error
+
+
+def training_template(tokenizer: Tokenizer, template: str) -> str | None:
+    """Return TRL's version of a chat template, which marks the answers, or None if TRL has none.
+
+    Raises:
+        UserError: TRL is not installed.
+    """
+    templates = hub.require("trl.chat_template_utils", "chats")
+    with_template = copy.copy(tokenizer)
+    with_template.chat_template = template
+    try:
+        found: str | None = templates.get_training_chat_template(with_template)
+    except Exception:  # TRL tries an unknown template, which may raise anything, and then raises a ValueError
+        return None
+    return found
+
+
+def instruction_template(tokenizer: Tokenizer) -> str:
+    """Return a chat template in the style of Alpaca, which needs no special tokens other than start and end."""
+    return ("{{ bos_token }}" if start_ids(tokenizer) else "") + _INSTRUCTION_TEMPLATE
 
 
 def byte_tokenizer() -> Tokenizer:

@@ -1,1 +1,5 @@
 """Data sets for language models: corpora, conversations and token files."""
+
+from gosgd.trainers.data.text.text_dataset import TextConfig, text
+
+__all__ = ["TextConfig", "text"]

@@ -13,6 +13,7 @@ from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.base import Batches, Data, LocatedBatch
 from gosgd.trainers.data.batch import IGNORED, Batch, pinned_for, to_device
 from gosgd.trainers.data.sampling.sample_order import Order, Reader
+from gosgd.trainers.data.summary_line import counted
 from gosgd.trainers.data.text.corpus.cache import Arrays
 from gosgd.trainers.data.text.token_sequences import Tokens
 
@@ -53,6 +54,27 @@ class Conversations:
         fits = self.index[:, 2] <= context
         return self if fits.all() else self[fits]
 
+    def split(self, test_fraction: float, context: int) -> tuple[Conversations, Conversations]:
+        """Hold out the last conversations. If a part would have no answer within the context, only those count that do.
+
+        Raises:
+            UserError: fewer than two conversations have an answer within the context.
+        """
+        usable = np.flatnonzero(self.index[:, 2] <= context)
+        if len(usable) < 2:
+            raise UserError(
+                f"got {counted(len(usable), 'conversation')} whose answer begins within data.context = {context}"
+                " tokens, expected more, because some are held out; raise it"
+            )
+
+        def training_part(count: int) -> int:
+            return max(1, count - max(1, round(test_fraction * count)))
+
+        cut = training_part(len(self))
+        if not usable[0] < cut <= usable[-1]:
+            cut = int(usable[training_part(len(usable))])
+        return self[:cut], self[cut:]
+
 
 class ConversationData(Data):
     """Each sample is one conversation, cut after `context` tokens and padded to the longest of its batch.
@@ -61,13 +83,13 @@ class ConversationData(Data):
 
     Args:
         test_tokens: largest number of tokens in an evaluation.
+        is_chat: whether a chat template has formatted the samples. Otherwise each is a prompt and its continuation.
 
     Raises:
         UserError: no answer of a part begins within the context.
     """
 
     task = "language_model"
-    is_chat = True
 
     def __init__(
         self,
@@ -78,8 +100,10 @@ class ConversationData(Data):
         vocab_size: int,
         batch_size: int,
         test_tokens: int,
+        is_chat: bool = True,
     ) -> None:
         super().__init__((context,), vocab_size, batch_size=batch_size)
+        self.is_chat = is_chat
         self._train = train.answered_within(context)
         self._test = test.answered_within(context)
         self._test_tokens = test_tokens
@@ -88,13 +112,20 @@ class ConversationData(Data):
                 raise UserError(
                     f"got no {name} conversation whose answer begins within data.context = {context} tokens; raise it"
                 )
-        too_long = sum(int((part.lengths > context + 1).sum()) for part in (train, test))
-        unanswered = len(train) + len(test) - len(self._train) - len(self._test)
-        if too_long:
+        self._cut = sum(int((part.lengths > context + 1).sum()) for part in (self._train, self._test))
+        self._unanswered = len(train) + len(test) - len(self._train) - len(self._test)
+        if too_long := self._cut + self._unanswered:
             self.warnings = [
                 f"{too_long:,} of {len(train) + len(test):,} conversations are cut after data.context = {context}"
-                f" tokens, and {unanswered:,} of these are skipped because no answer is left; raise it"
+                f" tokens, and {self._unanswered:,} of these are skipped because no answer is left; raise it"
             ]
+
+    def describe(self) -> str:
+        """Return how many conversations are used, cut and skipped."""
+        return (
+            f"{len(self._train):,} for training, {len(self._test):,} held out, {self._cut:,} cut after the context,"
+            f" {self._unanswered:,} skipped without an answer in it"
+        )
 
     def _batches(self, reader: Reader) -> Batches:
         return Batches(self._training, reader, Order(len(self._train), self.batch_size, reader).steps, self.batch_size)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import sys
 import sysconfig
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Literal, NamedTuple
 
@@ -18,6 +19,7 @@ from gosgd.trainers.data.files.text_file import Encoding
 from gosgd.trainers.data.summary_line import counted
 from gosgd.trainers.data.text.conversations import ConversationData, Conversations
 from gosgd.trainers.data.text.corpus import cache, local_files
+from gosgd.trainers.data.text.corpus.chats.chat_tokens import INSTRUCTION_TEMPLATE, NO_TEMPLATE
 from gosgd.trainers.data.text.corpus.corpus_file import CorpusFile
 from gosgd.trainers.data.text.corpus.document_types import Account, ReadOptions
 from gosgd.trainers.data.text.corpus.hub_dataset import HubSplit
@@ -48,7 +50,13 @@ class TextConfig(NextTokenConfig):
         " modules of the Python standard library, which differ slightly between Python versions",
     )
     column: str | None = Field(
-        default=None, min_length=1, description="column with the text or the chat; null: `text`, else `messages`"
+        default=None,
+        min_length=1,
+        description="column with the text, the chat or the answer; null: `text`, else `messages`, else those of a known"
+        " format such as Alpaca",
+    )
+    prompt_column: str | None = Field(
+        default=None, min_length=1, description="column with the prompt, whose answer is in `column`"
     )
     tokenizer: str | None = Field(
         default=None,
@@ -92,6 +100,7 @@ class _Corpus(NamedTuple):
         parts = [counted(account.files, "file")] if account.files else []
         parts.append(counted(account.documents, "conversation" if self.is_chat else "document"))
         parts += [f"column {column!r}" for column in account.columns]
+        parts += [f"with {template}" for template in account.templates]
         parts.append(counted(len(self.arrays["tokens"]), "token"))
         return f"{self.name}: {', '.join(parts)}{account.describe_skipped()}"
 
@@ -103,7 +112,8 @@ def text(config: TextConfig) -> Data:
     Raises:
         UserError: the corpus or the tokenizer cannot be found or read, or the corpus is too short.
     """
-    options = ReadOptions(config.column, config.encoding, config.format, as_bytes=config.tokenizer in (None, BYTES))
+    as_bytes = config.tokenizer in (None, BYTES)
+    options = ReadOptions(config.column, config.encoding, config.format, as_bytes, config.prompt_column)
     if config.path is None:
         source: Source = _standard_library()
     else:
@@ -130,8 +140,11 @@ def text(config: TextConfig) -> Data:
     data.summary = (
         f"{train.describe()}; tokenizer {config.tokenizer or BYTES}, context {data.shape[0]:,}; held out: {described}"
     )
+    if isinstance(data, ConversationData):
+        data.summary += f"; {data.describe()}"
     warnings = (test.account.warnings if test else {}) | train.account.warnings
-    data.warnings = [*warnings.values(), *data.warnings]
+    doubts = train.account.describe_doubts() + (test.account.describe_doubts() if test else [])
+    data.warnings = [*warnings.values(), *doubts, *data.warnings]
     return data
 
 
@@ -172,6 +185,8 @@ def _load_tokenizer(config: TextConfig) -> Tokenizer | None:
             tokenizer.chat_template = Path(config.chat_template).expanduser().read_text("utf-8-sig")
         except OSError as error:
             raise UserError(f"data.chat_template: cannot read {config.chat_template} ({error.strerror})") from error
+        except UnicodeDecodeError as error:
+            raise UserError(f"data.chat_template: {config.chat_template} is not UTF-8; save it as such") from error
     return tokenizer
 
 
@@ -182,11 +197,19 @@ def _read(source: Source, config: TextConfig, options: ReadOptions, tokenizer: T
         if file.is_plain and file.head:  # its bytes are the tokens, so it needs no copy in the cache
             file.check_document()
             return _Corpus(source.name, {"tokens": map_file(file.path, np.uint8)}, account)
+    has_template = config.chat_template is not None
+
+    def tokenize(account: Account) -> Iterator[cache.Arrays]:
+        return arrays_of(source.documents(options, account), tokenizer, config.separator, has_template, account)
+
     arrays, account = cache.cached(
-        identity=[source.identity(), dataclasses.asdict(options), config.tokenizer, config.separator],
+        identity=[source.identity(), dataclasses.asdict(options), config.tokenizer, config.separator, has_template],
         version=[source.version(), None if tokenizer is None else tokenizers.fingerprint(tokenizer)],
-        tokenize=lambda account: arrays_of(source.documents(options, account), tokenizer, config.separator, account),
+        tokenize=tokenize,
     )
+    if "tokens" not in arrays and account.columns:
+        doubts = "".join(f"; {doubt}" for doubt in account.describe_doubts()[:1])
+        raise UserError(f"data.path: found no row to train on in {source.name}{account.describe_skipped()}{doubts}")
     if "tokens" not in arrays:
         raise UserError(f"data.path: found no text files in {source.name} that have text{account.describe_skipped()}")
     return _Corpus(source.name, arrays, account)
@@ -213,19 +236,22 @@ def _text_data(config: TextConfig, corpus: _Corpus, held_out: _Corpus | None, to
 
 
 def _conversation_data(config: TextConfig, corpus: _Corpus, held_out: _Corpus | None, tokenizer: Tokenizer) -> Data:
+    context = _context(config, tokenizer, _CHAT_CONTEXT)
     train = Conversations.of(corpus.arrays)
     if held_out is not None:
         test = Conversations.of(held_out.arrays)
     elif len(train) < 2:
         raise UserError(f"{corpus.name}: got 1 conversation, expected more, because some are held out")
     else:
-        cut = max(1, len(train) - max(1, round(config.test_fraction * len(train))))
-        train, test = train[:cut], train[cut:]
+        train, test = train.split(config.test_fraction, context)
+    if INSTRUCTION_TEMPLATE in corpus.account.templates:  # it is saved with the model, which needs it for its prompts
+        tokenizer.chat_template = tokenizers.instruction_template(tokenizer)
     return ConversationData(
         train,
         test,
-        context=_context(config, tokenizer, _CHAT_CONTEXT),
+        context=context,
         vocab_size=len(tokenizer),
         batch_size=config.batch_size,
         test_tokens=config.test_tokens,
+        is_chat=corpus.account.templates != [NO_TEMPLATE],
     )

@@ -11,6 +11,7 @@ from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.files.data_file import DataFile
 from gosgd.trainers.data.files.formats import Format, format_of
 from gosgd.trainers.data.files.text_file import TextFile, wide_encoding
+from gosgd.trainers.data.text.corpus.columns import matching_columns
 from gosgd.trainers.data.text.corpus.document_types import Account, ReadOptions
 
 _BINARY_WITHIN = 8000
@@ -81,7 +82,7 @@ class CorpusFile(DataFile):
             record = json.loads(line) if line.startswith("{") else {}
         except (ValueError, RecursionError):
             return False
-        return any(column in record for column in (self._options.column, "text", "messages"))
+        return bool(matching_columns(record, self._options)) or "text" in record or "messages" in record
 
     def _begins_as_utf8(self) -> bool:
         try:

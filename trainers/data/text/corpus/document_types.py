@@ -2,26 +2,42 @@
 
 from __future__ import annotations
 
+import math
+import re
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from gosgd.trainers.data.files.formats import Format
 from gosgd.trainers.data.summary_line import counted
+
+Row = tuple[str, dict[str, Any]]
+"""The place of a row, such as `a.jsonl, line 3`, and its values by column."""
+Message = dict[str, Any]
+"""It has a `role` and a `content`, and may have `reasoning_content` and `tool_calls`."""
+Form = Literal["chat", "instruction", "completion"]
+"""What a row holds: messages, a question and its answer, or the beginning of a text and its continuation."""
+
+_SURROGATE = re.compile("[\ud800-\udfff]")
+_MOST_DOUBTS = 20
 
 
 class Conversation(NamedTuple):
     """The messages of a chat.
 
     Attributes:
-        messages: each has a `role` and a `content`.
-        tools: descriptions of functions for the chat template.
+        trained: the numbers of the answers that count in the loss.
         place: file and line, for error messages.
+        tools: descriptions of functions for the chat template.
+        options: variables for the chat template.
     """
 
-    messages: list[dict[str, Any]]
-    tools: list[Any] | None
+    messages: list[Message]
+    trained: frozenset[int]
     place: str
+    form: Form
+    tools: list[Any] | None = None
+    options: dict[str, Any] | None = None
 
 
 class Text(NamedTuple):
@@ -39,12 +55,15 @@ class ReadOptions:
 
     Attributes:
         as_bytes: whether each byte is a token. Text files then keep their line ends, and need not be valid UTF-8.
+        is_data_set: false among texts, such as source code, where a file with the keys `input` and `output` is a text.
     """
 
     column: str | None
     encoding: str | None
     format: Format | None
     as_bytes: bool
+    prompt_column: str | None = None
+    is_data_set: bool = True
 
 
 @dataclass
@@ -54,6 +73,8 @@ class Account:
     Attributes:
         columns: the columns from which the documents were taken.
         skipped: for each reason, the number of files or rows and the first of them.
+        doubts: for each warning about conversations, their number and the first of them.
+        templates: descriptions of the templates that have formatted the conversations.
         splits: all splits of a data set on the Hub.
     """
 
@@ -62,7 +83,19 @@ class Account:
     columns: list[str] = field(default_factory=list)
     skipped: dict[str, tuple[int, str]] = field(default_factory=dict)
     warnings: dict[str, str] = field(default_factory=dict)
+    doubts: dict[str, tuple[int, str]] = field(default_factory=dict)
+    templates: list[str] = field(default_factory=list)
     splits: list[str] = field(default_factory=list)
+
+    def use_column(self, name: str) -> None:
+        """Note a column that the documents come from."""
+        if name not in self.columns:
+            self.columns.append(name)
+
+    def use_template(self, description: str) -> None:
+        """Note how conversations are formatted."""
+        if description not in self.templates:
+            self.templates.append(description)
 
     def skip(self, reason: str, place: str) -> None:
         """Count something that is left out.
@@ -77,11 +110,39 @@ class Account:
         """Keep the first warning of each kind."""
         self.warnings.setdefault(kind, warning)
 
+    def doubt(self, doubt: str, place: str) -> None:
+        """Count a conversation for a warning. Their number is limited, because a warning may quote the data."""
+        if doubt in self.doubts or len(self.doubts) < _MOST_DOUBTS:
+            count, first = self.doubts.get(doubt, (0, place))
+            self.doubts[doubt] = (count + 1, first)
+
+    def describe_doubts(self) -> list[str]:
+        """Return a warning for each doubt."""
+        return [
+            f"in {counted(count, 'conversation')} ({_example(count, first)}), {doubt}"
+            for doubt, (count, first) in self.doubts.items()
+        ]
+
     def describe_skipped(self) -> str:
         """Return what was skipped as the end of a sentence, or an empty text."""
         parts = []
         for reason, (count, first) in self.skipped.items():
             noun, _, cause = reason.partition(" ")
-            example = first if count == 1 else f"first: {first}"
-            parts.append(f"{counted(count, noun)} {cause} ({example})")
+            parts.append(f"{counted(count, noun)} {cause} ({_example(count, first)})")
         return f"; skipped {', '.join(parts)}" if parts else ""
+
+
+def _example(count: int, first: str) -> str:
+    return first if count == 1 else f"first: {first}"
+
+
+def is_empty(value: Any) -> bool:
+    """Return whether the value of a column is missing. pandas writes NaN for it."""
+    if isinstance(value, str):
+        return not value.strip()
+    return value is None or value == [] or (isinstance(value, float) and math.isnan(value))
+
+
+def without_surrogates(text: str) -> str:
+    """Replace halves of characters, which JSON contains if a text was cut inside an emoji. UTF-8 cannot hold them."""
+    return text if text.isascii() else _SURROGATE.sub("\ufffd", text)

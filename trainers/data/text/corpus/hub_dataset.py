@@ -8,9 +8,10 @@ from typing import Any
 
 from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.text.corpus.cache import progress_bar
-from gosgd.trainers.data.text.corpus.document_types import Account, Document, ReadOptions
+from gosgd.trainers.data.text.corpus.columns import needed_columns
+from gosgd.trainers.data.text.corpus.document_types import Account, Document, ReadOptions, Row
 from gosgd.trainers.data.text.corpus.documents import documents_in
-from gosgd.trainers.data.text.corpus.records import needed_columns
+from gosgd.trainers.data.text.corpus.records import arrow_row
 from gosgd.trainers.hub import hub_loading as hub
 
 
@@ -51,15 +52,16 @@ class HubSplit:
         if self.split not in splits:
             raise UserError(f"data.split: got {self.split!r}, expected one of {', '.join(splits)} for {self.path}")
         table = splits[self.split]
-        table = table.select_columns(needed_columns(self.name, table.column_names, options.column))
+        names = table.column_names
+        table = table.select_columns(needed_columns(self.name, names, options))
         with progress_bar(self.name, len(table), " rows") as bar:
 
-            def rows() -> Iterator[tuple[str, dict[str, Any]]]:
+            def rows() -> Iterator[Row]:
                 for number, values in enumerate(table, start=1):
-                    yield f"{self.name}, row {number}", values
+                    yield f"{self.name}, row {number}", arrow_row(values, names)
                     bar.update()
 
-            yield from documents_in(rows(), self.name, options.column, account)
+            yield from documents_in(rows(), self.name, options, account)
 
     def _download(self) -> Any:
         datasets = hub.require("datasets", f"data.path: {self.path} is no file or folder, and the Hub needs the extra")

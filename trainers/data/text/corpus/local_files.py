@@ -17,10 +17,11 @@ from gosgd.trainers.data.files.folder_listing import is_hidden, matches, walk
 from gosgd.trainers.data.files.formats import format_by_name, suffix_of
 from gosgd.trainers.data.files.split_names import TEST, TRAINING, VALIDATION, words
 from gosgd.trainers.data.text.corpus.cache import CACHE_TAG, progress_bar
+from gosgd.trainers.data.text.corpus.columns import MissingColumnError
 from gosgd.trainers.data.text.corpus.corpus_file import CorpusFile
 from gosgd.trainers.data.text.corpus.document_types import Account, Document, ReadOptions, Text
 from gosgd.trainers.data.text.corpus.documents import documents_in
-from gosgd.trainers.data.text.corpus.records import MissingColumnError, rows
+from gosgd.trainers.data.text.corpus.records import rows
 
 HELD_OUT_SPLITS = (*VALIDATION, *TEST)
 """Names of held-out data. Of several, the first is used."""
@@ -66,6 +67,7 @@ class LocalFiles:
         Raises:
             UserError: a file is damaged, is in another encoding, or lacks the column.
         """
+        options = replace(options, is_data_set=self.kind != "texts")
         for path, reason in self.skipped.items():
             account.skip(reason, str(path))
         sizes = [path.stat().st_size for path in self.paths]
@@ -92,7 +94,7 @@ class LocalFiles:
             return
         if file.format() != "text":
             try:
-                yield from documents_in(rows(file, options.column), file.path, options.column, account)
+                yield from documents_in(rows(file, options), file.path, options, account)
             except UserError as error:
                 if not self._tolerates(file, error, account):
                     raise

@@ -11,9 +11,9 @@ import numpy as np
 
 from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.text.corpus.cache import Arrays
-from gosgd.trainers.data.text.corpus.chat_tokens import conversation_arrays
+from gosgd.trainers.data.text.corpus.chats.chat_tokens import conversation_arrays
 from gosgd.trainers.data.text.corpus.document_types import Account, Conversation, Document, Text
-from gosgd.trainers.hub.tokenizer import Tokenizer, plain_backend, start_ids, token_dtype
+from gosgd.trainers.hub.tokenizer import Tokenizer, added_tokens, end_texts, plain_backend, start_ids, token_dtype
 
 _PIECE = 1 << 14
 """Characters after which a long text is cut, so that several threads tokenize it."""
@@ -26,13 +26,18 @@ _ANCHOR = "a"
 
 
 def arrays_of(
-    documents: Iterator[Document], tokenizer: Tokenizer | None, separator: str | None, account: Account
+    documents: Iterator[Document],
+    tokenizer: Tokenizer | None,
+    separator: str | None,
+    has_given_template: bool,
+    account: Account,
 ) -> Iterator[Arrays]:
     """Tokenize a corpus. The array `tokens` has the ids; conversations have further arrays.
 
     Args:
         tokenizer: None if each byte is a token.
         separator: see `data.separator`.
+        has_given_template: whether `data.chat_template` is set.
 
     Raises:
         UserError: the corpus has both texts and conversations, or the tokenizer cannot format conversations.
@@ -42,7 +47,7 @@ def arrays_of(
         return
     alike = _alike(itertools.chain([first], documents), type(first), account)
     if isinstance(first, Conversation):
-        yield from conversation_arrays(alike, tokenizer, account)
+        yield from conversation_arrays(alike, tokenizer, has_given_template, account)
     elif tokenizer is None:
         yield from _bytes(alike, separator)
     else:
@@ -94,17 +99,27 @@ def _tokens(texts: Iterable[Text], tokenizer: Tokenizer, separator: str | None) 
         end = [tokenizer.eos_token_id]
     else:
         end = backend.encode("\n" if separator is None else separator, add_special_tokens=False).ids
+    if separator is None:
+        own_ends = end_texts(tokenizer)
+    else:
+        own_ends = (separator,) if separator in added_tokens(tokenizer) else ()
     if start == end:  # one token both ends a document and begins the next
         start = []
+    last: list[int] = []
     for pieces in _batches(piece for text in texts for piece in _pieces(text)):
         anchored = [_ANCHOR + piece.text if piece.needs_anchor else piece.text for piece in pieces]
         ids: list[int] = []
         for piece, encoding in zip(pieces, backend.encode_batch_fast(anchored, add_special_tokens=False), strict=True):
-            if piece.begins_document:
+            own = encoding.ids[len(anchor) :] if piece.needs_anchor else encoding.ids
+            # A document that has its start or end token gets no second one.
+            if piece.begins_document and own[:1] == last == [tokenizer.bos_token_id]:
+                own = own[1:]
+            elif piece.begins_document and own[:1] != start:
                 ids += start
-            ids += encoding.ids[len(anchor) :] if piece.needs_anchor else encoding.ids
-            if piece.ends_document:
+            ids += own
+            if piece.ends_document and not piece.text.rstrip().endswith(own_ends):
                 ids += end
+            last = ids[-1:] or last
         yield {"tokens": np.array(ids, token_dtype(tokenizer))}
 
 

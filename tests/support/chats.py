@@ -1,0 +1,49 @@
+"""Writes rows to files, reads them as a data set, and shows its samples with the tokens of the loss in brackets."""
+
+from pathlib import Path
+
+import pytest
+from support.tiny_pretrained import write_lines
+
+from benchmarks.accuracy.chat_templates import Sample, installed_templates, runs, tokenizer_for
+from gosgd.trainers.data.text import TextConfig, text
+
+TEMPLATE = (
+    "{% for m in messages %}<{{ m.role }}>{{ m.content }}{{ eos_token }}{% endfor %}"
+    "{% if add_generation_prompt %}<assistant>{% endif %}"
+)
+"""A template that TRL does not know, and that marks nothing."""
+
+
+def user(content):
+    return {"role": "user", "content": content}
+
+
+def assistant(content, **keys):
+    return {"role": "assistant", "content": content, **keys}
+
+
+def trl_template(name):
+    templates = installed_templates()
+    if name not in templates:
+        pytest.skip(f"this version of TRL lacks the template {name}")
+    return templates[name]
+
+
+def read(rows, template=TEMPLATE, tokenizer=None, **options):
+    """Read a file, or a list of rows that is written twice, so that the training part has each row."""
+    (tokenizer or tokenizer_for(template)).save_pretrained("tokenizer")
+    path = rows if isinstance(rows, str) else write_lines(Path("rows.jsonl"), rows * 2)
+    options = {"tokenizer": "tokenizer", "context": 4000, "batch_size": 1, "test_fraction": 0.5, **options}
+    return text(TextConfig(path=path, **options))
+
+
+def shown(data):
+    """Return the training samples as the model gets them in its batches."""
+    samples = []
+    for inputs, targets in data.train_eval_batches():
+        length = int((targets[0] >= 0).nonzero().max()) + 1
+        ids = [*inputs[0, :length].tolist(), int(targets[0, length - 1])]
+        parts = runs(Sample(ids, [False, *(targets[0, :length] >= 0).tolist()]), data.tokenizer)
+        samples.append("".join(f"[[{part}]]" if counts else part for counts, part in parts))
+    return samples

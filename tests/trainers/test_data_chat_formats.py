@@ -1,0 +1,245 @@
+"""Formats of data for fine-tuning: their columns and fields are used, or named in a message."""
+
+import csv
+import datetime
+import json
+from pathlib import Path
+
+import pyarrow as pa
+import pyarrow.parquet
+import pytest
+from support.chats import TEMPLATE, assistant, read, shown, trl_template, user
+from support.tiny_pretrained import write_lines
+
+from benchmarks.accuracy.chat_forms import FORMS
+from benchmarks.accuracy.chat_templates import tokenizer_for
+from gosgd.configs.support.errors import UserError
+from gosgd.trainers.hub.tokenizer import prompt_ids
+
+pytest.importorskip("trl")
+CHAT = [user("Q"), assistant("A")]
+SHARE_GPT = [{"from": "human", "value": "Q"}, {"from": "gpt", "value": "A"}]
+TURN = "<user>Q</s><assistant>[[A</s>]]"
+SYSTEM = "<system>S</s>"
+EARLIER = "<user>q</s><assistant>a</s>"
+
+
+@pytest.fixture(autouse=True)
+def here(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("GOSGD_CACHE_DIR", str(tmp_path / "cache"))
+
+
+def write_csv(rows, nested=json.dumps):
+    with Path("rows.csv").open("w", newline="") as file:
+        writer = csv.DictWriter(file, rows[0])
+        writer.writeheader()
+        for row in rows * 2:
+            writer.writerow({key: nested(value) if isinstance(value, list) else value for key, value in row.items()})
+    return "rows.csv"
+
+
+def write_parquet(rows):
+    pyarrow.parquet.write_table(pa.Table.from_pylist(rows * 2), "rows.parquet")
+    return "rows.parquet"
+
+
+def write_array(rows):
+    Path("rows.json").write_text(json.dumps(rows * 2, indent=1))
+    return "rows.json"
+
+
+def with_parts(**part):
+    return [message | {"content": [{"type": "text", **dict.fromkeys(part, message["content"])}]} for message in CHAT]
+
+
+FORMATS = {
+    "Alpaca": ({"instruction": "Q", "input": "", "output": "A"}, TURN),
+    "Alpaca with input": ({"instruction": "Q", "input": "I", "output": "A"}, TURN.replace("Q", "Q\n\nI")),
+    "Alpaca with history": (
+        {"instruction": "Q", "output": "A", "system": "S", "history": [["q", "a"]]},
+        f"{SYSTEM}<user>q</s><assistant>[[a</s>]]{TURN}",
+    ),
+    "Alpaca with JSON": ({"instruction": "Q", "output": json.dumps(CHAT)}, TURN.replace("A", json.dumps(CHAT))),
+    "Dolly": ({"instruction": "Q", "context": "I", "response": "A"}, TURN.replace("Q", "Q\n\nI")),
+    "question and number": ({"id": 1, "Question": "Q", "Answer": 0}, TURN.replace("A", "0")),
+    "completion": ({"prompt": "Q", "completion": " A"}, "Q[[ A</s>]]"),
+    "completion with an end": ({"prompt": "Q", "completion": " A</s>"}, "Q[[ A</s>]]"),
+    "completion of a chat": (
+        {"prompt": [user("q"), assistant("a"), user("Q")], "completion": [assistant("A")]},
+        EARLIER + TURN,
+    ),
+    "ShareGPT with system": ({"system": "S", "conversations": SHARE_GPT}, SYSTEM + TURN),
+    "developer": ({"messages": [{"role": "developer", "content": "S"}, *CHAT]}, SYSTEM + TURN),
+    "model": ({"messages": [user("Q"), {"role": "model", "content": "A"}]}, TURN),
+    "conversation": ({"conversation": CHAT}, TURN),
+    "parts with text": ({"messages": with_parts(text=True)}, TURN),
+    "parts with value": ({"messages": with_parts(value=True)}, TURN),
+    "weight": (
+        {"messages": [user("q"), assistant("a", weight=0), user("Q"), assistant("A", weight=1)]},
+        EARLIER + TURN,
+    ),
+    "answer with an end": ({"messages": [user("Q"), assistant("A</s>")]}, TURN),
+}
+
+
+@pytest.mark.parametrize("name", FORMATS)
+def test_the_loss_is_on_the_answer_given_the_question_in_every_kind_of_file(name):
+    row, expected = FORMATS[name]
+    for rows in ([row], write_array([row]), write_csv([row]), write_parquet([row])):
+        data = read(rows)
+        assert (shown(data), data.warnings) == ([expected], []), rows
+        assert data.is_chat == expected.startswith("<")
+
+
+@pytest.mark.parametrize("nested", [json.dumps, repr], ids=["JSON", "pandas"])
+def test_a_column_of_any_name_may_hold_conversations(nested):
+    assert shown(read(write_csv([{"talk": CHAT}], nested), column="talk")) == [TURN]
+    assert shown(read(write_csv([{"messages": CHAT}], nested))) == [TURN]
+
+
+def test_two_columns_of_any_name_are_a_prompt_and_its_answer():
+    path = write_csv([{"German": "Q", "English": "A"}])
+    assert shown(read(path, prompt_column="german", column="english")) == [TURN]
+    with pytest.raises(UserError, match=r"data\.prompt_column and data\.column to those with questions and answers"):
+        read(path)
+
+
+def test_answers_without_their_questions_cause_a_warning():
+    (warning,) = read([{"question": "Q", "answer": "A long answer"}], column="answer", context=4).warnings
+    assert "'question' is not used; to train with it, set data.prompt_column=question data.column=answer" in warning
+
+
+def test_a_given_template_formats_completions():
+    Path("own.jinja").write_text(TEMPLATE)
+    rows = write_csv([{"prompt": "Q", "completion": "A"}])
+    assert shown(read(rows)) == ["Q[[A</s>]]"]
+    assert shown(read(rows, chat_template="own.jinja")) == [TURN]
+
+
+def test_instructions_get_a_template_if_the_tokenizer_has_none():
+    tokenizer = tokenizer_for(TEMPLATE)
+    tokenizer.chat_template = None
+    path = write_array([{"instruction": "Q", "output": "A"}])
+    for _ in ("tokenized", "cached"):
+        data = read(path, tokenizer=tokenizer)
+        prompt = data.tokenizer.decode(prompt_ids(data.tokenizer, "Q", is_chat=True))
+        assert shown(data) == [f"{prompt}[[A</s>]]"]
+        assert prompt == "### Instruction:\nQ\n\n### Response:\n"
+
+
+def test_share_gpt_with_tools_gives_the_text_of_the_same_messages():
+    same = FORMS["tool call and answer"].row
+    call = json.dumps(same["messages"][1]["tool_calls"][0]["function"])
+    turns = [("human", "Question1?"), ("function_call", call), ("observation", "Result1"), ("gpt", "Answer1.")]
+    row = {
+        "conversations": [{"from": role, "value": value} for role, value in turns],
+        "tools": json.dumps([tool["function"] for tool in same["tools"]]),
+    }
+    for template in map(trl_template, ("qwen2_5", "gemma4")):
+        assert shown(read([row], template)) == shown(read([same], template))
+
+
+def test_parquet_adds_no_keys_of_other_rows():
+    def calling(arguments):
+        call = {"type": "function", "function": {"name": "f", "arguments": arguments}}
+        return {"messages": [user("Q"), assistant(None, tool_calls=[call])]}
+
+    first, second = shown(
+        read(write_parquet([calling({"x": 1}), calling({"y": datetime.datetime(2025, 1, 2)})]), trl_template("qwen3"))
+    )
+    assert '"arguments": {"x": 1}}' in first
+    assert '"arguments": {"y": "2025-01-02"}}' in second
+
+
+def test_rejected_answers_are_not_trained():
+    rows = [{"messages": CHAT, "label": True}, {"messages": [user("Q"), assistant("Bad")], "label": False}]
+    for file in (rows, write_csv(rows), write_parquet(rows)):
+        data = read(file)
+        assert shown(data) == [TURN]
+        assert "skipped 2 rows with a rejected answer" in data.summary
+
+
+def test_the_options_of_a_row_reach_the_template():
+    template = "{% if loud %}!{% endif %}" + TEMPLATE
+    rows = [{"messages": CHAT, "chat_template_kwargs": {"loud": True}}, {"messages": CHAT}]
+    assert shown(read(rows, template)) == [f"!{TURN}", TURN]
+
+
+@pytest.mark.parametrize(
+    ("row", "warning"),
+    [
+        ({"prompt": "Q", "chosen": CHAT, "rejected": CHAT}, "the column 'rejected' is not used"),
+        ({"messages": CHAT, "score": 2}, "the column 'score' is not used"),
+        ({"messages": CHAT, "label": 0}, "the column 'label' is not used"),
+        ({"messages": CHAT, "images": ["a.png"]}, "the column 'images' is not used"),
+        ({"messages": [{"role": "system", "content": "S"}, *CHAT], "system": "T"}, "the column 'system' is not used"),
+        ({"messages": [user("Q"), assistant("A", weight=0.5)]}, "a weight other than 0 or 1"),
+        ({"messages": [{"role": "critic", "content": "C"}, *CHAT]}, "the role 'critic' is not in the loss"),
+    ],
+    ids=["rejected", "score", "label", "images", "system", "weight", "role"],
+)
+def test_fields_that_are_not_used_are_named(row, warning):
+    for file in ([row], write_parquet([row])):
+        data = read(file)
+        assert shown(data)[0].endswith(TURN)
+        assert [warning in found for found in data.warnings] == [True]
+
+
+@pytest.mark.parametrize(
+    ("row", "message"),
+    [
+        ({"messages": [user([{"type": "image_url"}])]}, "message 1: got a part of the type 'image_url'"),
+        ({"messages": [{"speaker": "a", "says": "b"}]}, "message 1: got the keys 'speaker, says', expected .* `role`"),
+        ({"messages": [user("Q"), assistant(None)]}, "message 2: got the keys 'role, content' and no text"),
+        ({"messages": "[{'role': 'user'} {'role'"}, "expected a list of messages as JSON or as a Python literal"),
+        ({"messages": "[" * 200_000}, "nested more than 100 levels"),
+        ({"messages": CHAT * 5001}, "got 10,002 messages, expected at most 10,000"),
+        ({"messages": [assistant("", tool_calls=[{"name": "f", "arguments": '{"x'}])]}, "as the arguments of a tool"),
+        ({"messages": CHAT, "tools": "search"}, "got 'search' as a tool"),
+        ({"messages": [user("Q")]}, "found no row to train on .* 2 conversations without an answer"),
+        ({"question": "Q", "answer": ["A", "B"]}, "got a list of 2 entries in 'answer', expected text"),
+        (CHAT, r'save each conversation as \{"messages"'),
+    ],
+    ids=["image", "keys", "null", "numpy", "nesting", "length", "arguments", "tools", "no answer", "answers", "list"],
+)
+def test_rows_that_cannot_be_read_are_refused_with_the_cause(row, message):
+    with pytest.raises(UserError, match=message):
+        read([row])
+
+
+def test_settings_among_source_files_are_no_prompts_and_answers():
+    Path("code").mkdir()
+    Path("code/main.py").write_text("print(1)\n" * 20)
+    Path("code/build.json").write_text('{"input": "a", "output": "b"}')
+    assert "2 files, 2 documents" in read("code", context=4).summary
+
+
+@pytest.mark.parametrize("text", ["a", "<s>a", "a</s>", "<s>a</s>", "a<|endoftext|>", "a</s>\n"])
+def test_start_and_end_tokens_of_a_text_are_not_doubled(text):
+    processors = pytest.importorskip("tokenizers.processors")
+    tokenizer = tokenizer_for("<|endoftext|>")
+    start = [("<s>", tokenizer.bos_token_id)]
+    tokenizer.backend_tokenizer.post_processor = processors.TemplateProcessing("<s> $A", special_tokens=start)
+    expected = "<s>" + text.removeprefix("<s>") + ("</s>" if text.endswith("a") else "")
+    data = read([{"text": text}], tokenizer=tokenizer, context=1)
+    assert data.tokenizer.decode([*data._train, *data._test]) == expected * 2
+    pair = {"prompt": text.partition("a")[0] + "q", "completion": text.removeprefix("<s>")}
+    assert shown(read([pair], tokenizer=tokenizer)) == [f"<s>q[[{expected.removeprefix('<s>')}]]"]
+
+
+def test_one_token_separates_documents_if_it_is_both_start_and_end():
+    tokenizer = tokenizer_for("")
+    tokenizer.bos_token = "</s>"
+    data = read([{"text": "</s>ab</s>"}], tokenizer=tokenizer, context=1)
+    assert data.tokenizer.decode([*data._train, *data._test]) == "</s>ab</s>ab</s>"
+
+
+def test_conversations_that_fit_are_held_out_if_the_last_ones_do_not():
+    rows = [{"messages": [user("Q" * length), assistant("A" * 10)]} for length in (1, 2, 10, 30, 40)]
+    data = read(write_lines(Path("long.jsonl"), rows), context=20, test_fraction=0.1)
+    assert len(shown(data)) == 2
+    assert data.tokenizer.decode(next(data.test_batches())[0][0]).startswith("<user>" + "Q" * 10)
+    assert data.summary.endswith(
+        "2 for training, 1 held out, 1 cut after the context, 2 skipped without an answer in it"
+    )

@@ -1,0 +1,171 @@
+"""Converts the messages and tools of OpenAI, ShareGPT and similar formats to those that chat templates read."""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import json
+import re
+import warnings
+from typing import Any
+
+from gosgd.configs.support.errors import UserError, describe
+from gosgd.trainers.data.files.record_limits import is_too_deep, too_deep
+from gosgd.trainers.data.text.corpus.document_types import Message
+
+ROLES = ("system", "user", "assistant", "tool")
+ROLE_VARIANTS = {"developer": "system", "ipython": "tool", "function": "tool"}
+"""Roles that only some templates know, and the usual role for the others."""
+_SYNONYMS = {
+    "human": "user",
+    "prompter": "user",
+    **dict.fromkeys(("gpt", "chatgpt", "model", "bot", "chatbot", "ai"), "assistant"),
+    **dict.fromkeys(("observation", "function_response", "tool_response"), "tool"),
+}
+_CALL_ROLES = ("function_call", "tool_call")
+_ROLE_KEYS = ("role", "from")
+_CONTENT_KEYS = ("content", "value", "text", "parts")
+REASONING_KEYS = ("reasoning_content", "thinking", "reasoning")
+_TEXT_PARTS = ("text", "input_text", "output_text")
+_LIST_OF_OBJECTS = re.compile(r"\s*\[\s*\{")
+
+
+def parsed(value: Any, place: str) -> Any:
+    """Return the list or mapping in a text, and other values as they are.
+
+    CSV and some Parquet files store nested values as JSON, and pandas writes them as Python does.
+    """
+    if not isinstance(value, str) or not value.lstrip().startswith(("[", "{")):
+        return value
+    try:
+        value = json.loads(value)
+    except RecursionError:
+        raise too_deep(place) from None
+    except ValueError:
+        with contextlib.suppress(ValueError, TypeError, SyntaxError, MemoryError, RecursionError):
+            with warnings.catch_warnings():
+                warnings.simplefilter("ignore")  # about the escape sequences of a text that is no Python
+                literal = ast.literal_eval(value.strip())
+            value = json.loads(json.dumps(literal))  # without the types that JSON lacks
+    if is_too_deep(value):
+        raise too_deep(place)
+    return value
+
+
+def message_list(value: Any, place: str) -> list[Any] | None:
+    """Return the entries of a list that begins with a message, or of its text. Return None for other values."""
+    if isinstance(value, str) and _LIST_OF_OBJECTS.match(value):
+        value = parsed(value, place)
+    first = value[0] if isinstance(value, list) and value else None
+    is_message = isinstance(first, dict) and {*first} & {*_ROLE_KEYS} and {*first} & {*_CONTENT_KEYS, "tool_calls"}
+    return value if is_message else None
+
+
+def role_of(entry: Any) -> str | None:
+    """Return the role of an entry under its usual name, or None if it has none."""
+    role = next((entry[key] for key in _ROLE_KEYS if entry.get(key)), None) if isinstance(entry, dict) else None
+    if not isinstance(role, str):
+        return None
+    role = role.strip().lower()
+    return _SYNONYMS.get(role, role)
+
+
+def messages_of(entries: list[Any], place: str) -> list[Message]:
+    """Convert the entries of a list. The reasoning of an answer gets the key `reasoning_content`.
+
+    Raises:
+        UserError: an entry is no message, or has no text.
+    """
+    return [
+        _message(parsed(entry, place), f"{place}, message {number}") for number, entry in enumerate(entries, start=1)
+    ]
+
+
+def _message(entry: Any, place: str) -> Message:
+    role = role_of(entry)
+    if role is None:
+        raise UserError(f"{place}: got {_with_keys(entry)}, expected an object with `role` and `content`")
+    # Templates ask whether a key is present.
+    message = {key: value for key, value in entry.items() if value is not None and key not in _ROLE_KEYS}
+    content = _pop_first(message, _CONTENT_KEYS)
+    calls = _pop_first(message, ("tool_calls", "function_call"))
+    reasoning = _pop_first(message, REASONING_KEYS)
+    if role in _CALL_ROLES:
+        role, calls, content = "assistant", content, None
+    if calls := parsed(calls, place):
+        message["tool_calls"] = [_call(call, place) for call in (calls if isinstance(calls, list) else [calls])]
+    if reasoning and not isinstance(reasoning, bool):
+        message["reasoning_content"] = _text(reasoning, place)
+    if content is None and (calls or reasoning):
+        content = ""
+    elif content is None:
+        raise UserError(f"{place}: got {_with_keys(entry)} and no text, expected text in `content`")
+    elif ROLE_VARIANTS.get(role, role) == "tool" and not isinstance(content, str) and not _has_parts(content):
+        content = json.dumps(content, ensure_ascii=False, default=str)
+    return message | {"role": role, "content": _text(content, place)}
+
+
+def _pop_first(message: Message, keys: tuple[str, ...]) -> Any:
+    return next((message.pop(key) for key in keys if key in message), None)
+
+
+def _with_keys(value: Any) -> str:
+    return f"the keys {describe(', '.join(map(str, value)))}" if isinstance(value, dict) and value else describe(value)
+
+
+def _has_parts(content: Any) -> bool:
+    first = content[0] if isinstance(content, list) and content else None
+    return isinstance(first, dict) and first.get("type") in _TEXT_PARTS
+
+
+def _text(content: Any, place: str) -> str:
+    if isinstance(content, list):
+        return "".join(_text_of_part(part, place) for part in content)
+    if isinstance(content, bool) or not isinstance(content, str | int | float):
+        raise UserError(f"{place}: got {describe(content)} as the content, expected text")
+    return str(content)
+
+
+def _text_of_part(part: Any, place: str) -> str:
+    if isinstance(part, str):
+        return part
+    kind = part.get("type", "text") if isinstance(part, dict) else "text"
+    if kind not in _TEXT_PARTS:
+        raise UserError(f"{place}: got a part of the type {describe(kind)}, expected only text; remove or convert it")
+    texts = [part[key] for key in _CONTENT_KEYS if isinstance(part.get(key), str)] if isinstance(part, dict) else []
+    if not texts:
+        raise UserError(f"{place}: got {_with_keys(part)} as a part of the content, expected `type` and `text`")
+    return str(texts[0])
+
+
+def _call(entry: Any, place: str) -> dict[str, Any]:
+    """Convert a call of a tool. Its arguments stay a mapping or JSON, because templates differ in what they read."""
+    call = parsed(entry, place)
+    if isinstance(call, dict) and "function" not in call:
+        call = {"function": call, **({"id": call["id"]} if "id" in call else {})}
+    function = call["function"] if isinstance(call, dict) else None
+    if not isinstance(function, dict) or not isinstance(function.get("name"), str):
+        raise UserError(f"{place}: got {_with_keys(entry)} as a tool call, expected `name` and `arguments`")
+    arguments: Any = next((function[key] for key in ("arguments", "parameters", "args") if function.get(key)), {})
+    if not isinstance(parsed(arguments, place), dict):
+        raise UserError(f"{place}: got {describe(arguments)} as the arguments of a tool call, expected a JSON object")
+    return {"type": "function", **call, "function": {"name": function["name"], "arguments": arguments}}
+
+
+def tools_of(value: Any, place: str, *, wrap: bool) -> list[Any] | None:
+    """Convert the descriptions of a row's tools.
+
+    Args:
+        wrap: whether bare functions get the outer object that transformers expects.
+
+    Raises:
+        UserError: the value is no list of objects.
+    """
+    tools = parsed(value, place)
+    if not tools:
+        return None
+    tools = [parsed(tool, place) for tool in (tools if isinstance(tools, list) else [tools])]
+    for tool in tools:
+        if not isinstance(tool, dict):
+            raise UserError(f"{place}: got {describe(tool)} as a tool, expected a JSON object that describes it")
+    return [{"type": "function", "function": tool} if wrap and "function" not in tool else tool for tool in tools]

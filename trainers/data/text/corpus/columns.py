@@ -1,0 +1,147 @@
+"""The columns that hold the text, the conversation, or the prompt and its answer."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+from gosgd.configs.support.errors import UserError, clip, suggestion
+from gosgd.trainers.data.text.corpus.document_types import ReadOptions
+
+CHAT_COLUMNS = ("messages", "conversations")
+_RARE_CHAT_COLUMNS = ("conversation", "chat", "dialog", "dialogue", "contents")
+PLAIN_PAIR = ("prompt", "completion")
+"""The columns whose texts are joined without a chat template."""
+_PAIRS = (
+    PLAIN_PAIR,
+    ("instruction", "output"),
+    ("instruction", "response"),
+    ("instruction", "answer"),
+    ("prompt", "response"),
+    ("prompt", "answer"),
+    ("prompt", "output"),
+    ("prompt", "chosen"),
+    ("question", "answer"),
+    ("question", "response"),
+    ("question", "chosen"),
+    ("query", "response"),
+    ("query", "answer"),
+    ("problem", "solution"),
+    ("input", "output"),
+)
+INPUT = ("input", "context")
+HISTORY = ("history",)
+SYSTEM = ("system", "system_prompt")
+TOOLS = ("tools", "functions")
+TEMPLATE_OPTIONS = ("chat_template_kwargs",)
+RATING = ("label", "kto_tag", "weight")
+_COMPANIONS = (*INPUT, *HISTORY, *SYSTEM, *TOOLS, *TEMPLATE_OPTIONS, *RATING)
+"""The columns that belong to a conversation, beside its messages."""
+SIGNIFICANT = (
+    *_COMPANIONS,
+    *("rejected", "rejected_response", "score", "rating", "reward", "weights", "labels", "loss_mask", "mask"),
+    *("reasoning", "reasoning_content", "thinking", "documents", "choices", "options"),
+    *("image", "images", "audio", "audios", "video", "videos"),
+)
+"""The columns of a conversation that would change the training. A warning names those that are not used."""
+
+
+class Columns(NamedTuple):
+    """The columns of a document, with the spelling of the file.
+
+    Attributes:
+        main: has the text, the conversation, or the answer to the prompt.
+    """
+
+    main: str
+    prompt: str | None = None
+
+    @property
+    def names(self) -> list[str]:
+        """The columns in the order of the document."""
+        return [self.main] if self.prompt is None else [self.prompt, self.main]
+
+    @property
+    def pair(self) -> tuple[str, ...]:
+        """The names in the spelling of this module."""
+        return tuple(map(folded, self.names))
+
+    @property
+    def is_known_pair(self) -> bool:
+        """Whether a format such as Alpaca has these two columns."""
+        return self.pair in _PAIRS
+
+
+class MissingColumnError(UserError):
+    """A file has no column with the text."""
+
+    def __init__(self, where: object, options: ReadOptions, found: Iterable[str]) -> None:
+        names = list(found)
+        got = f"the columns {clip(', '.join(map(repr, names)), 200)}" if names else "no columns"
+        wanted = [name for name in (options.prompt_column, options.column) if name is not None]
+        expected = " and ".join(map(repr, wanted)) or "'text' or 'messages'"
+        if options.prompt_column is not None and options.column is None:
+            expected += " and a column of answers"
+        fix = (
+            "set data.column to the one with the text, data.prompt_column and data.column to those with questions and"
+            " answers, or data.format=text to train on the file as it is"
+        )
+        if {"role", "content"} <= set(names) or {"from", "value"} <= set(names):
+            fix = 'these are single messages: save each conversation as {"messages": [...]}'
+        missing = next((name for name in wanted if not named(names, [name])), "text")
+        super().__init__(f"{where}: got {got}, expected {expected}; {fix}{suggestion(missing, names)}")
+
+
+def folded(name: str) -> str:
+    """Return the name of a column without the differences that do not matter: case and outer spaces."""
+    return name.strip().casefold()
+
+
+def named(names: Iterable[str], wanted: Iterable[str]) -> list[str]:
+    """Return the names that are among the wanted ones, in the order of these."""
+    names = list(names)
+    found = []
+    for one in wanted:
+        exact = [name for name in names if name == one]
+        found += exact or [name for name in names if folded(name) == folded(one)]
+    return found
+
+
+def matching_columns(names: Iterable[str], options: ReadOptions) -> list[Columns]:
+    """Return the columns that can hold the documents, the best first."""
+    names = list(names)
+    if options.prompt_column is not None:
+        answers = [answer for _, answer in _PAIRS] if options.column is None else [options.column]
+        return _pairs(names, [(options.prompt_column, answer) for answer in answers])
+    if options.column is not None:
+        return [Columns(name) for name in named(names, [options.column])]
+    found = [Columns(name) for name in named(names, ["text", *CHAT_COLUMNS])]
+    if options.is_data_set:
+        found += known_pairs(names)
+        found += [Columns(name) for name in named(names, _RARE_CHAT_COLUMNS)]
+    return found
+
+
+def known_pairs(names: Sequence[str]) -> list[Columns]:
+    """Return the columns that are a prompt and its answer in a common format."""
+    return _pairs(names, _PAIRS)
+
+
+def _pairs(names: Sequence[str], wanted: Iterable[tuple[str, str]]) -> list[Columns]:
+    found = []
+    for prompt, answer in dict.fromkeys(wanted):
+        found += [Columns(main, asked) for asked in named(names, [prompt]) for main in named(names, [answer])]
+    return [columns for columns in found if columns.main != columns.prompt]
+
+
+def needed_columns(where: object, names: Sequence[str], options: ReadOptions) -> list[str]:
+    """Return the columns that have to be read. Others may be large, such as images.
+
+    Raises:
+        MissingColumnError: none of them holds the text.
+    """
+    found = matching_columns(names, options)
+    if not found:
+        raise MissingColumnError(where, options, names)
+    needed = [*found[0].names, *named(names, _COMPANIONS)]
+    return [name for name in names if name in needed]
