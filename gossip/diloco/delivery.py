@@ -358,11 +358,11 @@ class Delivery:
         return sum(gap for gap in gaps if gap > 0), -sum(gap for gap in gaps if gap < 0)
 
     def _follow_if_behind(self, now: float) -> None:
-        candidates, self._ahead = self._ahead, set()
-        for member in sorted(candidates & self._partners.keys()):
+        known = self._ahead & self._partners.keys()
+        self._ahead = {member for member in known if any(map(self._lacks_dropped, self._partners[member].reports()))}
+        for member in sorted(self._ahead):
             partner = self._partners[member]
-            behind = partner.reachable and partner.is_complete() and any(map(self._lacks_dropped, partner.reports()))
-            if behind and self._yields_to(member, partner):
+            if partner.reachable and partner.is_complete() and self._yields_to(member, partner):
                 self.complete = False
                 for log in self.logs:
                     log.present = False

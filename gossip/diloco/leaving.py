@@ -83,6 +83,8 @@ class Leaving:
         delivery = self._delivery
         for peer in self._peers():
             both_completed = self._completed and peer.status.finish == Finish.ALL_STEPS_DONE
+            if both_completed and peer.status.final_model == FinalModel.HELD:
+                continue  # it has agreed with this worker, and may read no more
             if not delivery.has_delivered(peer) or (both_completed and not delivery.agrees_with(peer)):
                 return False
         return True

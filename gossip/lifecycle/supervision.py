@@ -100,7 +100,9 @@ class Supervision:
         raise self._cannot_join("workers do not exchange while they train")
 
     def _cannot_join(self, reason: str) -> UserError:
-        return UserError(f"--join: got a job with exchange.method {self.method}, whose {reason}; expected gosgd")
+        return UserError(
+            f"--join: got a job with exchange.method {self.method}, whose {reason}; expected gosgd or async_diloco"
+        )
 
     def check_unequal_speeds(self) -> None:
         """Check that some workers can make fewer steps than others.

@@ -56,11 +56,11 @@ class AsyncDiLoCo(PeerExchange):
         nbytes = round_bytes(weights.blocks, self.options.bits, flat.vector.dtype)
         self._period = Period(self.options.period, self.queue, nbytes)
         self._schedule = BlockSchedule(len(weights.blocks), self.me.rank, self.job.workers)
-        self._present = 1
+        self._workers = [1] * len(weights.blocks)  # the most that the job has had since the last packet of each block
         self._had_base = False
         if isinstance(self.transport, MultiHost):
             self.queue.joining = HostJoining(self.transport, names_sponsor=False)
-            self.transport.reads_remote_publications = False
+            self.transport.reads_remote_publications = self.options.evaluates_other_hosts
             self.publish_regularly(False)  # the consensus is the base
 
     def _open_transport(self) -> Transport:
@@ -92,7 +92,7 @@ class AsyncDiLoCo(PeerExchange):
     def start(self, steps: int = 0, interrupted: Callable[[], bool] = lambda: False) -> bool:
         """Join the job; see `PeerExchange.start`. Founders that resume all take the weights of the first one."""
         received = super().start(steps, interrupted)
-        self._count_workers()
+        self._workers = [self._count_workers()] * len(self._workers)
         return received
 
     def _begin_with_own_weights(self) -> None:
@@ -105,26 +105,28 @@ class AsyncDiLoCo(PeerExchange):
         """Add the packets that have arrived, and send those of the blocks that are due."""
         self.count_step()
         self._period.after_step(time.monotonic())
-        self._count_workers()
+        present = self._count_workers()
+        self._workers = [max(workers, present) for workers in self._workers]
         if self.delivery.complete:
             for block in self._schedule.after_step(self.period):
                 self._send(block, self.options.bits)
+                self._workers[block] = present
         self._maintain()
         if not self.delivery.complete:
             self._wait_for_base()
 
-    def _count_workers(self) -> None:
-        """Count the workers whose updates are averaged. Those that have made all their steps still count."""
+    def _count_workers(self) -> int:
+        """Return the number of workers whose updates are averaged. Those that have made all their steps still count."""
         statuses = [peer.status for peer in self.queue.expected() if peer.valid]
-        self._present = 1 + sum(
+        return 1 + sum(
             status.state in (State.ACTIVE, State.LEAVING) and status.finish != Finish.WITHDRAWN for status in statuses
         )
 
     def _send(self, block: int, planes: int, final: bool = False) -> None:
-        if self._present == 1 and not self.queue.peers:
+        if self._workers[block] == 1 and not self.queue.peers:
             self._base.keep_progress(block)
         else:
-            self._base.send(block, Header(1 / self._present, planes, final))
+            self._base.send(block, Header(1 / self._workers[block], planes, final))
 
     def _maintain(self) -> None:
         now = time.monotonic()

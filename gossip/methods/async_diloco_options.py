@@ -82,6 +82,10 @@ class AsyncDiLoCoConfig(MethodConfig):
         state = 1.0 if self.outer_momentum else 0.5
         return 1 + state + _USUALLY_KEPT + self.message_slots(dimension) / MAX_BLOCKS
 
+    def copies_on_device(self, dimension: int) -> float:
+        """Return 1, for the base."""
+        return 1.0
+
     def message_bytes(self, dimension: int, dtype: torch.dtype, buffers: int = 0) -> int:
         """Return the bytes of one packet of every block, for D elements of which the last `buffers` are buffers."""
         return round_bytes(split_into_blocks(dimension - buffers, buffers), self.bits, dtype)

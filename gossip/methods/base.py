@@ -204,7 +204,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         if shard is not None and not self.shards:
             raise UserError(
                 f"got a model that fully_shard distributes for {self.Options.model_fields['method'].default}, expected"
-                " the method gosgd, fully_sync, persyn or easgd"
+                " the method gosgd, async_diloco, fully_sync, persyn or easgd"
             )
         job = Job.from_environment(shard) if given is None else given
         if shard is not None and shard.count > 1 and job.shard is None:

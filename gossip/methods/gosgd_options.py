@@ -155,6 +155,7 @@ class GoSGDConfig(MethodConfig):
             return AdaptiveGossipSimulation(self.first_rho, settings)
         return GossipSimulation(self.first_rho, settings, chooser(self.peers), proportional=self.peers != UNIFORM)
 
+    evaluates_other_hosts: ClassVar[bool] = True
     earlier_values: ClassVar = {"compensate": False}
     variants: ClassVar[dict[str, Any]] = {
         "": {"peers": "exponential"},

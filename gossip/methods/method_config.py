@@ -31,6 +31,8 @@ class MethodConfig(Config):
     """How live workers differ from simulated ones, for the output of `gosgd consensus --real`."""
     averages_gradients: ClassVar[bool] = False
     """Whether the workers average their gradients before the optimizer's step, which a replay cannot repeat."""
+    evaluates_other_hosts: ClassVar[bool] = False
+    """Whether the worker that evaluates copies the weights that the workers of other hosts have published."""
 
     def exchanges(self, workers: int) -> Schedule:
         """Return the schedule of moves for M workers. Matrices, costs and simulations are derived from it.
@@ -85,6 +87,10 @@ class MethodConfig(Config):
     def copies(self, dimension: int) -> float:
         """Return the number of copies of the weights, D elements each, that a worker keeps for the exchange."""
         return 0.0
+
+    def copies_on_device(self, dimension: int) -> float:
+        """Return how many of these must be on the device of the weights. Slots may be in the memory of the host."""
+        return 0.0 if self.message_slots(dimension) else self.copies(dimension)
 
     def message_bytes(self, dimension: int, dtype: torch.dtype) -> int:
         """Return the bytes of a message with weights of D elements."""

@@ -163,6 +163,10 @@ class Channels(Peers[Channel]):
             if word != peer.seen[lane]:
                 peer.seen[lane] = word
                 self._receive_fragment(peer, lane, Announcement.decode(word))
+        if peer.early:
+            self._deliver_in_order(peer)
+
+    def _deliver_in_order(self, peer: Channel) -> None:
         while peer.fragments_received in peer.early:
             peer.received += peer.early.pop(peer.fragments_received)
             peer.fragments_received += 1

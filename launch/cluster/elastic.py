@@ -46,7 +46,9 @@ def check_elastic(job: NodeJob) -> None:
         UserError: they cannot.
     """
     if not job.supervision.survives_any_loss:
-        raise UserError(f"--elastic: got the method {job.supervision.method}, whose nodes are fixed; expected gosgd")
+        raise UserError(
+            f"--elastic: got the method {job.supervision.method}, whose nodes are fixed; expected gosgd or async_diloco"
+        )
 
 
 def explain_length(job: NodeJob) -> None:

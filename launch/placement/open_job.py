@@ -63,6 +63,7 @@ def listen(address: Address, program: Program, fork_server: ForkServer) -> int:
         if not plan.supervision.survives_any_loss:
             raise UserError(
                 f"--listen: got a job with the method {plan.supervision.method}, whose hosts are fixed; expected gosgd"
+                " or async_diloco"
             )
         try:
             return program.supervise(plan, fork_server, ElasticMembership(plan, place, _record(plan, program.command)))

@@ -255,18 +255,17 @@ def _check_memory_of(
 ) -> None:
     """Check that the workers of this host fit into its memory and into its GPUs."""
     memory = memory_per_worker(run, exchange, flat, model.parameters(), model)
-    has_slots = exchange.message_slots(flat.dimension) > 0
     if here != run.run.workers:
         received = exchange.receive_buffers(flat.dimension, run.run.workers)
         memory["messages of other hosts"] = received * flat.vector.nbytes // exchange.blocks_of(flat.dimension)
     if gpus:
-        on_gpu = 0 if has_slots else memory["exchange"]  # slots may be in the memory of the host
+        on_gpu = round(exchange.copies_on_device(flat.dimension) * flat.vector.nbytes)
         sharing = 1 if may_have_own_gpu() else here
         check_gpu_memory(
             memory | {"weights": memory["weights"] + on_gpu}, sharing, run.train.shard, gpus, run.train.replicate
         )
     # After a join, more workers are here than the job began with.
-    elsewhere = max(0, run.run.workers - here) if has_slots and run.run.eval_every else 0
+    elsewhere = max(0, run.run.workers - here) if exchange.evaluates_other_hosts and run.run.eval_every else 0
     check_memory(with_replicas(memory, run.train.replicate), here, gpus > 0, elsewhere)
 
 
@@ -279,7 +278,8 @@ def _check_processes(run: Run, method: type[Exchange], exchange: MethodConfig, b
     count = run.train.shard
     if count > 1 and not method.shards:
         raise UserError(
-            f"got shard {count} with exchange.method {run.exchange.method}, expected gosgd, fully_sync, persyn or easgd"
+            f"got shard {count} with exchange.method {run.exchange.method}, expected gosgd, fully_sync, persyn,"
+            " easgd or async_diloco"
         )
     if count > 1 and run.regularizers:
         raise UserError(

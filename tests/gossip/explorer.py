@@ -22,13 +22,13 @@ from gosgd.gossip.membership import control_words
 from gosgd.gossip.membership.control_words import Member, State
 from gosgd.gossip.queue.mass import Ledger
 from gosgd.gossip.queue.mass_audit import balance
-from gosgd.gossip.queue.message import Counters, MessageId
+from gosgd.gossip.queue.message import MessageId
 
 
 class End(NamedTuple):
-    """A member whose program has ended: the mass that it holds, and its outcome."""
+    """A member whose program has ended: what it holds, which for gossip is its mass, and its outcome."""
 
-    mass: int
+    held: Any
     outcome: Any
 
 
@@ -280,7 +280,7 @@ class Explorer:
         stores: list[_Node] = []
         while not isinstance(outcome, str) and operation < len(program):
             if base is None:
-                player.queue.counters = Counters()  # they decide nothing
+                player.forget_counts()
                 key = (member, operation, pickle.dumps(player))
                 base = self._bases.setdefault(key, len(self._bases))
                 if base == len(self._base_list):
@@ -297,7 +297,7 @@ class Explorer:
             if access is not None:
                 return self._linked(stores, _Node(base, results, access, None, may_crash))
             operation, base, results = operation + 1, None, ()
-        return self._linked(stores, _Node(_OVER, (), None, End(player.queue.mass, outcome), may_crash))
+        return self._linked(stores, _Node(_OVER, (), None, End(player.result(), outcome), may_crash))
 
     def _linked(self, stores: list[_Node], last: _Node) -> int:
         """Number local states that follow each other; returns the number of the first."""

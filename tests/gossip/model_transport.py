@@ -13,7 +13,7 @@ from typing import Any
 from gosgd.gossip.membership import control_words
 from gosgd.gossip.membership.control_words import Lanes, Member, State
 from gosgd.gossip.queue.mass import share_out
-from gosgd.gossip.queue.message import MessageId
+from gosgd.gossip.queue.message import Counters, MessageId
 from gosgd.gossip.queue.protocol import MessageQueue
 from gosgd.gossip.transports.base import Transport
 
@@ -206,6 +206,13 @@ class Player:
 
     def __post_init__(self, mass: int) -> None:
         self.queue = MessageQueue(self.transport, mass, self.write, self.merge)
+
+    def forget_counts(self) -> None:
+        """Reset what decides nothing, so that equal states are recognized."""
+        self.queue.counters = Counters()
+
+    def result(self) -> int:
+        return self.queue.mass
 
     def _ask(self, work: Callable[[], None]) -> Late | None:
         if self.stream is None:

@@ -54,7 +54,7 @@ def begin(player: Player):
 
 def held_is_what_the_words_say(ends, ledger):
     for member, end in ends.items():
-        assert end.mass == ledger.held.get(member, 0)
+        assert end.held == ledger.held.get(member, 0)
     outcomes = tuple(sorted(end.outcome for end in ends.values() if isinstance(end.outcome, str)))
     assert outcomes.count("last") <= 1
     return outcomes

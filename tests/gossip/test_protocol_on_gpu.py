@@ -20,7 +20,7 @@ def finish(player: Player):
 
 def held_is_what_the_words_say(ends, ledger):
     for member, end in ends.items():
-        assert end.mass == ledger.held.get(member, 0)
+        assert end.held == ledger.held.get(member, 0)
     return tuple(sorted(end.outcome for end in ends.values() if isinstance(end.outcome, str)))
 
 

@@ -17,6 +17,7 @@ from torch.distributed import HashStore
 import gosgd
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.membership.member import State
 from gosgd.gossip.methods.gosgd import GoSGD
 from gosgd.gossip.store.rendezvous import Hosts
 
@@ -39,6 +40,7 @@ class ElasticJob:
         self._founders = founders
         self._capacity = capacity
         self._stack = stack
+        self._method = options.pop("method", "gosgd")
         self._options = options
         self._pool = stack.enter_context(ThreadPoolExecutor(capacity))
         self._clean_ups: dict[GoSGD, contextlib.ExitStack] = {}
@@ -54,7 +56,7 @@ class ElasticJob:
             self._stack.callback(self.directories[host].remove)
         hosts = Hosts(self.store, KEY, "job", (), (rank,), elastic=True, interface="lo")
         job = Job(rank, self._founders, 0, self.directories[host], supervised=True, hosts=hosts)
-        worker = gosgd.build("gosgd", nn.Linear(15, 4), job=job, **self._options)
+        worker = gosgd.build(self._method, nn.Linear(15, 4), job=job, **self._options)
         self._clean_ups[worker] = self._stack.enter_context(contextlib.ExitStack())
         self._clean_ups[worker].callback(worker.abandon)
         return worker
@@ -81,7 +83,8 @@ class ElasticJob:
         members = {worker.me for worker in self.workers}
 
         def acquainted(worker: GoSGD) -> bool:
-            return members <= {worker.me, *(peer.member for peer in worker.queue.available(worker.steps))}
+            active = [peer.member for peer in worker.queue.reachable() if peer.state() == State.ACTIVE]
+            return members <= {worker.me, *active}
 
         until(lambda: self.answer() or all(map(acquainted, self.workers)))
         return new

@@ -99,8 +99,8 @@ def _check(given: argparse.Namespace, loaded: Loaded[Run]) -> None:
         raise UserError(f"--several: got {given.several}, expected fewer than the {workers} workers")
     if given.partition_every and not supervision_of(loaded).survives_any_loss:
         raise UserError(
-            f"--partition-every: got exchange.method {loaded.config.exchange.method}, expected gosgd: on one machine,"
-            " no other method allows partitions"
+            f"--partition-every: got exchange.method {loaded.config.exchange.method}, expected gosgd or"
+            " async_diloco: on one machine, no other method allows partitions"
         )
 
 

@@ -50,6 +50,7 @@ def pictures(runs: Sequence[RunData]) -> Iterator[tuple[str, bytes]]:
         "consensus-error": _consensus_error,
         "mass": _mass,
         "rate": _rate,
+        "period": _period,
         "staleness": _staleness,
         "pace": _pace,
         "faults": _faults,
@@ -127,6 +128,15 @@ def _rate(runs: Sequence[RunData]) -> Figure:
     for axis, run in panels:
         _plot_workers(axis, run, "exchange.rho")
         _plot_workers(axis, run, "exchange.rho_between_hosts", alpha=0.3, label=None)
+        axis.set_ylim(0, 1.1 * axis.get_ylim()[1])
+        _legend_beside(axis)
+    return figure
+
+
+def _period(runs: Sequence[RunData]) -> Figure:
+    figure, panels = _panel_for_each([run for run in runs if _has(run, "exchange.period")], "period (steps)")
+    for axis, run in panels:
+        _plot_workers(axis, run, "exchange.period")
         axis.set_ylim(0, 1.1 * axis.get_ylim()[1])
         _legend_beside(axis)
     return figure

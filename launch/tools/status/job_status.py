@@ -84,6 +84,9 @@ def running_host(name: str, before: HostStatus | None, after: HostStatus) -> Hos
     earlier = {(worker.rank, worker.generation): worker for worker in before.workers} if before else {}
     seconds = after.time - before.time if before else 0.0
     workers = [_worker(earlier.get((worker.rank, worker.generation)), worker, seconds) for worker in after.workers]
+    if not any(worker.mass for worker in workers):  # the method has none
+        for worker in workers:
+            worker.mass = None
     return Host(name=name, state="running", last_sign_s=0.0, workers=workers)
 
 
@@ -92,5 +95,6 @@ def _worker(before: WorkerStatus | None, after: WorkerStatus, seconds: float) ->
     worker = WorkerRow(rank=after.rank, state=state, steps=after.steps, mass=after.mass, last_sign_s=after.quiet_s)
     if before is not None and seconds > 0:
         worker.steps_per_second = (after.steps - before.steps) / seconds
-        worker.messages_per_second = (after.messages - before.messages) / seconds
+        # A channel to a restarted worker counts from 0 again.
+        worker.messages_per_second = max(0, after.messages - before.messages) / seconds
     return worker

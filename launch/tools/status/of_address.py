@@ -78,7 +78,9 @@ def _silent_host(name: str, record: HostStatus | None) -> Host:
         return Host(name=name, state="silent")
     age_s = max(_SILENT_S, time.time() - record.time)
     workers = [
-        WorkerRow(rank=one.rank, state="unknown", steps=one.steps, mass=one.mass, last_sign_s=age_s + one.quiet_s)
+        WorkerRow(
+            rank=one.rank, state="unknown", steps=one.steps, mass=one.mass or None, last_sign_s=age_s + one.quiet_s
+        )
         for one in record.workers
     ]
     return Host(name=name, state="silent", last_sign_s=age_s, workers=workers)

@@ -94,7 +94,7 @@ def _on_this_host(directory: RunDirectory, job: JobDirectory, over_s: float) -> 
         if worker.last_sign_s:  # it has not changed while it was watched, and may have been quiet long before
             worker.last_sign_s = max(worker.last_sign_s, on_file.worker.last_sign_s or 0.0) if on_file else None
         if not gossips:
-            worker.mass = worker.messages_per_second = None
+            worker.messages_per_second = None
     status = JobStatus(job=str(directory.path), state="running", steps=steps, hosts=[here])
     status.total_steps = _total_steps(directory)
     if recorded:  # other nodes of torchrun share the directory

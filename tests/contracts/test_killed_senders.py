@@ -1,0 +1,74 @@
+"""`async_diloco` on real processes that are killed and stopped at random: every packet is added exactly once."""
+
+import random
+import signal
+import time
+
+import numpy as np
+import pytest
+import torch
+from support.remote_objects import until
+from support.workers import Worker
+from torch import nn
+
+WORKERS, BLOCKS, GROUP, GENERATIONS = 4, 2, 512, 2
+CELLS = WORKERS * GENERATIONS
+"""Each process has one group of every block for itself. Signs and one scale represent it exactly."""
+
+
+class Cells(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.weight = nn.Parameter(torch.zeros(BLOCKS, CELLS, GROUP))
+
+
+class Counter(Worker):
+    """Each of its packets adds 1 to its own cell, so a cell is the number of its packets in a base."""
+
+    def count(self, steps):
+        exchange = self.exchange
+        exchange._count_workers = lambda: WORKERS  # so that the share of a packet does not depend on who is alive
+        rank, generation = exchange.me
+        for _ in range(steps):
+            self.model.weight.data[:, generation * WORKERS + rank] += WORKERS
+            exchange.step()
+
+    def cells(self):
+        return self.exchange.base.view(BLOCKS, CELLS, GROUP).numpy()
+
+    def made(self):
+        view = self.exchange.view
+        return {member: view.status(member).steps_made for member in view.all_members()}
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 4))])
+def test_every_packet_is_added_once_whenever_its_sender_is_killed(team, seed):
+    generator = random.Random(seed)
+    job = team("async_diloco", WORKERS, {"period": 1}, worker=Counter, model=Cells)
+    job.ask("start")
+    job.ask("count", 1)
+    for rank in generator.sample(range(WORKERS), 3):
+        victim = job.workers[rank]
+        stopped, *others = generator.sample([one for one in job.workers if one is not victim], WORKERS - 1)
+        stopped.signal(signal.SIGSTOP)  # so that it needs the victim's last packets from the others
+        victim.begin("count", 10**6)
+        for other in others:
+            other.ask("count", generator.randrange(20, 40))
+        time.sleep(0.002 * generator.random())
+        victim.kill()
+        new = job.workers[rank] = job.run(rank)
+        new.answer()
+        new.begin("start")
+        until(lambda: [other.ask("count", 1) for other in others] and new.answered())  # noqa: B023
+        assert new.answer() is True
+        stopped.signal(signal.SIGCONT)
+        job.ask("count", 5)
+    made = job.workers[0].ask("made")
+    job.last(job.ask("close"))
+    cells, *others = job.ask("cells")
+    assert all(np.array_equal(cells, other) for other in others)
+    for (rank, generation), steps in made.items():
+        added = cells[:, generation * WORKERS + rank]
+        killed = (rank, generation + 1) in made
+        assert np.array_equal(added, np.round(added))
+        assert added.max() <= steps and added.min() >= (1 if killed else steps)

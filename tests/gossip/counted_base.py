@@ -1,0 +1,45 @@
+"""A member of `async_diloco` whose base is the set of the packets in it, so that every addition can be checked."""
+
+import json
+
+from gosgd.gossip.diloco.delivery import Delivery
+from gosgd.gossip.queue.channels import Channels
+
+
+class CountedMember:
+    """Attributes:
+    blocks: for each block, the names of the packets that it contains, and that of the weights it began with.
+    """
+
+    def __init__(self, transport, sizes, channels=Channels):
+        self.transport = transport
+        self.blocks = [() for _ in range(sizes.blocks)]
+        self.made = [[] for _ in range(sizes.blocks)]
+        self.delivery = Delivery(transport, self, sizes, channels)
+
+    def begin(self, checksum=0):
+        self.blocks = [(f"weights {checksum}",) for _ in self.blocks]
+        self.delivery.begin(checksum)
+
+    def send(self, block=0):
+        if self.delivery.complete and not self.delivery.closed:
+            name = "{}.{} packet {}".format(*self.transport.me, len(self.made[block]))
+            self.made[block].append(name)
+            self.delivery.send(block, name.encode())
+
+    def add(self, block, packet):
+        name = bytes(packet).decode()
+        assert self.blocks[block], "a packet was added without a base"
+        assert name not in self.blocks[block], f"{name} was added twice"
+        self.blocks[block] = tuple(sorted((*self.blocks[block], name)))
+
+    def copy(self, block):
+        return json.dumps(self.blocks[block]).encode(), None
+
+    def load(self, block, data):
+        self.blocks[block] = tuple(json.loads(data))
+
+    def check_counts(self):
+        """The numbers that this member reports are those of the packets in its base."""
+        for names, log in zip(self.blocks, self.delivery.logs, strict=True):
+            assert not log.present or len(names) == sum(stream.added for stream in log.streams.values())

@@ -1,0 +1,250 @@
+"""`async_diloco` with workers in one process: in simulated time, over simulated links, and on emulated hosts."""
+
+import time
+
+import pytest
+import torch
+from support.elastic_job import elastic_job
+from support.hosts import why_no_nixl
+from support.remote_objects import until
+from support.simulated_streams import LateStreams
+from torch import nn
+
+import gosgd
+from benchmarks.common.simulated_clock import simulated_job
+from benchmarks.common.simulated_link import SimulatedLinks
+from gosgd.configs.support.errors import UserError
+from gosgd.gossip.diloco import delivery, shared_base
+from gosgd.gossip.membership.host_members import make_partition
+from gosgd.gossip.methods import peer_exchange
+
+SIZE = 8 * 4096
+COPY_BYTES = 4 * SIZE
+
+
+class Weights(nn.Module):
+    def __init__(self, size=SIZE):
+        super().__init__()
+        self.weight = nn.Parameter(torch.zeros(size))
+
+
+def started(job, size=SIZE, **options):
+    exchange = gosgd.build("async_diloco", Weights(size), job=job, **options)
+    exchange.start()
+    return exchange
+
+
+def drift(exchange, steps, step_s=0.01, update=1.0):
+    for _ in range(steps):
+        time.sleep(step_s)
+        exchange.flat.vector.add_(update)
+        exchange.step()
+
+
+def end(exchange, **options):
+    stats = exchange.stats()
+    return exchange.close(**options), exchange.flat.vector, stats
+
+
+def assert_one_model(results):
+    assert sum(holds for holds, *_ in results) == 1
+    for _, vector, _ in results:
+        torch.testing.assert_close(vector, results[0][1])
+
+
+@pytest.fixture(autouse=True)
+def few_looks(monkeypatch):
+    """Every look of a waiting worker costs processor time, also in simulated time."""
+    monkeypatch.setattr(peer_exchange, "_STAY_PERIOD_S", 0.05)
+
+
+@pytest.mark.parametrize("late_events", [False, True])
+def test_the_model_moves_by_one_update_for_each_step_of_the_job_whatever_the_speeds(monkeypatch, late_events):
+    if late_events:  # as on a GPU
+        monkeypatch.setattr(shared_base, "event_recorder", lambda vector: LateStreams().record)
+
+    def train(job):
+        exchange = started(job)
+        while exchange.progress(240) < 1:
+            drift(exchange, 1, 0.01 * (1, 1, 2, 5)[job.rank])
+        return *end(exchange), exchange.steps
+
+    results = simulated_job(4, train)
+    assert_one_model([result[:3] for result in results])
+    steps = [result[3] for result in results]
+    assert steps[0] > 4 * steps[3]
+    torch.testing.assert_close(results[0][1], torch.full((SIZE,), sum(steps) / 4), rtol=1e-3, atol=0)
+
+
+@pytest.mark.parametrize(("copies_per_s", "period"), [(1.0, 10), (0.01, 13), (0.003, 43)])
+def test_the_automatic_period_follows_the_link(copies_per_s, period):
+    """Three packets of 1.03 bits per weight are 0.097 copies, and may take three quarters of a period."""
+
+    def train(job):
+        exchange = started(job)
+        drift(exchange, 50, step_s=1.0)
+        queued = sum(len(peer.unsent) for peer in exchange.queue.peers)
+        time.sleep(1)
+        exchange.abandon()
+        return exchange.period, queued
+
+    with SimulatedLinks(4, copies_per_s * COPY_BYTES).in_use():
+        for found, queued in simulated_job(4, train):
+            assert found == pytest.approx(period, rel=0.1)
+            assert queued == 0
+
+
+def test_a_period_that_the_link_cannot_carry_is_lengthened_with_a_warning(caplog):
+    def train(job):
+        exchange = started(job, period=1)
+        drift(exchange, 60, step_s=1.0)
+        time.sleep(1)
+        exchange.abandon()
+        return exchange.period
+
+    with SimulatedLinks(2, 0.005 * COPY_BYTES).in_use():
+        assert min(simulated_job(2, train)) > 6
+    assert caplog.text.count("the link cannot carry period=1,") == 2
+
+
+@pytest.mark.parametrize("pause_steps", [30, 200])
+def test_a_worker_that_pauses_gets_the_packets_or_after_a_long_time_the_base(monkeypatch, caplog, pause_steps):
+    monkeypatch.setattr(shared_base, "_SMALLEST_LOG", 0)
+
+    def train(job):
+        exchange = started(job, period=5)
+        drift(exchange, 10)
+        if job.rank == 1:
+            time.sleep(0.01 * pause_steps)
+        else:
+            drift(exchange, pause_steps)
+        kept = exchange.stats()["kept_bytes"]
+        drift(exchange, 20)
+        assert kept <= COPY_BYTES
+        return end(exchange)
+
+    results = simulated_job(3, train)
+    assert_one_model(results)
+    assert [stats["bases_received"] for *_, stats in results] == [0, pause_steps == 200, 0]
+    assert ("takes their base" in caplog.text) == (pause_steps == 200)
+    assert results[0][1].mean() == pytest.approx(30 + 2 * pause_steps / 3, abs=3)
+
+
+@pytest.mark.parametrize("both_yield", [False, True])
+def test_workers_that_were_split_for_long_go_on_with_one_base(monkeypatch, both_yield):
+    monkeypatch.setattr(shared_base, "_SMALLEST_LOG", 0)
+    if both_yield:
+        monkeypatch.setattr(delivery, "_LOWER_YIELDS", 0.0)
+    sides = []
+
+    def train(job):
+        if not sides:
+            sides.append(make_partition(job.directory))
+        exchange = started(job, period=2)
+        drift(exchange, 5)
+        sides[0][job.rank] = job.rank
+        drift(exchange, 100, update=1.0 + job.rank)
+        sides[0][job.rank] = 0
+        drift(exchange, 30, update=0.0)
+        return end(exchange)
+
+    results = simulated_job(2, train)
+    assert_one_model(results)
+    assert round(float(results[0][1].mean()) / 50) in ((1, 2) if both_yield else (1,)), "the progress of one side"
+
+
+def test_a_worker_alone_trains_exactly_and_gives_its_base_to_one_that_joins():
+    update = torch.randn(SIZE, generator=torch.Generator().manual_seed(0))
+
+    def train(job):
+        if job.rank == 1:
+            time.sleep(0.5)
+        exchange = started(job, outer_momentum=0.5)
+        if job.rank == 0:
+            drift(exchange, 25, update=update)
+            torch.testing.assert_close(exchange.flat.vector, 25 * update)
+            assert exchange.stats()["sent"] == 0
+            drift(exchange, 50, update=0.0)
+        return end(exchange)
+
+    results = simulated_job(1, train, capacity=2)
+    assert_one_model(results)
+    torch.testing.assert_close(results[1][1], 25 * update)
+
+
+@pytest.mark.parametrize("late_events", [False, True])
+def test_diverged_weights_reach_no_packet_and_are_replaced_by_the_base(monkeypatch, late_events):
+    if late_events:
+        monkeypatch.setattr(shared_base, "event_recorder", lambda vector: LateStreams().record)
+
+    def train(job):
+        exchange = started(job, period=4, outer_momentum=0.5)
+        drift(exchange, 12)
+        if job.rank == 1:
+            exchange.flat.vector[5::4096] = torch.nan  # not among the elements that are read after each step
+        drift(exchange, 30)
+        assert exchange.base.isfinite().all()
+        return end(exchange)
+
+    results = simulated_job(2, train)
+    assert_one_model(results)
+    assert [stats["recoveries"] for *_, stats in results] == [0, 1]
+
+
+@pytest.mark.parametrize("stays", [(False, False, False), (False, True, True), (True, True, False)])
+def test_exactly_one_worker_holds_the_updates_of_all_whoever_leaves_early(stays):
+    def train(job):
+        exchange = started(job)
+        drift(exchange, 7)
+        return end(exchange, stay=stays[job.rank])
+
+    ((vector,),) = [[vector for holds, vector, _ in simulated_job(3, train) if holds]]
+    torch.testing.assert_close(vector, torch.full((SIZE,), 7.0))
+
+
+def test_founders_that_resume_begin_with_the_weights_of_the_first():
+    def train(job):
+        exchange = gosgd.build("async_diloco", Weights(), job=job)
+        exchange.flat.vector.fill_(1.0 + job.rank)
+        exchange.load_state_dict({"job_step": 40})
+        exchange.start(30 + 20 * job.rank)
+        assert (exchange.job_step, float(exchange.base.max())) == (40, 1.0)
+        return end(exchange)
+
+    assert_one_model(simulated_job(2, train))
+
+
+def test_a_trace_is_refused(tmp_path):
+    with pytest.raises(UserError, match="got trace=events with async_diloco, expected off"):
+        gosgd.build("async_diloco", Weights(), trace="events")
+    with gosgd.build("async_diloco", Weights()) as exchange, pytest.raises(UserError, match="cannot record a trace"):
+        exchange.record(tmp_path, updates=False)
+
+
+@pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())
+def test_hosts_that_join_leave_and_are_lost_end_with_one_base_and_read_no_published_weights(monkeypatch):
+    monkeypatch.setenv("UCX_TLS", "tcp")
+    monkeypatch.setenv("UCX_NET_DEVICES", "lo")
+    remote = "gosgd.gossip.transports.remote"
+    for name in ("_UPDATE_S", "_TRAINING_UPDATE_S", "_DEATHS_S", "_HISTORY_S"):
+        monkeypatch.setattr(f"{remote}.network_thread.{name}", 0.05)
+    monkeypatch.setattr(f"{remote}.multi_host.ABSENCE_S", 0.5)
+    with elastic_job(founders=2, capacity=6, method="async_diloco", period=2) as job:
+        first, second = job.start("A", 0, 1)
+        job.train(5)
+        (lost,) = job.start("B", 2)
+        (leaving,) = job.start("C", 3)
+        job.train(5)
+        job.lose(lost)
+        job.train(5)
+        job.leave(leaving)
+        (late,) = job.start("D", 4)
+        job.train(5)
+        until(lambda: job.answer() or torch.allclose(late.base, first.base, atol=1e-5))
+        with late.consensus_weights():
+            assert torch.equal(late.flat.vector, late.base)
+        assert late.total_steps() == 10 + 20 + 15 + 15
+        assert job.finish() == [True, False, True]
+        for worker in (second, late):
+            torch.testing.assert_close(worker.flat.vector, first.flat.vector)
+        assert all(remote.snapshots is None for remote in late.transport.remotes())

@@ -1,0 +1,126 @@
+"""Long random histories of the protocol of `async_diloco` on real shared memory, with all members in one process."""
+
+import contextlib
+import random
+
+import pytest
+from counted_base import CountedMember
+
+from gosgd.gossip.diloco.delivery import Sizes
+from gosgd.gossip.membership.host_members import make_partition
+from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.transports.shared_memory import SharedMemory
+from gosgd.gossip.transports.vector_layout import VectorSpec
+
+RANKS, BLOCKS, SLOT_BYTES = 4, 3, 512
+SPEC = VectorSpec(8, slots=3 * (RANKS - 1), blocks=3, slot_bytes=SLOT_BYTES)
+
+
+class Members:
+    def __init__(self, stack, log_bytes):
+        self.directory = JobDirectory.create(RANKS, RANKS)
+        stack.callback(self.directory.remove)
+        stack.callback(lambda: [member.transport.close() for member in self.living])
+        self.sides = make_partition(self.directory)
+        self.sizes = Sizes(BLOCKS, SLOT_BYTES, 1, log_bytes, requests=2)
+        self.living = []
+        self.beginnings = 0
+        for rank in range(RANKS):
+            self.living.append(self.start(rank))
+            self.living[rank].begin()
+
+    def start(self, rank):
+        member = CountedMember(SharedMemory(self.directory, rank, SPEC), self.sizes)
+        member.transport.appear()
+        return member
+
+    def restart(self, rank):
+        self.living[rank].transport.close()
+        self.living[rank] = self.start(rank)
+
+    def exchange(self, member):
+        member.delivery.channels.discover()
+        member.delivery.channels.remove_dead()
+        member.delivery.exchange(0.0)
+        member.check_counts()
+
+    def agree(self, member):
+        return all(map(member.delivery.agrees_with, member.delivery.channels.peers))
+
+    def finish(self):
+        """Heal the network, and return the base at which all arrive."""
+        for rank, member in enumerate(self.living):
+            self.sides[rank] = 0
+            member.delivery.close()
+        for _ in range(500):
+            for member in self.living:
+                self.exchange(member)
+            if not any(member.delivery.complete for member in self.living):  # the method does this
+                self.beginnings += 1
+                self.living[0].begin(self.beginnings)
+            if all(map(self.agree, self.living)):
+                break
+        assert all(map(self.agree, self.living))
+        (base,) = {tuple(member.blocks) for member in self.living}
+        return base
+
+
+def run(members, generator, events, splits):
+    """Members make packets and exchange at speeds that change. Some are stopped, cut off, or killed and restarted."""
+    speeds = [1.0] * RANKS
+    for _ in range(events):
+        (member,) = generator.choices(members.living, speeds)
+        if generator.random() < 0.5:
+            member.send(generator.randrange(BLOCKS))
+        members.exchange(member)
+        rank, chance = generator.randrange(RANKS), generator.random()
+        others_have_a_base = any(one.delivery.complete for one in members.living if one is not members.living[rank])
+        if chance < 0.01 and others_have_a_base:
+            members.restart(rank)
+        elif chance < 0.03:
+            speeds[rank] = generator.choice([0.001, 0.2, 1.0, 1.0])
+        elif chance < 0.04 and splits:
+            members.sides[rank] = generator.choice([0, 0, 1])
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_no_packet_of_a_survivor_is_lost_or_added_twice_while_the_logs_have_room(seed):
+    with contextlib.ExitStack() as stack:
+        members = Members(stack, log_bytes=1 << 20)
+        run(members, random.Random(seed), 600, splits=True)
+        base = members.finish()
+        for member in members.living:
+            for block, names in enumerate(member.made):
+                assert set(names) <= set(base[block])
+        assert sum(map(len, base)) > 50
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_all_arrive_at_one_base_when_the_logs_are_too_short_for_the_gaps(seed):
+    with contextlib.ExitStack() as stack:
+        members = Members(stack, log_bytes=100)
+        run(members, random.Random(seed), 600, splits=True)
+        assert members.finish()
+
+
+@pytest.mark.parametrize(("alone", "packets_alone", "stays"), [(0, 10, False), (3, 10, False), (3, 90, True)])
+def test_after_a_long_split_the_base_with_more_packets_remains(alone, packets_alone, stays):
+    with contextlib.ExitStack() as stack:
+        members = Members(stack, log_bytes=100)
+        for member in 2 * members.living:
+            members.exchange(member)
+        members.sides[alone] = 1
+        for rank, member in enumerate(members.living):
+            for _ in range(packets_alone if rank == alone else 10):
+                member.send()
+                for one in members.living:
+                    members.exchange(one)
+        base = members.finish()
+        assert len(base[0]) == 1 + (packets_alone if stays else 30)
+
+
+def test_members_that_began_with_different_weights_end_with_those_of_the_lowest():
+    with contextlib.ExitStack() as stack:
+        members = Members(stack, log_bytes=1000)
+        members.living[2].begin(7)
+        assert members.finish() == (("weights 0",),) * BLOCKS
