@@ -11,7 +11,8 @@ from torch import Event
 from gosgd.gossip.diloco.base_weights import BaseWeights
 from gosgd.gossip.diloco.delivery import Delivery, Sizes
 from gosgd.gossip.diloco.packets import Header
-from gosgd.gossip.health.divergence import Magnitude, event_recorder
+from gosgd.gossip.health.divergence import Magnitude
+from gosgd.gossip.queue import copying
 from gosgd.gossip.queue.channels import Bytes
 from gosgd.gossip.queue.completion_queue import CompletionQueue
 from gosgd.gossip.transports.base import Transport
@@ -29,6 +30,7 @@ class SharedBase:
         approve: returns whether a packet whose scales have this magnitude may be sent.
 
     Attributes:
+        backend: has the events of the device.
         packets_sent: number of packets with the first block so far.
     """
 
@@ -37,7 +39,7 @@ class SharedBase:
     ) -> None:
         self._flat = flat
         self._approve = approve
-        self._record = event_recorder(flat.vector)
+        self.backend = copying.backend_for(flat.vector)
         self._completions = CompletionQueue()
         self.weights = weights
         self.blocks = range(len(weights.blocks))
@@ -54,9 +56,6 @@ class SharedBase:
             log_bytes=max(base.nbytes, _SMALLEST_LOG) // count,
             requests=1 + transport.blocks * slot_bytes * count // base.nbytes,  # enough to fill all lanes
         )
-
-    def _event(self) -> Event | None:
-        return None if self._record is None else self._record()
 
     def _changed(self, block: int) -> None:
         for part in self.weights.blocks[block]:
@@ -75,7 +74,7 @@ class SharedBase:
         """Make a packet from the progress of a block. On a GPU it is added and sent once it is in host memory."""
         packet = self.weights.make_packet(block, header)
         self._changed(block)
-        self._completions.add(self._event(), partial(self._send_if_good, block, packet))
+        self._completions.add(self.backend.record(), partial(self._send_if_good, block, packet))
 
     def _send_if_good(self, block: int, packet: torch.Tensor) -> None:
         if not self._approve(Magnitude(self.weights.scales(block, packet).float(), None)):
@@ -113,7 +112,7 @@ class SharedBase:
 
     def copy(self, block: int) -> tuple[Bytes, Event | None]:
         """Return a copy of a block of the base, and the event after which it is complete."""
-        return self.weights.copy_block(block).numpy(), self._event()
+        return self.weights.copy_block(block).numpy(), self.backend.record()
 
     def load(self, block: int, data: Bytes) -> None:
         """Set a block of the base and of the weights to the copy of another worker."""

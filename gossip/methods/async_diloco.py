@@ -104,6 +104,7 @@ class AsyncDiLoCo(PeerExchange):
     def step(self) -> None:
         """Add the packets that have arrived, and send those of the blocks that are due."""
         self.count_step()
+        self._base.backend.wait_for_last_step()  # otherwise packets would queue behind the kernels of many steps
         self._period.after_step(time.monotonic())
         present = self._count_workers()
         self._workers = [max(workers, present) for workers in self._workers]
@@ -114,6 +115,7 @@ class AsyncDiLoCo(PeerExchange):
         self._maintain()
         if not self.delivery.complete:
             self._wait_for_base()
+        self._base.backend.end_step()
 
     def _count_workers(self) -> int:
         """Return the number of workers whose updates are averaged. Those that have made all their steps still count."""

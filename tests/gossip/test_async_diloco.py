@@ -12,11 +12,14 @@ from torch import nn
 
 import gosgd
 from benchmarks.common.simulated_clock import simulated_job
+from benchmarks.common.simulated_gpu import SimulatedGpu
 from benchmarks.common.simulated_link import SimulatedLinks
 from gosgd.configs.support.errors import UserError
 from gosgd.gossip.diloco import delivery, shared_base
 from gosgd.gossip.membership.host_members import make_partition
 from gosgd.gossip.methods import peer_exchange
+from gosgd.gossip.queue import copying
+from gosgd.gossip.queue.copy_backends import GpuBackend
 
 SIZE = 8 * 4096
 COPY_BYTES = 4 * SIZE
@@ -61,7 +64,7 @@ def few_looks(monkeypatch):
 @pytest.mark.parametrize("late_events", [False, True])
 def test_the_model_moves_by_one_update_for_each_step_of_the_job_whatever_the_speeds(monkeypatch, late_events):
     if late_events:  # as on a GPU
-        monkeypatch.setattr(shared_base, "event_recorder", lambda vector: LateStreams().record)
+        monkeypatch.setattr(copying, "backend_for", lambda vector: GpuBackend(LateStreams()))
 
     def train(job):
         exchange = started(job)
@@ -92,6 +95,27 @@ def test_the_automatic_period_follows_the_link(copies_per_s, period):
         for found, queued in simulated_job(4, train):
             assert found == pytest.approx(period, rel=0.1)
             assert queued == 0
+
+
+def test_a_host_that_could_launch_many_steps_in_advance_keeps_the_period_and_its_gpu_busy():
+    def train(job):
+        gpu = SimulatedGpu()
+        with gpu.in_use():
+            exchange = gosgd.build("async_diloco", Weights(), job=job)
+        exchange.start()
+        gpu.launch(0.0)
+        idle_s = gpu.idle_s
+        for _ in range(40):
+            gpu.launch(0.2)
+            drift(exchange, 1, step_s=0.002)
+        time.sleep(1)
+        exchange.abandon()
+        return exchange.period, gpu.idle_s - idle_s
+
+    with SimulatedLinks(2, 0.003 * COPY_BYTES / 0.2).in_use():
+        for period, idle_s in simulated_job(2, train):
+            assert period == pytest.approx(14.5, rel=0.1)
+            assert idle_s < 0.001
 
 
 def test_a_period_that_the_link_cannot_carry_is_lengthened_with_a_warning(caplog):
@@ -175,7 +199,7 @@ def test_a_worker_alone_trains_exactly_and_gives_its_base_to_one_that_joins():
 @pytest.mark.parametrize("late_events", [False, True])
 def test_diverged_weights_reach_no_packet_and_are_replaced_by_the_base(monkeypatch, late_events):
     if late_events:
-        monkeypatch.setattr(shared_base, "event_recorder", lambda vector: LateStreams().record)
+        monkeypatch.setattr(copying, "backend_for", lambda vector: GpuBackend(LateStreams()))
 
     def train(job):
         exchange = started(job, period=4, outer_momentum=0.5)
