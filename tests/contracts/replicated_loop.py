@@ -107,6 +107,7 @@ results = {
     "distances": [distance_to_one_process("fully_sync"), distance_to_one_process("persyn", tau=1)],
     "easgd": train("easgd", 40, tau=5),
     "gosgd": train("gosgd", 120 if rank < 2 else 60, diverge_at=20, rho=0.5, blocks=3),
+    "async_diloco": train("async_diloco", 120 if rank < 2 else 60, diverge_at=20, period=10),
     "refusals": [refusal(apart), refusal(group, peers="adaptive", rho=2), refusal(group)],
 }
 print(json.dumps(results) + "\n", end="", flush=True)

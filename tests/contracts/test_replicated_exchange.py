@@ -22,7 +22,7 @@ def test_the_ranks_of_a_worker_keep_equal_weights_and_exchange_one_copy():
         assert "expected consecutive ones" in rank["refusals"][0]
         assert "with peers=adaptive, expected at most 1" in rank["refusals"][1]
         assert "got different gradients in the processes of a worker" in rank["refusals"][2]
-    for method in ("easgd", "gosgd"):
+    for method in ("easgd", "gosgd", "async_diloco"):
         results = [rank[method] for rank in ranks]
         assert results[0] == results[1]
         assert results[2] == results[3]
@@ -30,6 +30,7 @@ def test_the_ranks_of_a_worker_keep_equal_weights_and_exchange_one_copy():
         assert consensus["loss"] < 1.4
     first, second = ranks[0]["gosgd"], ranks[2]["gosgd"]
     assert (first["recoveries"], second["recoveries"]) == (0, 1)
+    assert ranks[2]["async_diloco"]["recoveries"] == 1
     assert first["received"] > 5
     assert first["merged_bytes"] == first["received"] * first["bytes"]
     assert not list(root().glob("gosgd-*"))

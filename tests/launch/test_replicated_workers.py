@@ -78,7 +78,11 @@ def test_replicated_workers_average_gradients_and_buffers_under_torchrun(job):
 
 @pytest.mark.parametrize(
     "exchange",
-    ["{method: gosgd, rho: 0.5, blocks: 2}", pytest.param("{method: downpour}", marks=pytest.mark.slow)],
+    [
+        "{method: gosgd, rho: 0.5, blocks: 2}",
+        pytest.param("{method: async_diloco, period: 5}", marks=pytest.mark.slow),
+        pytest.param("{method: downpour}", marks=pytest.mark.slow),
+    ],
 )
 def test_the_processes_of_a_worker_compute_with_the_same_weights(job, exchange):
     (job / "own_models.py").write_text(MODELS)
