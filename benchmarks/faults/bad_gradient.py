@@ -1,14 +1,17 @@
 """Accuracy of three gossip workers after one NaN gradient in one of them, and the cost of the checks for divergence.
 
-The accuracy is that of the consensus on the held-out digits, with and without the fault. The cost is the time in all
-checks, those of messages included, divided by the time of the training steps, on one worker without a peer.
+The accuracy is that of the consensus on the held-out digits, with and without the fault. The cost is the processor time
+in all checks, including what they add to writing a message, divided by that of the steps, on one worker without a peer.
 """
 
 from __future__ import annotations
 
+import itertools
 import math
 import statistics
 import time
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import torch
@@ -19,6 +22,7 @@ import gosgd
 from benchmarks.common import command_line, report
 from benchmarks.common.shared_memory import job_directories
 from benchmarks.common.training_loops import NETWORKS, Loop
+from benchmarks.speed.message_precision import Messages
 from gosgd.configs import load
 from gosgd.gossip.devices.sharded_replicas import Shard
 from gosgd.gossip.health.divergence import MEASURED_EVERY, DivergenceWatch
@@ -31,6 +35,7 @@ from gosgd.trainers.config import Run
 
 WORKERS = 3
 RHO = 0.1
+ASSUMED_STEP_S = 1.0
 _LEARNING_RATE = 0.01
 
 
@@ -81,34 +86,49 @@ def accuracies(seeds: int, steps: int) -> list[dict[str, Any]]:
     return rows
 
 
-def cost(name: str, batch: int, steps: int) -> dict[str, Any]:
-    """Measure the checks between the training steps of a network, so that the caches are as in training."""
+def cost(name: str, batch: int | None, steps: int, compiled: bool) -> dict[str, Any]:
+    """Measure the checks between the training steps of a network, so that the caches are as in training.
+
+    Args:
+        batch: None for no training steps, but an assumed duration of `ASSUMED_STEP_S`.
+        compiled: whether to measure a long job too, which has compiled the copy of large blocks.
+    """
     network = NETWORKS[name]
     model = network.build()
     flat = FlatParameters(model)
     watch = DivergenceWatch(flat, Shard())
-    loop = Loop(model, network.shape, seed=0, batch=batch)
-    loop.step()
-    watch.after_step(1)
-    step_s = 0.0
-    watch_s = 0.0
-    message_s = 0.0
-    for step in range(2, steps + 2):
-        began = time.perf_counter()
-        loop.step()
-        stepped = time.perf_counter()
-        watch.after_step(step)
-        watched = time.perf_counter()
-        watch.approves(watch.measure(flat.vector))
-        message_s += time.perf_counter() - watched
-        watch_s += watched - stepped
-        step_s += stepped - began
+    train = (lambda: None) if batch is None else Loop(model, network.shape, seed=0, batch=batch).step
+    messages = Messages(flat, "float32")
+    writes = {"unchecked": messages.write, "at first": messages.write_and_measure}
+    if compiled:
+        writes["later"] = Messages(flat, "float32", compiled=True).write_and_measure
+    for operation in (train, *writes.values(), partial(watch.after_step, 1)):
+        operation()
+    step_s = []
+    watch_s = []
+    write_s: dict[str, list[float]] = {kind: [] for kind in writes}
+    for step, kind in zip(range(2, steps + 2), itertools.cycle(writes)):
+        step_s.append(_seconds(train))
+        watch_s.append(_seconds(partial(watch.after_step, step)))
+        write_s[kind].append(_seconds(writes[kind]))
+    one_step_s = ASSUMED_STEP_S if batch is None else statistics.median(step_s)
+    unchecked_s = statistics.median(write_s.pop("unchecked"))
+
+    def percent(kind: str, rho: float) -> float:
+        return 100 * (statistics.fmean(watch_s) + rho * (statistics.median(write_s[kind]) - unchecked_s)) / one_step_s
+
     return {
         "network": network.described,
         "batch": batch,
-        "step_ms": 1e3 * step_s / steps,
-        "percent": {str(rho): 100 * (watch_s + rho * message_s) / step_s for rho in (RHO, 1.0)},
+        "step_ms": 1e3 * one_step_s,
+        "percent": {f"{kind}, rho={rho}": percent(kind, rho) for kind in write_s for rho in (RHO, 1.0)},
     }
+
+
+def _seconds(operation: Callable[[], object]) -> float:
+    began = time.thread_time()
+    operation()
+    return time.thread_time() - began
 
 
 def show(results: dict[str, Any]) -> None:
@@ -124,13 +144,15 @@ def show(results: dict[str, Any]) -> None:
     rows = [
         [
             one["network"],
-            str(one["batch"]),
+            str(one["batch"] or "-"),
             f"{one['step_ms']:.1f}",
             *(f"{part:.2f}" for part in one["percent"].values()),
         ]
         for one in results["costs"]
     ]
-    print(report.table(["network", "batch", "step, ms", f"checks at rho={RHO}, %", "at rho=1, %"], rows))
+    print(
+        report.table(["network", "batch", "step, ms", *(f"{case}, %" for case in results["costs"][0]["percent"])], rows)
+    )
 
 
 def main(arguments: list[str] | None = None) -> None:
@@ -139,15 +161,21 @@ def main(arguments: list[str] | None = None) -> None:
     parser.add_argument("--seeds", type=command_line.COUNT, default=5)
     parser.add_argument("--steps", type=command_line.whole(20), default=600, help="steps of each worker")
     parser.add_argument("--networks", type=command_line.some_of(NETWORKS), default="200k,7m", help="for the cost")
+    parser.add_argument(
+        "--large", choices=NETWORKS, default="gpt2", help=f"network for the cost in a step of {ASSUMED_STEP_S:g} s"
+    )
     parser.add_argument("--batch", type=command_line.COUNT, default=64, help="batch size for the cost")
     parser.add_argument(
         "--rounds", type=command_line.COUNT, default=10, help=f"of {MEASURED_EVERY} steps, for the cost"
     )
-    given, found = command_line.begin(parser, arguments, seeds=1, steps=100, networks="200k", batch=8, rounds=1)
+    given, found = command_line.begin(
+        parser, arguments, seeds=1, steps=100, networks="200k", large="200k", batch=8, rounds=1
+    )
     torch.set_num_threads(1)
+    cases = [*((name, given.batch) for name in given.networks.split(",")), (given.large, None)]
     results = {
         "runs": accuracies(given.seeds, given.steps),
-        "costs": [cost(name, given.batch, given.rounds * MEASURED_EVERY) for name in given.networks.split(",")],
+        "costs": [cost(name, batch, given.rounds * MEASURED_EVERY, compiled=not given.quick) for name, batch in cases],
     }
     show(results)
     report.finish(given, found, results)

@@ -1,10 +1,12 @@
 """Time to write and to merge a message in each `wire_dtype`, relative to a plain copy of the weights.
 
 One thread does what a worker does, block by block. Times are processor times, so other programs change them little.
+A long job compiles its kernels for `int8`, which are measured beside the uncompiled ones.
 """
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Callable
 from functools import partial
@@ -26,14 +28,19 @@ _MERGE_WEIGHT = 1 / 3
 
 
 class Messages:
-    """A message with every block of the weights in one `wire_dtype`, on the device of the weights."""
+    """A message with every block of the weights in one `wire_dtype`, on the device of the weights.
 
-    def __init__(self, flat: FlatParameters, wire_dtype: str) -> None:
+    Args:
+        compiled: whether the kernels for large blocks are compiled from the start, or never.
+    """
+
+    def __init__(self, flat: FlatParameters, wire_dtype: str, compiled: bool = False) -> None:
         blocks = default_blocks(flat.dimension)
         buffers = flat.dimension - flat.parameter_size
         spec = VectorSpec(flat.dimension, wire_dtype=WIRES[wire_dtype], blocks=blocks, buffers=buffers)
         self.nbytes = spec.message_bytes()
-        self._copier = WeightCopier(flat, 0, parts=[spec.part(block) for block in range(blocks)])
+        parts = [spec.part(block) for block in range(blocks)]
+        self._copier = WeightCopier(flat, 0, parts=parts, compile_after=0 if compiled else sys.maxsize)
         self._slots: list[Tensor] = []
         for block in range(blocks):
             word = with_block(spec.encode(block, exact=False), block)
@@ -45,6 +52,11 @@ class Messages:
         for block, slot in enumerate(self._slots):
             self._copier.write(slot, block)
 
+    def write_and_measure(self) -> None:
+        """Write, and check the weights for a divergence, as a worker on a CPU does."""
+        for block, slot in enumerate(self._slots):
+            self._copier.write_and_measure(slot, block).read()
+
     def merge(self) -> None:
         """Merge the slots into the weights."""
         self._steps += 1
@@ -52,10 +64,12 @@ class Messages:
             self._copier.merge(slot, _MERGE_WEIGHT, self._steps, block)
 
 
-def measure(network: str, rounds: int) -> dict[str, Any]:
+def measure(network: str, rounds: int, compiled: bool) -> dict[str, Any]:
     """Time all operations in turns; returns their seconds in each round, and the bytes of the messages."""
     flat = FlatParameters(NETWORKS[network].build())
     messages = {wire_dtype: Messages(flat, wire_dtype) for wire_dtype in WIRES}
+    if compiled:
+        messages["int8, compiled"] = Messages(flat, "int8", compiled=True)
     operations: dict[str, Callable[[], object]] = {COPY: partial(torch.zeros_like(flat.vector).copy_, flat.vector)}
     # All writes come first, so that a merge finds its message in memory, like a receiver, and not in a cache.
     operations |= {f"write {wire_dtype}": message.write for wire_dtype, message in messages.items()}
@@ -89,11 +103,11 @@ def show(found: dict[str, Any]) -> None:
 def main(arguments: list[str] | None = None) -> None:
     """Run the benchmark and report its results."""
     parser = command_line.parser("speed.message_precision", __doc__)
-    parser.add_argument("--model", choices=NETWORKS, default="25m")
+    parser.add_argument("--model", choices=NETWORKS, default="gpt2")
     parser.add_argument("--rounds", type=command_line.COUNT, default=15)
     given, found = command_line.begin(parser, arguments, model="200k", rounds=2)
     torch.set_num_threads(1)
-    results = measure(given.model, given.rounds)
+    results = measure(given.model, given.rounds, compiled=not given.quick)
     show(results)
     report.finish(given, found, results)
 

@@ -17,34 +17,51 @@ from gosgd.configs.support.errors import UserError
 _log = logging.getLogger("gosgd")
 SMALL = 1 << 16
 """Number of elements below which compiling takes longer than it saves."""
+PAYS_OFF = 1 << 33
+"""Number of elements after which the further passes of an uncompiled function have cost about as much as compiling."""
 
 
 class CompiledWithFallback:
     """Function that runs compiled on large tensors, and uncompiled on small ones or if the compiler fails.
 
     Args:
-        function: of tensors, the largest first. It may write its results into arguments, which it must not read.
+        function: of tensors, the largest first. Its only side effects may be changes of them.
+        fallback: runs instead of the uncompiled function, for example because that needs large temporary tensors.
+        small: number of elements below which it is never compiled; `SMALL` by default.
+        after: number of elements that large tensors must have had in all calls together before it is compiled.
     """
 
-    def __init__(self, function: Callable[..., Any]) -> None:
-        self._plain = function
+    def __init__(
+        self,
+        function: Callable[..., Any],
+        fallback: Callable[..., Any] | None = None,
+        small: int | None = None,
+        after: int = 0,
+    ) -> None:
+        self._function = function
+        self._plain = fallback or function
+        self._small = small
+        self._elements_to_go = after
         self._compiled: Callable[..., Any] | None = None
         self._failed = False
 
     def __call__(self, largest: Tensor, *others: Any) -> Any:
-        if self._failed or largest.numel() < SMALL or torch.compiler.is_compiling():
+        if self._failed or largest.numel() < (self._small or SMALL) or torch.compiler.is_compiling():
+            return self._plain(largest, *others)
+        if self._elements_to_go > 0:
+            self._elements_to_go -= largest.numel()
             return self._plain(largest, *others)
         try:
             if self._compiled is None:
                 check_compiler_cache()
-                self._compiled = torch.compile(self._plain, dynamic=True, fullgraph=True)
+                self._compiled = torch.compile(self._function, dynamic=True, fullgraph=True)
             return self._compiled(largest, *others)
         except Exception as error:  # missing and broken compilers raise different errors on each platform
             self._failed = True
             _log.warning(
                 "%s is not compiled and takes several passes over its tensors: %s",
-                self._plain.__name__,
-                str(error).strip().partition("\n")[0],
+                self._function.__name__,
+                str(getattr(error, "inner_exception", error)).strip().partition("\n")[0],
             )
             return self._plain(largest, *others)
 

@@ -19,7 +19,10 @@ MEASURED_EVERY = 10
 GROWTH = 1000.0
 """Weights have exploded if their root mean square is this many times that of the last measurement, or of 1 if more."""
 
-_FAST_ON_CPU = (torch.float32, torch.float64)
+
+def has_fast_dot(vector: Tensor) -> bool:
+    """Return whether a vector is on a CPU, which computes `torch.dot` several times as fast as its norm."""
+    return vector.is_cpu and vector.dtype in (torch.float32, torch.float64)
 
 
 def event_recorder(vector: Tensor) -> Callable[[], Event] | None:
@@ -50,13 +53,14 @@ class Magnitude:
     Args:
         vector: [n].
         record: the `event_recorder` of its device.
+        squares: the sum of its squares, if a CPU has computed that already.
     """
 
-    def __init__(self, vector: Tensor, record: Callable[[], Event] | None) -> None:
+    def __init__(self, vector: Tensor, record: Callable[[], Event] | None, squares: Tensor | None = None) -> None:
         self._length = max(1, vector.numel())
-        self._squared = vector.is_cpu and vector.dtype in _FAST_ON_CPU
+        self._squared = has_fast_dot(vector)
         if self._squared:
-            self._result = torch.dot(vector, vector)  # several times as fast as the norm
+            self._result = torch.dot(vector, vector) if squares is None else squares
         else:
             self._result = _norm(vector).to("cpu", non_blocking=True)
         self._event = None if record is None else record()
@@ -111,7 +115,7 @@ class DivergenceWatch:
 
     def _sampler(self) -> Callable[[], float] | None:
         """Return a function for the norm of the first elements of all parameters, which needs no call of torch."""
-        if self._record is not None or self._parameters.dtype not in _FAST_ON_CPU:
+        if self._record is not None or not has_fast_dot(self._parameters):
             return None
         values = self._parameters.numpy().data
         first_elements = itemgetter(0, *self._flat.parameter_starts)

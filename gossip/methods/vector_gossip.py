@@ -206,7 +206,9 @@ class VectorGossip(PeerExchange):
     def _write(self, slot: Tensor | None, message_id: MessageId) -> Event | None:
         block = message_id.block
         event = None
-        if slot is not None:
+        if slot is not None and self._copier.can_measure:
+            self._newest_magnitudes[block] = self._copier.write_and_measure(slot, block)
+        elif slot is not None:
             # The measurement comes first, so that a GPU has completed it when it has completed the copy.
             self._newest_magnitudes[block] = self._guard.watch.measure(self._parameter_blocks[block])
             event = self._copier.write(slot, block)

@@ -10,7 +10,9 @@ from torch import Event, Tensor
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
+from gosgd.configs.support.compile_with_fallback import PAYS_OFF, CompiledWithFallback
 from gosgd.gossip.consensus.consensus_error import OnlineEstimate
+from gosgd.gossip.health.divergence import Magnitude, has_fast_dot
 from gosgd.gossip.queue.copy_backends import CopyBackend, backend_for, piece_size
 from gosgd.gossip.queue.device_timer import DeviceTimer, Operation
 from gosgd.gossip.queue.int8_rounding import Int8Rounding
@@ -19,7 +21,26 @@ from gosgd.gossip.weights.flat_parameters import FlatParameters
 
 _OBSERVATION_STEPS = 10
 """Steps between two measurements of the distance to a message, which cost as much as the merge in a small model."""
+_SMALL = 1 << 22
+"""Below this many weights, the call of a compiled copy takes longer than a second pass over them."""
+_ROW = 1024
+"""Elements that the fused copy reads twice, the second time from the first cache."""
 _LARGEST = torch.finfo(torch.float16).max
+
+
+def _copy_and_square(weights: Tensor, slot: Tensor) -> Tensor:
+    """Copy weights, and return the sum of their squares."""
+    slot.copy_(weights)
+    return torch.dot(weights.flatten(), weights.flatten())
+
+
+def _fused_copy_and_square(weights: Tensor, slot: Tensor) -> Tensor:
+    """Copy weights [rows, _ROW] and return the sum of the squares in each row; in one pass, if it is compiled."""
+    torch._check(weights.shape[1] == _ROW)  # type: ignore[no-untyped-call]
+    squares = weights.square().sum(1, keepdim=True)
+    # The compiler fuses the two loops only if the copy depends on the sum. No message with a NaN is sent.
+    slot.copy_(torch.where(squares.isnan(), squares, weights))
+    return squares
 
 
 class WeightCopier:
@@ -30,9 +51,11 @@ class WeightCopier:
         backend: of the device of the weights; found automatically by default.
         parts: the elements of every block of the weights; one block by default.
         worker: identifies this worker, so that its rounding is independent of that of the others.
+        compile_after: see `CompiledWithFallback`.
 
     Attributes:
         timer: measures writes and merges, if it is set.
+        can_measure: whether `write_and_measure` is available, as it is on a CPU.
     """
 
     def __init__(
@@ -42,6 +65,7 @@ class WeightCopier:
         backend: CopyBackend | None = None,
         parts: Sequence[slice] = (slice(0, None),),
         worker: tuple[int, ...] = (),
+        compile_after: int = PAYS_OFF,
     ) -> None:
         self._blocks = [flat.vector[part] for part in parts]
         self._parameters = [min(max(0, flat.parameter_size - part.start), len(flat.vector[part])) for part in parts]
@@ -49,7 +73,9 @@ class WeightCopier:
         self.timer: DeviceTimer | None = None
         elements = range(len(flat.vector))
         self._layouts = [Int8Layout.of(elements[part], flat.parameter_size, flat.vector.dtype) for part in parts]
-        self._rounding = Int8Rounding(self._blocks[0], repr(("rounding", seed, *worker)))
+        self._rounding = Int8Rounding(self._blocks[0], repr(("rounding", seed, *worker)), compile_after)
+        self._copy_rows = CompiledWithFallback(_fused_copy_and_square, _copy_and_square, _SMALL, compile_after)
+        self.can_measure = has_fast_dot(flat.vector) and not self.backend.asynchronous
         self._overlaps = False
         self._copying: set[int] = set()
         self._estimates = [OnlineEstimate(seed=seed) for _ in parts]
@@ -81,6 +107,23 @@ class WeightCopier:
         if not self._overlaps:
             self._protect_snapshots()
         return event
+
+    def write_and_measure(self, slot: Tensor, block: int = 0) -> Magnitude:
+        """Copy a block into a slot, and return the magnitude of its parameters without reading them a second time."""
+        weights, parameters = self._blocks[block], self._parameters[block]
+        if slot.dtype == torch.int8:
+            self._round(block, slot)
+            layout = self._layouts[block]
+            head, tail = weights[: min(layout.head, parameters)], weights[len(weights) - layout.tail : parameters]
+            squares = (
+                self._rounding.least_sum_of_squares(layout.split_message(slot).scales) + head.dot(head) + tail.dot(tail)
+            )
+        else:
+            end = parameters - parameters % _ROW
+            rest = weights[end:parameters]
+            squares = self._copy_rows(weights[:end].view(-1, _ROW), slot[:end].view(-1, _ROW)).sum() + rest.dot(rest)
+            slot[end : len(weights)].copy_(weights[end:])
+        return Magnitude(weights[:parameters], None, squares)
 
     def _round(self, block: int, slot: Tensor) -> None:
         layout = self._layouts[block]

@@ -1,10 +1,15 @@
-"""Weights in messages with rounded numbers."""
+"""Weights in messages with rounded numbers, and their measurement."""
+
+import itertools
+import math
 
 import pytest
 import torch
 from torch import nn
 
+from gosgd.configs.support.compile_with_fallback import PAYS_OFF
 from gosgd.gossip.queue.copying import WeightCopier
+from gosgd.gossip.transports.int8_format import Int8Layout
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 
 
@@ -39,3 +44,32 @@ def test_a_model_of_float16_is_merged_as_it_is():
     before = model.weight.detach().clone()
     passed_on(model, torch.float16, 0.5)
     assert torch.equal(model.weight, before)
+
+
+@pytest.mark.filterwarnings("ignore:.torch.jit.script_method. is deprecated")  # torch's compiler imports it
+@pytest.mark.parametrize("compile_after", [PAYS_OFF, pytest.param(0, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("wire_dtype", [torch.float32, torch.int8])
+def test_a_write_measures_every_parameter_of_its_block_and_no_buffer(wire_dtype, compile_after, caplog, monkeypatch):
+    for module in ("copying", "int8_rounding"):
+        monkeypatch.setattr(f"gosgd.gossip.queue.{module}._SMALL", 1)
+    model = nn.Linear(300, 300)
+    model.register_buffer("variance", torch.full((100,), 1e9))
+    flat = FlatParameters(model)
+    part = slice(1001, flat.dimension)
+    block, parameters = flat.vector[part], flat.vector[part.start : flat.parameter_size]
+    copier = WeightCopier(flat, 0, parts=[part], compile_after=compile_after)
+    nbytes = Int8Layout.of(range(part.start, part.stop), flat.parameter_size, torch.float32).nbytes
+    slot = torch.zeros(nbytes if wire_dtype == torch.int8 else len(block), dtype=wire_dtype)
+
+    size = parameters.double().square().mean().sqrt().item()
+    measured = copier.write_and_measure(slot).read()
+    if wire_dtype == torch.int8:
+        assert size / 8 <= measured <= size
+    else:
+        assert measured == pytest.approx(size, rel=1e-4)
+        assert torch.equal(slot, block)
+    for at, value in itertools.product((0, 5000, -1), (math.nan, -math.inf, 1e9)):
+        parameters[at] = value
+        assert not copier.write_and_measure(slot).read() < 1e6
+        parameters[at] = 0
+    assert "not compiled" not in caplog.text

@@ -60,6 +60,38 @@ def test_a_weight_that_is_not_finite_shows_in_its_group_and_in_no_other(value):
     assert received(weights).isfinite().sum(1).tolist() == [GROUP, 0, GROUP]
 
 
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:.torch.jit.script_method. is deprecated")  # torch's compiler imports it
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_the_compiled_kernels_round_without_bias_and_merge_like_the_uncompiled_ones(dtype, caplog, monkeypatch):
+    monkeypatch.setattr("gosgd.gossip.queue.int8_rounding._SMALL", 1)
+    weights = (normal(1100) * torch.logspace(-30, 30, 1100).unsqueeze(1)).to(dtype)
+    weights[0] = weights[1, :40] = 0
+    weights[-3:, 5] = torch.tensor([math.inf, -math.inf, math.nan])
+    layout = Int8Layout.of(range(weights.numel()), weights.numel(), dtype)
+    values, scales, _, _ = layout.split_message(torch.empty(layout.nbytes, dtype=torch.int8))
+    compiled, messages = Int8Rounding(weights.flatten(), 0, compile_after=0), 400
+    exact = weights[2:-3].double()
+    errors = []
+    for _ in range(messages):
+        compiled.round(weights, values, scales)
+        errors.append(((values * scales)[2:-3] - exact) / (exact.abs().amax(1, keepdim=True) / 126))
+    steps = torch.stack(errors)
+    assert steps.abs().max() < 1.001
+    assert steps.mean(0).abs().max() < 5.5 * 0.5 / math.sqrt(messages)
+    assert steps.mean().abs() < 1e-3
+    assert not values[weights == 0][:104].any()
+    assert scales.isfinite().flatten().tolist() == [True] * 1097 + [False] * 3
+
+    for weight in (1 / 3, 0.9):
+        merged = [weights.flip(1), weights.flip(1)]
+        compiled.merge(merged[0], values, scales, weight)
+        Int8Rounding(weights.flatten(), 0).merge(merged[1], values, scales, weight)
+        difference = (merged[0] - merged[1])[2:-3] / exact.abs().amax(1, keepdim=True)
+        assert difference.abs().max() < 2 * torch.finfo(dtype).eps
+    assert "not compiled" not in caplog.text
+
+
 def test_groups_begin_at_the_same_weights_in_every_block():
     assert Int8Layout.of(range(100, 1000), 900, torch.float32) == Int8Layout(torch.float32, 28, 12, 104)
 

@@ -371,6 +371,12 @@ def test_a_function_without_a_compiler_runs_as_it_is(caplog, monkeypatch):
     assert caplog.text.count("double is not compiled and takes several passes over its tensors: no compiler") == 1
 
 
+def test_a_function_is_compiled_once_its_fallback_has_processed_enough_elements(monkeypatch):
+    monkeypatch.setattr(torch, "compile", lambda function, **options: function)
+    fused = CompiledWithFallback(lambda x: "compiled", lambda x: "fallback", small=2, after=4)
+    assert [fused(torch.ones(size)) for size in (2, 1, 2, 2, 1)] == ["fallback"] * 3 + ["compiled", "fallback"]
+
+
 def test_compiled_code_of_another_user_is_not_run(tmp_path, caplog, monkeypatch):
     def double(x):
         return 2 * x
