@@ -105,6 +105,17 @@ def test_two_columns_of_any_name_are_a_prompt_and_its_answer():
         read(path)
 
 
+def test_spaces_after_the_commas_of_the_header_are_no_part_of_the_answers():
+    Path("rows.csv").write_text('question, answer\nQ, A\nQ, "A, B"\n')
+    assert shown(read("rows.csv")) == [TURN]
+
+
+def test_a_row_without_its_prompt_is_skipped():
+    data = read([{"prompt": "Q", "completion": "A"}, {"completion": "B"}, {"prompt": None, "completion": "C"}])
+    assert shown(data) == ["Q[[A</s>]]"]
+    assert "skipped 4 rows without a prompt (first: rows.jsonl, line 2)" in data.summary
+
+
 def test_answers_without_their_questions_cause_a_warning():
     (warning,) = read([{"question": "Q", "answer": "A long answer"}], column="answer", context=4).warnings
     assert "'question' is not used; to train with it, set data.prompt_column=question data.column=answer" in warning
@@ -196,12 +207,26 @@ def test_fields_that_are_not_used_are_named(row, warning):
         ({"messages": "[" * 200_000}, "nested more than 100 levels"),
         ({"messages": CHAT * 5001}, "got 10,002 messages, expected at most 10,000"),
         ({"messages": [assistant("", tool_calls=[{"name": "f", "arguments": '{"x'}])]}, "as the arguments of a tool"),
+        ({"messages": [assistant("", tool_calls=[{"name": ""}])]}, "got a tool call without a name"),
         ({"messages": CHAT, "tools": "search"}, "got 'search' as a tool"),
         ({"messages": [user("Q")]}, "found no row to train on .* 2 conversations without an answer"),
         ({"question": "Q", "answer": ["A", "B"]}, "got a list of 2 entries in 'answer', expected text"),
         (CHAT, r'save each conversation as \{"messages"'),
     ],
-    ids=["image", "keys", "null", "numpy", "nesting", "length", "arguments", "tools", "no answer", "answers", "list"],
+    ids=[
+        "image",
+        "keys",
+        "null",
+        "numpy",
+        "nesting",
+        "length",
+        "arguments",
+        "name",
+        "tools",
+        "no answer",
+        "answers",
+        "list",
+    ],
 )
 def test_rows_that_cannot_be_read_are_refused_with_the_cause(row, message):
     with pytest.raises(UserError, match=message):

@@ -23,11 +23,12 @@ class CsvRow(NamedTuple):
     cells: list[str]
 
 
-def csv_rows(file: TextFile, delimiter: str, skip: int, *, strict: bool) -> Iterator[CsvRow]:
+def csv_rows(file: TextFile, delimiter: str, skip: int, *, strict: bool, skip_spaces: bool = False) -> Iterator[CsvRow]:
     """Read the rows that are not empty, after the first `skip` lines.
 
     Args:
         strict: whether misplaced quotes raise a `UserError`. Otherwise they are dropped.
+        skip_spaces: whether the spaces after a delimiter belong to it.
 
     Raises:
         UserError: a row is invalid or too large.
@@ -44,7 +45,7 @@ def csv_rows(file: TextFile, delimiter: str, skip: int, *, strict: bool) -> Iter
             yield text
 
     csv.field_size_limit(_LONGEST_CELL)
-    reader = csv.reader(lines(), delimiter=delimiter, strict=strict)
+    reader = csv.reader(lines(), delimiter=delimiter, strict=strict, skipinitialspace=skip_spaces)
     try:
         for cells in reader:
             if "".join(cells).strip():

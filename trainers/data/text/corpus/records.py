@@ -59,11 +59,14 @@ def _csv_rows(file: CorpusFile, options: ReadOptions) -> Iterator[Row]:
     text = file.text()
     start = list(itertools.islice(text.lines(), _MOST_TITLE_LINES))
     titles, separator, header = _find_header(file, start, options)
-    for wanted in matching_columns(header, options)[0].names:
+    columns = matching_columns(header, options)[0]
+    for wanted in columns.names:
         if header.count(wanted) > 1:
             raise UserError(f"{file.path}: got several columns {wanted!r}, expected one; rename the others")
     named = max(at for at, name in enumerate(header) if name.strip()) + 1
-    for row in csv_rows(text, separator, titles + 1, strict=True):
+    # A space before a document does no harm, but the model would learn to begin each answer with it.
+    skip_spaces = columns.prompt is not None and f"{separator} " in start[titles]
+    for row in csv_rows(text, separator, titles + 1, strict=True, skip_spaces=skip_spaces):
         if row.cells == header:
             continue
         if len(row.cells) < named or "".join(row.cells[len(header) :]).strip():

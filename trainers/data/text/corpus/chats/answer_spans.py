@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from gosgd.configs.support.errors import UserError, describe
 from gosgd.trainers.data.text.corpus.chats.chat_template import ChatTemplate, Span, TemplateError
+from gosgd.trainers.data.text.corpus.chats.messages import ROLES
 from gosgd.trainers.data.text.corpus.chats.passages import Passage, TaggedMessages
 from gosgd.trainers.data.text.corpus.document_types import Conversation
 
@@ -100,7 +101,9 @@ class _Formatting:
                     f"{place}: got a tool call, but the chat template writes no tool calls; {_OTHER_TEMPLATE}"
                 )
             else:
-                raise UserError(f"{place}: the chat template drops {self._describe(passage)}; {_OTHER_TEMPLATE}")
+                is_usual = self._messages[passage.message]["role"] in ROLES
+                fix = _OTHER_TEMPLATE if is_usual else f"use one of the roles {', '.join(ROLES)}"
+                raise UserError(f"{place}: the chat template drops {self._describe(passage)}; {fix}")
         if self._conversation.tools and not self._template.shows_tools:
             self._doubt(f"the chat template drops the descriptions of the tools; {_OTHER_TEMPLATE}")
         if self._answers and self._conversation.trained - self._answers.keys():

@@ -41,7 +41,7 @@ def conversation_in(values: dict[str, Any], columns: Columns, place: str, accoun
     if columns.prompt is None:
         entries = _entries(values[columns.main], columns.main, place)
         conversation = row.chat(entries, len(entries))
-    elif is_empty(values.get(columns.prompt)) and columns.pair != known.PLAIN_PAIR and not row.has_input(columns):
+    elif not row.has_prompt(values.get(columns.prompt), columns):
         account.skip("row without a prompt", place)
         return None
     else:
@@ -106,7 +106,12 @@ class _Row:
                 rejected = rejected or not rating
         return rejected
 
-    def has_input(self, columns: Columns) -> bool:
+    def has_prompt(self, prompt: Any, columns: Columns) -> bool:
+        if columns.pair == known.PLAIN_PAIR and isinstance(prompt, str):
+            return True  # an empty prompt asks for a whole text
+        return not is_empty(prompt) or self._has_input(columns)
+
+    def _has_input(self, columns: Columns) -> bool:
         return columns.is_known_pair and any(name in self.unused for name in known.INPUT)
 
     def pair(self, prompt: Any, answer: Any, columns: Columns) -> Conversation:
@@ -121,7 +126,7 @@ class _Row:
         elif len(answered) > 1 and role_of(answered[0]) in ("system", "user"):
             return self.chat(answered, len(answered))  # data sets of preferences repeat the prompt
         if asked is None:
-            parts = [prompt, self._take(known.INPUT) if form != "completion" and self.has_input(columns) else None]
+            parts = [prompt, self._take(known.INPUT) if form != "completion" and self._has_input(columns) else None]
             names = [columns.names[0], "input"]
             texts = [self._text(part, name) for part, name in zip(parts, names, strict=True) if not is_empty(part)]
             asked = [{"role": "user", "content": "\n\n".join(texts)}]

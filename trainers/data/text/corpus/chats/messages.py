@@ -144,8 +144,8 @@ def _call(entry: Any, place: str) -> dict[str, Any]:
     if isinstance(call, dict) and "function" not in call:
         call = {"function": call, **({"id": call["id"]} if "id" in call else {})}
     function = call["function"] if isinstance(call, dict) else None
-    if not isinstance(function, dict) or not isinstance(function.get("name"), str):
-        raise UserError(f"{place}: got {_with_keys(entry)} as a tool call, expected `name` and `arguments`")
+    if not isinstance(function, dict) or not isinstance(function.get("name"), str) or not function["name"].strip():
+        raise UserError(f"{place}: got a tool call without a name, expected an object with `name` and `arguments`")
     arguments: Any = next((function[key] for key in ("arguments", "parameters", "args") if function.get(key)), {})
     if not isinstance(parsed(arguments, place), dict):
         raise UserError(f"{place}: got {describe(arguments)} as the arguments of a tool call, expected a JSON object")
