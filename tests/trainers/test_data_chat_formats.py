@@ -69,6 +69,8 @@ FORMATS = {
         {"prompt": [user("q"), assistant("a"), user("Q")], "completion": [assistant("A")]},
         EARLIER + TURN,
     ),
+    "completion with a question": ({"prompt": [{"role": "system", "content": "S"}], "completion": CHAT}, SYSTEM + TURN),
+    "answer that repeats the prompt": ({"prompt": "Q", "chosen": CHAT}, TURN),
     "ShareGPT with system": ({"system": "S", "conversations": SHARE_GPT}, SYSTEM + TURN),
     "developer": ({"messages": [{"role": "developer", "content": "S"}, *CHAT]}, SYSTEM + TURN),
     "model": ({"messages": [user("Q"), {"role": "model", "content": "A"}]}, TURN),

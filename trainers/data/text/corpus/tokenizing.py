@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from gosgd.configs.support.errors import UserError
+from gosgd.trainers.data.text.corpus.batching import batches_of
 from gosgd.trainers.data.text.corpus.cache import Arrays
 from gosgd.trainers.data.text.corpus.chats.chat_tokens import conversation_arrays
 from gosgd.trainers.data.text.corpus.document_types import Account, Conversation, Document, Text
@@ -106,7 +107,8 @@ def _tokens(texts: Iterable[Text], tokenizer: Tokenizer, separator: str | None) 
     if start == end:  # one token both ends a document and begins the next
         start = []
     last: list[int] = []
-    for pieces in _batches(piece for text in texts for piece in _pieces(text)):
+    all_pieces = (piece for text in texts for piece in _pieces(text))
+    for pieces in batches_of(all_pieces, lambda piece: len(piece.text), _BATCH):
         anchored = [_ANCHOR + piece.text if piece.needs_anchor else piece.text for piece in pieces]
         ids: list[int] = []
         for piece, encoding in zip(pieces, backend.encode_batch_fast(anchored, add_special_tokens=False), strict=True):
@@ -139,16 +141,3 @@ def _pieces(text: Text) -> Iterator[_Piece]:
             start = cut
         rest = rest[start:]
     yield _Piece(rest, begins, ends_document=True)
-
-
-def _batches(pieces: Iterable[_Piece]) -> Iterator[list[_Piece]]:
-    batch: list[_Piece] = []
-    size = 0
-    for piece in pieces:
-        batch.append(piece)
-        size += len(piece.text)
-        if size >= _BATCH:
-            yield batch
-            batch = []
-            size = 0
-    yield batch

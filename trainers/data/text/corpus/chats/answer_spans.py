@@ -85,7 +85,7 @@ class _Formatting:
         self._doubts[doubt] = None
 
     def _check_text(self) -> None:
-        """Refuse a text that lacks a turn. What the model would not get in use either causes a doubt."""
+        """Refuse a text that lacks a turn. Other omissions also occur when the model is used, and cause a warning."""
         place = self._conversation.place
         for passage in self._tagged.passages:
             if passage.places:

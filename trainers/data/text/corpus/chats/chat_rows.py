@@ -63,6 +63,11 @@ def _entries(value: Any, column: str, place: str) -> list[Any]:
     return entries
 
 
+def _repeats(answered: list[Any], asked: list[Any]) -> bool:
+    """Return whether the column of the answer has the whole conversation, as in many data sets of preferences."""
+    return all(message in answered for message in asked) and role_of(answered[0]) != "assistant"
+
+
 def _truth(value: Any) -> bool | None:
     """Return the value of a Boolean, which CSV holds as text, or None for other values."""
     return value if isinstance(value, bool) else _TRUTH_VALUES.get(str(value).strip().lower())
@@ -123,8 +128,8 @@ class _Row:
             form = "completion"
         if answered is None:
             answered = [{"role": "assistant", "content": self._text(answer, columns.main)}]
-        elif len(answered) > 1 and role_of(answered[0]) in ("system", "user"):
-            return self.chat(answered, len(answered))  # data sets of preferences repeat the prompt
+        elif _repeats(answered, asked or [{"role": "user", "content": prompt}]):
+            return self.chat(answered, len(answered))
         if asked is None:
             parts = [prompt, self._take(known.INPUT) if form != "completion" and self._has_input(columns) else None]
             names = [columns.names[0], "input"]

@@ -5,12 +5,13 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Iterator
 from functools import cache, lru_cache, partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
 from gosgd.configs.support.errors import UserError
+from gosgd.trainers.data.text.corpus.batching import batches_of
 from gosgd.trainers.data.text.corpus.cache import Arrays
 from gosgd.trainers.data.text.corpus.chats.answer_spans import Formatted, format_conversation
 from gosgd.trainers.data.text.corpus.chats.chat_template import ChatTemplate, Span
@@ -51,7 +52,9 @@ def conversation_arrays(
     backend = tokenizers.plain_backend(tokenizer)
     dtype = tokenizers.token_dtype(tokenizer)
     position = 0
-    for batch in _batches(map(formatter.sample, conversations)):
+    samples = map(formatter.sample, conversations)
+    # The place counts too, because a sample without an answer has no text.
+    for batch in batches_of(samples, lambda one: len(one.formatted.text) + len(one.place), _CHARACTERS_AT_ONCE):
         texts = [without_surrogates(sample.formatted.text) for sample in batch]
         for sample, encoding in zip(batch, backend.encode_batch(texts, add_special_tokens=False), strict=True):
             ids = encoding.ids
@@ -138,20 +141,7 @@ def _is_plain(conversation: Conversation) -> bool:
     )
 
 
-def _batches(samples: Iterable[_Sample]) -> Iterator[list[_Sample]]:
-    batch: list[_Sample] = []
-    size = 0
-    for sample in samples:
-        batch.append(sample)
-        size += len(sample.formatted.text) + len(sample.place)
-        if size >= _CHARACTERS_AT_ONCE:
-            yield batch
-            batch = []
-            size = 0
-    yield batch
-
-
-def _overlapping(offsets: Any, spans: list[Span]) -> npt.NDArray[np.bool_]:
+def _overlapping(offsets: list[Span], spans: list[Span]) -> npt.NDArray[np.bool_]:
     """Return for each token whether it has a character of a span. Some tokenizers give a space no width."""
     starts, ends = np.array(offsets, np.int64).reshape(-1, 2).T
     found = np.zeros(len(ends), bool)
