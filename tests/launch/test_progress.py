@@ -49,7 +49,12 @@ def test_the_line_has_the_mean_training_loss_of_this_job(job, capsys, monkeypatc
         "exchange={method: fully_sync}",
         *(
             pytest.param(one, marks=pytest.mark.slow)
-            for one in ("exchange={method: downpour}", "train.shard=2", "train.replicate=2")
+            for one in (
+                "exchange={method: downpour}",
+                "exchange={method: async_diloco}",
+                "train.shard=2",
+                "train.replicate=2",
+            )
         ),
     ],
 )

@@ -102,7 +102,8 @@ def _consensus_error(runs: Sequence[RunData]) -> Figure:
         return None
     figure, axes = _by_step_and_time("consensus error")
     for number, run in enumerate(runs):
-        _plot(axes[0], run, run.evaluations, "consensus_error", color=f"C{number}", label=run.name)
+        trained = [line for line in run.evaluations if line.get("step")]  # a logarithmic axis cannot show the initial 0
+        _plot(axes[0], run, trained, "consensus_error", color=f"C{number}", label=run.name)
         for lines in run.workers.values():
             _plot(axes[0], run, lines, "exchange.consensus_estimate", color=f"C{number}", alpha=0.3, linewidth=0.7)
         _mark_failures(axes[0][1], run)
