@@ -12,8 +12,9 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
+from gosgd.configs.support.compile_with_fallback import PAYS_OFF, CompiledWithFallback
 from gosgd.gossip.diloco.packets import Header, base_dtype, split_into_blocks
-from gosgd.gossip.diloco.sign_compression import SignCompression
+from gosgd.gossip.diloco.sign_compression import GROUP, SignCompression, fused_add, spans_of
 
 STATE = torch.bfloat16
 """Dtype of residual and momentum. Their rounding errors are far smaller than those of the signs."""
@@ -43,12 +44,12 @@ class BaseWeights:
         self.blocks = split_into_blocks(parameters, len(weights) - parameters)
         longest = max(block.parameter_count for block in self.blocks)
         self._compression = SignCompression(self._device, longest)
-        self._pieces = [self._compression.pieces(block.parameter_count) for block in self.blocks]
-        largest = max(piece.values.stop - piece.values.start for pieces in self._pieces for piece in pieces)
-        self._progress = torch.empty(largest, dtype=torch.float32, device=self._device)
+        self._spans = [spans_of(block.parameter_count) for block in self.blocks]
+        self._add_stripes = CompiledWithFallback(fused_add, self._add_in_pieces, after=PAYS_OFF)
+        self._progress = torch.empty(self._compression.piece_size, dtype=torch.float32, device=self._device)
         self._widened = torch.empty_like(self._progress)
-        self._residual = self._on_host(parameters, STATE).zero_()
-        self._momentum = self._on_host(parameters, STATE).zero_() if outer_momentum else None
+        # The residual, and the momentum if there is any.
+        self._unsent = [self._on_host(parameters, STATE).zero_() for _ in range(2 if outer_momentum else 1)]
         self._final_packets = [0] * len(self.blocks)
 
     def _on_host(self, length: int, dtype: torch.dtype) -> Tensor:
@@ -69,28 +70,32 @@ class BaseWeights:
         built = self._on_device(packet)
         body = block.body(built, header.planes, self.vector.dtype)
         body.buffers.copy_(self._weights[block.buffers])
-        weights, base = self._weights[block.parameters], self.vector[block.parameters]
-        kept_residual = self._residual[block.parameters]
-        kept_momentum = None if self._momentum is None else self._momentum[block.parameters]
-        residual = self._on_device(kept_residual)
-        momentum = None if kept_momentum is None else self._on_device(kept_momentum)
-        planes = [*zip(body.scales, body.signs, strict=True)]
-        for piece in self._pieces[number]:
-            update = self._take_progress(piece.of(weights), piece.of(base))
-            widened = self._widened[: update.numel()].view(update.shape)
-            if momentum is not None:
-                stored = piece.of(momentum)
-                stored.copy_(torch.add(update, widened.copy_(stored), alpha=self._outer_momentum, out=widened))
-                update.add_(widened, alpha=self._outer_momentum)
-            stored = piece.of(residual)
-            torch.add(widened.copy_(stored), update, alpha=self._outer_lr, out=update)
-            for scales, signs in planes:
-                self._compression.compress(update, scales[piece.scales], signs[piece.signs])
-            stored.copy_(update)
-        for kept, computed in ((packet, built), (kept_residual, residual), (kept_momentum, momentum)):
-            if kept is not None and computed is not None and computed is not kept:
-                kept.copy_(computed, non_blocking=True)
+        kept = [state[block.parameters] for state in self._unsent]
+        unsent = [*map(self._on_device, kept)]
+        vectors = self._weights[block.parameters], self.vector[block.parameters], *unsent
+        for span in self._spans[number]:
+            planes = [
+                self._compression.pieces(span.scales(scales), span.signs(signs))
+                for scales, signs in zip(body.scales, body.signs, strict=True)
+            ]
+            for weights, base, residual, *momentum in self._compression.pieces(*map(span.values, vectors)):
+                update = self._take_update(weights, base, residual, *momentum)
+                for plane in planes:
+                    self._compression.compress(update, *next(plane))
+                residual.copy_(update)
+        if built is not packet:
+            for on_host, on_device in zip((packet, *kept), (built, *unsent), strict=True):
+                on_host.copy_(on_device, non_blocking=True)
         return packet
+
+    def _take_update(self, weights: Tensor, base: Tensor, residual: Tensor, momentum: Tensor | None = None) -> Tensor:
+        """Return u for a piece, and update w and m."""
+        update = self._take_progress(weights, base)
+        widened = self._widened[: update.numel()].view(update.shape)
+        if momentum is not None:
+            momentum.copy_(torch.add(update, widened.copy_(momentum), alpha=self._outer_momentum, out=widened))
+            update.add_(widened, alpha=self._outer_momentum)
+        return torch.add(widened.copy_(residual), update, alpha=self._outer_lr, out=update)
 
     def _take_progress(self, weights: Tensor, base: Tensor) -> Tensor:
         """Return w - b, and set w to b. 16-bit weights are compared with the base as they can hold it."""
@@ -108,20 +113,24 @@ class BaseWeights:
         block = self.blocks[number]
         header = Header.of(packet)
         body = block.body(self._on_device(packet), header.planes, self.vector.dtype)
-        all_weights, all_base = self._weights[block.parameters], self.vector[block.parameters]
-        planes = [*zip(body.scales, body.signs, strict=True)]
-        for piece in self._pieces[number]:
-            weights, base = piece.of(all_weights), piece.of(all_base)
-            for scales, signs in planes:
-                values = self._compression.expand(piece, scales[piece.scales], signs[piece.signs])
-                if weights.dtype == base.dtype:
-                    weights.add_(values, alpha=header.share)
-                    base.add_(values, alpha=header.share)
-                else:  # otherwise what 16 bits round away would count as progress, and be sent back
-                    progress = self._take_progress(weights, base)
-                    weights.copy_(base.add_(values, alpha=header.share)).add_(progress)
+        weights, base = self._weights[block.parameters], self.vector[block.parameters]
+        for scales, signs in zip(body.scales.float() * header.share, body.signs, strict=True):
+            for span in self._spans[number]:
+                add = self._add_stripes if span.group == GROUP and weights.dtype == base.dtype else self._add_in_pieces
+                add(span.values(weights), span.values(base), span.scales(scales), span.signs(signs))
         if block.buffer_count:
             self._mix_buffers(number, body.buffers, header)
+
+    def _add_in_pieces(self, *tensors: Tensor) -> None:
+        """Do what `fused_add` does, with the same result, in several passes over each piece."""
+        for weights, base, scales, signs in self._compression.pieces(*tensors):
+            values = self._compression.expand(scales, signs)
+            if weights.dtype == base.dtype:
+                weights.add_(values)
+                base.add_(values)
+            else:  # otherwise what 16 bits round away would count as progress, and be sent back
+                progress = self._take_progress(weights, base)
+                weights.copy_(base.add_(values)).add_(progress)
 
     def _mix_buffers(self, number: int, theirs: Tensor, header: Header) -> None:
         """Average buffers instead of adding their changes, which could make a variance negative."""
@@ -152,9 +161,8 @@ class BaseWeights:
         block = self.blocks[number]
         # A GPU may still be writing to them, so the zeros must pass through its stream.
         zeros = torch.zeros(block.parameter_count, dtype=STATE, device=self._device)
-        for state in (self._residual, self._momentum):
-            if state is not None:
-                state[block.parameters].copy_(zeros, non_blocking=True)
+        for state in self._unsent:
+            state[block.parameters].copy_(zeros, non_blocking=True)
 
     def copy_block(self, number: int) -> Tensor:
         """Return a block of the base as bytes in host memory."""

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from gosgd.gossip.diloco.sign_compression import SCALE, STRIPE, compressed_bytes, groups_in
 
-_FEWEST_BLOCKS, _MOST_BLOCKS = 8, 32
+_FEWEST_BLOCKS, _MOST_BLOCKS = 8, 16
 _LARGE_BLOCK = 1 << 20
 _HEADER = struct.Struct("<fB?2x")
 

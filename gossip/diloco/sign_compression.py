@@ -2,10 +2,13 @@
 
 A *stripe* is 8 groups. Byte i of a stripe has the sign of value i of each group. So packing and unpacking are
 operations on whole groups, which are fast on every device, and none of them makes the host wait for a GPU.
+
+Values have the shape [stripes, 8, group], their scales [stripes, 8, 1], and their signs [stripes, 1, group].
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import NamedTuple
 
 import torch
@@ -22,18 +25,31 @@ _GPU_PIECE = 1 << 22
 _SIGN_BIT = -(1 << 31)
 
 
-class Piece(NamedTuple):
-    """Whole stripes that are processed together, and their place among the values, scales and bytes of a vector."""
+class Span(NamedTuple):
+    """Stripes with groups of one length, from the value `start` of a vector on."""
 
-    values: slice
-    scales: slice
-    signs: slice
+    start: int
     stripes: int
     group: int
 
-    def of(self, vector: Tensor) -> Tensor:
-        """Return this piece of a vector, with the shape [stripes, 8, group]."""
-        return vector[self.values].view(self.stripes, 8, self.group)
+    def values(self, vector: Tensor) -> Tensor:
+        """Return this span of a vector."""
+        return vector.narrow(0, self.start, self.stripes * 8 * self.group).view(self.stripes, 8, self.group)
+
+    def scales(self, scales: Tensor) -> Tensor:
+        """Return this span's part of the scales of a vector."""
+        return scales.narrow(0, self.start // GROUP, self.stripes * 8).view(self.stripes, 8, 1)
+
+    def signs(self, signs: Tensor) -> Tensor:
+        """Return this span's part of the signs of a vector."""
+        return signs.narrow(0, self.start // 8, self.stripes * self.group).view(self.stripes, 1, self.group)
+
+
+def spans_of(length: int) -> list[Span]:
+    """Divide a vector whose length is a multiple of 8 into whole stripes, and a last one with shorter groups."""
+    stripes, rest = divmod(length, STRIPE)
+    spans = Span(0, stripes, GROUP), Span(length - rest, 1, rest // 8)
+    return [span for span in spans if span.stripes and span.group]
 
 
 def groups_in(length: int) -> int:
@@ -46,53 +62,56 @@ def compressed_bytes(length: int) -> int:
     return groups_in(length) * SCALE.itemsize + length // 8
 
 
+def fused_add(weights: Tensor, base: Tensor, scales: Tensor, signs: Tensor) -> None:
+    """Add the values that scales and signs stand for to two tensors. If it is compiled, this takes one pass."""
+    torch._check(weights.shape[1] == 8)  # with constant lengths the inner loops are unrolled
+    torch._check(weights.shape[2] == GROUP)
+    values = torch.where(signs.int() << _shifts(weights.device) < 0, -scales, scales)
+    weights.add_(values)
+    base.add_(values)
+
+
+def _shifts(device: torch.device) -> Tensor:
+    """Return for each group of a stripe the shift that makes its bit the sign bit of an int32."""
+    return torch.arange(31, 23, -1, dtype=torch.int32, device=device).view(8, 1)
+
+
 class SignCompression:
-    """Compresses and expands pieces of vectors on one device. The result does not depend on the size of the pieces."""
+    """Compresses and expands pieces of vectors on one device, in memory that is allocated once.
+
+    Attributes:
+        piece_size: the most values in a piece.
+    """
 
     def __init__(self, device: torch.device, longest: int) -> None:
-        self._piece = _CPU_PIECE if device.type == "cpu" else _GPU_PIECE
-        self._scratch = torch.empty(min(self._piece, longest), dtype=torch.float32, device=device)
-        bits = torch.arange(8, dtype=torch.int32, device=device)
-        self._place_values = (1 << bits).view(8, 1)
-        self._shifts = (31 - bits).view(8, 1)
+        self._stripes = (_CPU_PIECE if device.type == "cpu" else _GPU_PIECE) // STRIPE
+        self.piece_size = min(self._stripes * STRIPE, longest)
+        self._scratch = torch.empty(self.piece_size, dtype=torch.int32, device=device)
+        self._shifts = _shifts(device)
+        self._place_values = 1 << (31 - self._shifts)
 
-    def pieces(self, length: int) -> list[Piece]:
-        """Divide a vector whose length is a multiple of 8. Its last stripe may have shorter groups."""
-        whole = length - length % STRIPE
-        bounds = [(start, min(start + self._piece, whole)) for start in range(0, whole, self._piece)]
-        if whole < length:
-            bounds.append((whole, length))
-        pieces = []
-        for start, stop in bounds:
-            stripes = -(-(stop - start) // STRIPE)
-            scales = slice(groups_in(start), groups_in(stop))
-            signs = slice(start // 8, stop // 8)
-            pieces.append(Piece(slice(start, stop), scales, signs, stripes, (stop - start) // (8 * stripes)))
-        return pieces
+    def pieces(self, *tensors: Tensor) -> Iterator[tuple[Tensor, ...]]:
+        """Yield the same stripes of each tensor, a piece at a time."""
+        if len(tensors[0]) <= self._stripes:
+            return iter([tensors])
+        return zip(*(torch.split(tensor, self._stripes) for tensor in tensors), strict=True)
 
     def compress(self, values: Tensor, scales: Tensor, signs: Tensor) -> None:
-        """Write the mean magnitude of each group and the signs, and subtract what they stand for from the values.
-
-        Args:
-            values: a piece [stripes, 8, group] in float32.
-            scales: [stripes * 8].
-            signs: [stripes * group] bytes.
-        """
-        scratch = self._scratch[: values.numel()].view(values.shape)
-        scales.copy_(torch.abs(values, out=scratch).mean(2).flatten())
-        integers = scratch.view(torch.int32)
+        """Write the mean magnitude of each group and the signs, and subtract what they stand for from the values."""
+        integers = self._scratch[: values.numel()].view(values.shape)
+        scales.copy_(torch.abs(values, out=integers.view(torch.float32)).mean(2, keepdim=True))
         torch.bitwise_right_shift(values.view(torch.int32), 31, out=integers)  # all bits are set if it is negative
-        signs.copy_(integers.bitwise_and_(self._place_values).sum(1, dtype=torch.int32).flatten())
+        signs.copy_(integers.bitwise_and_(self._place_values).sum(1, keepdim=True, dtype=torch.int32))
         torch.bitwise_and(values.view(torch.int32), _SIGN_BIT, out=integers)
-        values.sub_(self._with_magnitudes(integers, scales))
+        values.sub_(_with_magnitudes(integers, scales.float()))
 
-    def expand(self, piece: Piece, scales: Tensor, signs: Tensor) -> Tensor:
-        """Return the values [stripes, 8, group] that scales and signs stand for. The next call overwrites them."""
-        integers = self._scratch[: 8 * len(signs)].view(torch.int32).view(piece.stripes, 8, piece.group)
-        torch.bitwise_left_shift(signs.view(piece.stripes, 1, piece.group).int(), self._shifts, out=integers)
-        return self._with_magnitudes(integers.bitwise_and_(_SIGN_BIT), scales)
+    def expand(self, scales: Tensor, signs: Tensor) -> Tensor:
+        """Return the values that signs and scales in float32 stand for. The next call overwrites them."""
+        integers = self._scratch[: 8 * signs.numel()].view(len(signs), 8, -1)
+        torch.bitwise_left_shift(signs.int(), self._shifts, out=integers)
+        return _with_magnitudes(integers.bitwise_and_(_SIGN_BIT), scales)
 
-    @staticmethod
-    def _with_magnitudes(sign_bits: Tensor, scales: Tensor) -> Tensor:
-        """Turn sign bits into numbers in place. This is several times as fast as `copysign` or `where` on a CPU."""
-        return sign_bits.bitwise_or_(scales.float().view(torch.int32).view(-1, 8, 1)).view(torch.float32)
+
+def _with_magnitudes(sign_bits: Tensor, scales: Tensor) -> Tensor:
+    """Turn sign bits into numbers in place. On a CPU this is several times as fast as `copysign` or `where`."""
+    return sign_bits.bitwise_or_(scales.view(torch.int32)).view(torch.float32)

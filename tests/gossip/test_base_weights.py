@@ -8,7 +8,7 @@ import torch
 from support.device_members import gpu
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from gosgd.gossip.diloco import sign_compression
+from gosgd.gossip.diloco import base_weights, sign_compression
 from gosgd.gossip.diloco.base_weights import BaseWeights
 from gosgd.gossip.diloco.packets import Header, round_bytes, split_into_blocks
 from gosgd.gossip.diloco.period import BlockSchedule
@@ -108,6 +108,23 @@ def test_what_the_weights_round_away_is_not_sent_back(dtype):
     assert torch.equal(weights, torch.full_like(weights, 1 + 2**-6))
 
 
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_the_compiled_addition_gives_the_same_bits(monkeypatch, caplog):
+    size = 8 * 2**16 + 80
+    results = []
+    for after in (2**60, 0):
+        monkeypatch.setattr(base_weights, "PAYS_OFF", after)
+        weights = random_vector(0, size)
+        base = BaseWeights(weights, size, 1.0, 0.0)
+        for share in (1 / 3, 1 / 2):
+            weights += random_vector(1, size)
+            add_all(base, packets_of(base, Header(share, 2, False)))
+        results.append(torch.stack([weights, base.vector]))
+    assert torch.equal(*results)
+    assert "is not compiled" not in caplog.text
+
+
 def test_a_variance_that_all_workers_lower_at_once_stays_positive():
     workers = [torch.ones(32) for _ in range(4)]
     bases = [BaseWeights(weights, 16, 1.0, 0.9) for weights in workers]
@@ -147,7 +164,7 @@ def test_no_operation_reads_a_value_on_the_host():
     assert "bitwise_left_shift" in names
 
 
-@pytest.mark.parametrize(("parameters", "buffers", "count"), [(8, 0, 1), (100_000, 48, 8), (124_440_000, 0, 32)])
+@pytest.mark.parametrize(("parameters", "buffers", "count"), [(8, 0, 1), (100_000, 48, 8), (124_440_000, 0, 16)])
 def test_blocks_cover_the_vector(parameters, buffers, count):
     blocks = split_into_blocks(parameters, buffers)
     parts = [block.parameters for block in blocks] + [block.buffers for block in blocks]
