@@ -72,7 +72,7 @@ class _View:
         sent: number of the last packet of each origin that was sent to the peer's present edition.
         served: the edition of the peer that has got the block of the base.
         additions: `PacketLog.additions` at the time of `ours`.
-        due: whether this member has made a packet since then.
+        due: whether this member has made a packet since then, or may want something else from the peer.
     """
 
     theirs: Report | None = None
@@ -89,11 +89,17 @@ class _View:
 
 @dataclass(slots=True)
 class _Partner:
-    """What a member knows of one peer. `changed` are the blocks for which there may be something to send."""
+    """What a member knows of one peer.
+
+    Attributes:
+        changed: the blocks for which there may be something to send.
+        last_fragment: number of fragments after which the peer has all packets of this member, once it is closed.
+    """
 
     views: list[_View]
     changed: set[int]
     reachable: bool = False
+    last_fragment: int | None = None
 
     def reports(self) -> Iterator[Report]:
         return (view.theirs for view in self.views if view.theirs is not None)
@@ -147,8 +153,7 @@ class Delivery:
         assert self.complete and not self.closed
         origin = self._origin(block)
         self._add(Packet(block, origin, self.logs[block].stream(origin).added + 1, packet))
-        for partner in self._partners.values():
-            partner.views[block].due = True
+        self._change(block, report=True)
 
     def count_without_packet(self, block: int) -> None:
         """Take note that this member, which has no peers, has changed a block of its base directly."""
@@ -180,16 +185,21 @@ class Delivery:
                     self.channels.flush(peer)
 
     def has_delivered(self, peer: Channel) -> bool:
-        """Return whether a peer has read everything that this member has for it."""
+        """Return whether a peer has read the last packets of this member, which is closed."""
         partner = self._partners.get(peer.member)
-        return partner is not None and peer.drained and not partner.changed
+        if partner is None:
+            return False
+        all_sent = not peer.unsent and not partner.changed and all(view.theirs for view in partner.views)
+        if all_sent and partner.last_fragment is None:  # reports follow for as long as the peer sends packets
+            partner.last_fragment = peer.fragments_sent
+        return partner.last_fragment is not None and peer.has_read(partner.last_fragment)
 
     def agrees_with(self, peer: Channel) -> bool:
-        """Return whether a peer makes no more packets, and its base contains the same ones as this member's."""
-        reports = [*self._partners[peer.member].reports()] if peer.member in self._partners else []
-        if not self.complete or len(reports) < len(self.logs):
+        """Return whether a peer makes no more packets, has the same ones as this member, and knows that."""
+        partner = self._partners.get(peer.member)
+        if partner is None or partner.changed or not (peer.drained and self.complete and partner.is_complete()):
             return False
-        return all(report.closed and report.complete and self._differences(report) == (0, 0) for report in reports)
+        return all(report.closed and self._differences(report) == (0, 0) for report in partner.reports())
 
     # ---- receiving
 
@@ -212,7 +222,8 @@ class Delivery:
 
     def _take_report(self, member: Member, report: Report) -> None:
         view = self._partner(member).views[report.block]
-        if view.theirs is not None and view.theirs.edition != report.edition:
+        new_edition = view.theirs is None or view.theirs.edition != report.edition
+        if new_edition:
             view.sent = {}
         view.theirs = report
         log = self.logs[report.block]
@@ -220,7 +231,7 @@ class Delivery:
             log.stream(origin)  # this member asks for its packets if it has never heard of it
         if self._lacks_dropped(report):
             self._ahead.add(member)
-        self._change(report.block)
+        self._change(report.block, report=new_edition)  # others must pass on the packets of its earlier editions
 
     def _take_base(self, record: BaseBlock) -> None:
         log = self.logs[record.block]
@@ -258,14 +269,15 @@ class Delivery:
         if changed:
             self._change_all()
 
-    def _change(self, block: int) -> None:
+    def _change(self, block: int, report: bool = False) -> None:
         self._untrimmed.add(block)
         for partner in self._partners.values():
             partner.changed.add(block)
+            partner.views[block].due |= report
 
     def _change_all(self) -> None:
         for block in range(len(self.logs)):
-            self._change(block)
+            self._change(block, report=True)
 
     def _origin(self, block: int) -> Origin:
         return Origin(*self._me, self.logs[block].edition)
@@ -286,10 +298,17 @@ class Delivery:
             data, ready = self._base.copy(block)
             streams = {origin: (stream.added, [*stream.kept]) for origin, stream in log.streams.items()}
             _send(peer, BaseBlock(block, theirs.edition, streams, data), ready)
-        report = self._report(block, peer.member)
-        if report != view.ours and self._is_due(report, view):
+        if self._report_is_due(view, log):
+            report = self._report(block, peer.member)
+            if report != view.ours:
+                _send(peer, report)
             view.ours, view.additions, view.due = report, log.additions, False
-            _send(peer, report)
+
+    def _report_is_due(self, view: _View, log: PacketLog) -> bool:
+        """Return whether to report now. While a member trains, most of its reports travel with its packets."""
+        if view.ours is None or view.due or self.closed or not self.complete:
+            return True
+        return len(log.streams) != len(view.ours.counts) or log.additions - view.additions >= _REPORT_EVERY
 
     def _report(self, block: int, receiver: Member) -> Report:
         log = self.logs[block]
@@ -311,15 +330,6 @@ class Delivery:
             return origin == self._origin(block)
         theirs = partner.views[block].theirs
         return partner.reachable and (theirs is None or theirs.edition <= origin.edition)
-
-    def _is_due(self, report: Report, view: _View) -> bool:
-        """Return whether a new report must be sent now. While both members train, it travels with the next packet."""
-        last = view.ours
-        if last is None or view.due or self.closed or not self.complete:
-            return True
-        if self.logs[report.block].additions - view.additions >= _REPORT_EVERY:
-            return True
-        return _requests(report) != _requests(last)
 
     # ---- dropping packets
 
@@ -412,9 +422,3 @@ class Delivery:
 
 def _send(peer: Channel, record: Record, ready: Event | None = None) -> None:
     peer.send(records.encode(record), ready)
-
-
-def _requests(report: Report) -> tuple[object, ...]:
-    """Return the parts of a report to which its receiver has to react."""
-    relayed = {origin for origin, count in report.counts.items() if count.relay}
-    return report.edition, report.need, report.complete, relayed

@@ -80,14 +80,13 @@ class Leaving:
 
     def _has_delivered(self) -> bool:
         """Return whether all peers have read this worker's packets, and those that have completed have its base."""
-        delivery = self._delivery
-        for peer in self._peers():
-            both_completed = self._completed and peer.status.finish == Finish.ALL_STEPS_DONE
-            if both_completed and peer.status.final_model == FinalModel.HELD:
-                continue  # it has agreed with this worker, and may read no more
-            if not delivery.has_delivered(peer) or (both_completed and not delivery.agrees_with(peer)):
-                return False
-        return True
+        return all(map(self._has_delivered_to, self._peers()))
+
+    def _has_delivered_to(self, peer: Channel) -> bool:
+        if not self._completed or peer.status.finish != Finish.ALL_STEPS_DONE:
+            return self._delivery.has_delivered(peer)
+        # A peer that holds the final model has agreed with this worker, and may read no more.
+        return peer.status.final_model == FinalModel.HELD or self._delivery.agrees_with(peer)
 
     def _competes(self, member: Member) -> bool:
         return not self._each_host or self._transport.same_host(self._transport.me, member)

@@ -19,8 +19,8 @@ from gosgd.gossip.transports.base import Transport
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.gossip.weights.tensor_pieces import checksum
 
-_SMALLEST_LOG = 64 << 20
-"""Packets are kept up to the size of the base, or up to this many bytes if that is more."""
+_SMALLEST_LOG, _MOST_PACKETS = 64 << 20, 1024
+"""Packets are kept up to the size of the base. Small models keep more: this many bytes, or packets of each block."""
 
 
 class SharedBase:
@@ -53,7 +53,7 @@ class SharedBase:
             blocks=count,
             slot_bytes=slot_bytes,
             timed_bytes=min(packet_bytes, slot_bytes),
-            log_bytes=max(base.nbytes, _SMALLEST_LOG) // count,
+            log_bytes=max(base.nbytes // count, min(_SMALLEST_LOG // count, _MOST_PACKETS * packet_bytes)),
             requests=1 + transport.blocks * slot_bytes * count // base.nbytes,  # enough to fill all lanes
         )
 

@@ -33,7 +33,7 @@ _TIMED_FRAGMENTS = 9
 
 
 class _Unread(NamedTuple):
-    sequence: int
+    number: int
     slot: int
 
 
@@ -64,6 +64,10 @@ class Channel(KnownPeer):
     def drained(self) -> bool:
         """Whether the peer has acknowledged all records."""
         return not self.unsent and not self.unread
+
+    def has_read(self, fragments: int) -> bool:
+        """Return whether the peer has acknowledged the first fragments, which have been sent."""
+        return all(fragment.number >= fragments for fragment in self.unread.values())
 
     def send(self, parts: Sequence[Bytes], ready: Event | None = None) -> None:
         """Append a record that consists of `parts`. They are not copied now, and must not change after `ready`."""
@@ -113,8 +117,8 @@ class Channels(Peers[Channel]):
             length = sum(map(len, parts))
             location = with_length(word, length)
             self._write(self.transport.slot(self.transport.me, location), parts)
+            peer.unread[lane] = _Unread(peer.fragments_sent, slot)
             peer.fragments_sent += 1
-            peer.unread[lane] = _Unread(earlier + 1, slot)
             self._writer.announce(peer.member, lane, earlier + 1, Details(length, 0, location), 0)
 
     def _free_slot(self) -> int | None:
@@ -154,7 +158,8 @@ class Channels(Peers[Channel]):
             if peer.valid and self.transport.readable(peer.member):
                 self._receive(peer)
                 for lane, fragment in [*peer.unread.items()]:
-                    if peer.lanes.has_acknowledged(self.transport.me, lane, fragment.sequence):
+                    sequence = fragment.number // self.transport.blocks + 1
+                    if peer.lanes.has_acknowledged(self.transport.me, lane, sequence):
                         del peer.unread[lane]
 
     def _receive(self, peer: Channel) -> None:

@@ -101,6 +101,7 @@ print(
             "persyn": train("persyn", 40, tau=5),
             "easgd": train("easgd", 40, tau=5),
             "gosgd": train("gosgd", 120 if rank < 2 else 90, rho=0.4),
+            "async_diloco": train("async_diloco", 120 if rank < 2 else 90, period=5),
             "second_model_apart": second_model_apart(),
         }
     )

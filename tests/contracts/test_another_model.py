@@ -24,7 +24,7 @@ def team():
         one.end()
 
 
-@pytest.mark.parametrize("method", ["none", "persyn", "gosgd"])
+@pytest.mark.parametrize("method", ["none", "persyn", "gosgd", "async_diloco"])
 def test_a_job_with_two_models_does_not_start(team, method):
     job = team(method, 2, **({"tau": 2} if method == "persyn" else {}))
     job.workers.append(job.run(1))

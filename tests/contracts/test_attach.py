@@ -97,7 +97,7 @@ def step(model: nn.Module, optimizer: torch.optim.Optimizer, scaler: torch.amp.G
         scaler.update()
 
 
-@pytest.mark.parametrize("method", ["gosgd", "persyn", "downpour"])
+@pytest.mark.parametrize("method", ["gosgd", "async_diloco", "persyn", "downpour"])
 def test_one_worker_exchanges_after_every_step_inside_the_block_only(alone, method):
     model = make_model("mlp")
     optimizer = torch.optim.Adam(model.parameters())
@@ -140,7 +140,7 @@ def test_of_several_optimizers_the_last_one_is_followed(alone):
     assert exchange.steps == 3
 
 
-@pytest.mark.parametrize("method", ["gosgd", "persyn", "downpour", "easgd"])
+@pytest.mark.parametrize("method", ["gosgd", "async_diloco", "persyn", "downpour", "easgd"])
 @pytest.mark.parametrize("steps", [0, 2])
 def test_an_exception_goes_through_and_leaves_nothing(alone, method, steps):
     model = make_model("mlp")

@@ -43,7 +43,9 @@ def in_turn(workers, rounds, lr=0.0):
             worker.ask("steps", 1, lr)
 
 
-@pytest.mark.parametrize(("method", "options"), [("gosgd", {"rho": 0, "blocks": 2}), ("none", {})])
+@pytest.mark.parametrize(
+    ("method", "options"), [("gosgd", {"rho": 0, "blocks": 2}), ("async_diloco", {"period": 1000}), ("none", {})]
+)
 def test_one_worker_gets_the_mean_of_all_without_calls_of_the_others(team, method, options):
     job = team(method, 3, options, worker=Evaluator, kind="batch_norm")
     job.ask("start")

@@ -55,6 +55,7 @@ def test_a_causal_transformer_with_masks_of_infinities_learns_on_two_workers(tea
 METHODS = {
     "gosgd": {"rho": 1.0},
     "gosgd in float16": {"rho": 1.0, "wire_dtype": "float16"},
+    "async_diloco": {"period": 1},
     "persyn": {"tau": 1},
     "fully_sync": {},
     "easgd": {"tau": 1},

@@ -208,6 +208,7 @@ METHODS = {
     "persyn": "{method: persyn, tau: 5}",
     "easgd": "{method: easgd, tau: 5}",
     "gosgd": "{method: gosgd, rho: 0.3}",
+    "async_diloco": "{method: async_diloco, period: 5}",
 }
 
 

@@ -27,7 +27,7 @@ def test_sharded_replicas_exchange_with_every_method():
     assert len(ranks) == 4
     assert max(rank["fully_sync"]["distance"] for rank in ranks) < 1e-5  # as one process with all batches
     assert max(rank["second_model_apart"] for rank in ranks) < 1e-6
-    for method in ("fully_sync", "persyn", "easgd", "gosgd"):
+    for method in ("fully_sync", "persyn", "easgd", "gosgd", "async_diloco"):
         holding = [rank["rank"] for rank in ranks if rank[method]["holds_consensus"]]
         assert holding in ([0, 1], [2, 3]), method
         consensus = {round(ranks[rank][method]["loss"], 5) for rank in holding}

@@ -87,7 +87,7 @@ def test_who_has_to_go_before_the_start_waits_for_nobody_and_is_missed_by_nobody
     job.last(job.ask("close"))
 
 
-@pytest.mark.parametrize("method", ["none", "gosgd"])
+@pytest.mark.parametrize("method", ["none", "gosgd", "async_diloco"])
 def test_a_worker_that_was_taken_out_before_it_came_is_missed_by_nobody(team, method):
     job = team(method, 2, {}, absent=[1], worker=Impatient)
     job.directory.give_up(1)

@@ -215,6 +215,31 @@ def test_diverged_weights_reach_no_packet_and_are_replaced_by_the_base(monkeypat
     assert [stats["recoveries"] for *_, stats in results] == [0, 1]
 
 
+def test_workers_that_diverge_again_and_again_end_with_an_error():
+    def train(job):
+        exchange = started(job)
+        with pytest.raises(gosgd.DivergedError, match="training has diverged"):
+            drift(exchange, 5, update=torch.inf)
+        return exchange.steps
+
+    assert simulated_job(2, train)[0] == 4
+
+
+def test_a_parameter_of_a_narrower_dtype_follows_the_base():
+    def train(job):
+        model = nn.Sequential(Weights(4096), Weights(4096).bfloat16())
+        with gosgd.build("async_diloco", model, job=job, period=2) as exchange:
+            exchange.start()
+            for _ in range(8):
+                time.sleep(0.01)
+                model[1].weight.data.add_(2.0 * job.rank)
+                exchange.step()
+        return model[1].weight.detach()
+
+    for weight in simulated_job(2, train):
+        assert torch.equal(weight, torch.full_like(weight, 8.0))
+
+
 @pytest.mark.parametrize("stays", [(False, False, False), (False, True, True), (True, True, False)])
 def test_exactly_one_worker_holds_the_updates_of_all_whoever_leaves_early(stays):
     def train(job):
@@ -224,6 +249,18 @@ def test_exactly_one_worker_holds_the_updates_of_all_whoever_leaves_early(stays)
 
     ((vector,),) = [[vector for holds, vector, _ in simulated_job(3, train) if holds]]
     torch.testing.assert_close(vector, torch.full((SIZE,), 7.0))
+
+
+def test_a_worker_leaves_at_once_although_the_others_keep_sending(caplog):
+    def train(job):
+        exchange = started(job, period=1)
+        drift(exchange, 30 if job.rank else 3, step_s=0.1)
+        began = time.monotonic()
+        exchange.close(timeout_s=2.0, stay=job.rank > 0)
+        return time.monotonic() - began
+
+    assert simulated_job(2, train)[0] < 0.5
+    assert "unread" not in caplog.text
 
 
 def test_founders_that_resume_begin_with_the_weights_of_the_first():

@@ -192,6 +192,21 @@ def test_the_collective_methods_train_across_hosts(job, cluster, exchange):
     assert summary["accuracy"] > 0.15
 
 
+@pytest.mark.slow
+@needs_network
+def test_async_diloco_trains_across_hosts_and_one_of_them_evaluates_the_base(job, cluster):
+    with network(2) as net:
+        hosts = cluster(2, net)
+        hosts.start_all("small.yaml", "exchange={method: async_diloco, period: 5}", "train.steps=150")
+        assert hosts.ended() == [0, 0], hosts.errors(1)
+    summary = json.loads((job / "run" / "final" / "summary.json").read_text())
+    assert (summary["workers"], summary["interrupted"]) == (2, False)
+    assert summary["steps"] >= 150
+    assert summary["accuracy"] > 0.5
+    steps = [json.loads(line)["step"] for line in (job / "run" / "metrics.jsonl").read_text().splitlines()]
+    assert len(steps) == len(set(steps)) > 2
+
+
 @pytest.mark.parametrize("exchange", ["{method: fully_sync}", "{method: persyn, tau: 50}"])
 def test_a_signal_to_one_host_stops_the_workers_of_all_at_the_same_step(job, cluster, exchange):
     (job / "hosts.yaml").write_text(JOB)

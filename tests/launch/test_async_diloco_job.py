@@ -1,0 +1,40 @@
+"""A job with `async_diloco` from the command line: a kill, its status, a stop, the resume and the report."""
+
+import json
+import os
+import signal
+
+from launching import job_directories, pid_of, started, steps_made, until
+
+from gosgd.launch.cli.main import main
+from gosgd.launch.tools.report.charts import pictures
+from gosgd.launch.tools.report.run_reader import read_all, read_lines
+
+JOB = ("train", "own.yaml", "exchange={method: async_diloco, period: 4}", "train.steps=300", "run.log_every=2")
+
+
+def test_a_job_survives_a_kill_and_a_stop_and_is_shown_without_mass(job, capsys):
+    def has_rejoined():
+        lines = read_lines(job / "runs/own/workers/1/metrics.jsonl")
+        return any(line["exchange"]["bases_received"] for line in lines)
+
+    (job / "slowly").touch()
+    with started(job, *JOB) as command:
+        until(lambda: steps_made(0) > 6 and steps_made(1) > 6)
+        os.kill(pid_of(job, 1), signal.SIGKILL)
+        until(has_rejoined)
+        assert main(["status", "runs/own", "--json", "--over", "0.1"]) == 0
+        (host,) = json.loads(capsys.readouterr().out)["hosts"]
+        assert [(worker["state"], worker["mass"]) for worker in host["workers"]] == [("active", None)] * 2
+        command.terminate()
+        assert command.wait() == 0
+    summary = job / "runs/own/final/summary.json"
+    assert json.loads(summary.read_text())["interrupted"]
+    (job / "slowly").unlink()
+    with started(job, *JOB, "--resume", "auto") as command:
+        assert command.wait() == 0
+    found = json.loads(summary.read_text())
+    assert (found["method"], found["steps"], found["interrupted"]) == ("async_diloco", 300, False)
+    assert found["accuracy"] > 0.9
+    assert "period" in dict(pictures(read_all([job / "runs/own"])))
+    assert job_directories() == []
