@@ -26,19 +26,30 @@ _STEP_TIMES = "BENCHMARK_STEP_TIMES"
 _PATIENCE_S = 300.0
 
 
+class StepRecord:
+    """Writes when it was built and when steps end to files that are named after its process; see `HostCommand`."""
+
+    def __init__(self) -> None:
+        self._file = Path(os.environ[_STEP_TIMES], str(os.getpid()))
+        self._file.with_suffix(".built").write_text(str(time.monotonic()))
+
+    def add(self) -> None:
+        """Record the end of a step."""
+        with self._file.open("a") as file:
+            file.write(f"{time.monotonic()}\n")
+
+
 class RecordingSGD(SleepingSGD):
-    """`SleepingSGD` that writes when it was built and when its steps end to files that are named after its process."""
+    """`SleepingSGD` with a `StepRecord`."""
 
     def __init__(self, params: Iterable[Any], lr: float = 0.05, sleep_s: float = 0.1) -> None:
         super().__init__(params, lr, sleep_s)
-        self._file = Path(os.environ[_STEP_TIMES], str(os.getpid()))
-        self._file.with_suffix(".built").write_text(str(time.monotonic()))
+        self._record = StepRecord()
 
     def step(self, closure: Callable[[], float] | None = None) -> float | None:  # type: ignore[override]
         """Make one step, sleep, and record the time."""
         loss = super().step(closure)
-        with self._file.open("a") as file:
-            file.write(f"{time.monotonic()}\n")
+        self._record.add()
         return loss
 
 

@@ -5,8 +5,8 @@ import json
 import pytest
 from support.hosts import why_no_network
 
-from benchmarks.faults import changing_hosts, join_time
-from benchmarks.speed import hosts, scaling
+from benchmarks.faults import changing_hosts, diloco_hosts, join_time
+from benchmarks.speed import diloco_cost, hosts, scaling
 
 
 @pytest.mark.slow
@@ -35,6 +35,23 @@ def test_the_time_of_a_join_is_divided_into_start_and_weights(tmp_path):
     join_time.main(["--quick", "--json", str(tmp_path / "out.json")])
     (join,) = json.loads((tmp_path / "out.json").read_text())["results"]["joins"]
     assert 0 < join["start_s"] < join["first_step_s"]
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(bool(why_no_network()), reason=why_no_network())
+def test_the_hosts_that_remain_of_a_diloco_job_have_the_same_model(tmp_path):
+    diloco_hosts.main(["--quick", "--json", str(tmp_path / "out.json")])
+    found = json.loads((tmp_path / "out.json").read_text())["results"]["disturbed"]
+    assert len(found["steps"]) == 3
+    assert found["largest_difference"] < 1e-5
+
+
+@pytest.mark.slow
+def test_the_cost_of_diloco_is_measured_with_and_without_compiling(tmp_path):
+    diloco_cost.main(["--quick", "--json", str(tmp_path / "out.json")])
+    found = json.loads((tmp_path / "out.json").read_text())["results"]
+    assert [one["compiled"] for one in found] == [False, True]
+    assert all(min(one["exchange_s"]) > 0 for one in found)
 
 
 def test_the_page_on_scaling_holds_what_the_script_computes():
