@@ -35,6 +35,7 @@ class Leaving:
         self._timeout_s = timeout_s
         self._deadline = time.monotonic() + timeout_s
         self._progress = 0, 0
+        self._outdated: set[Member] = set()  # their bases must not be the final model
         self._completed = self._status.finish == Finish.ALL_STEPS_DONE
         self._each_host = job.elastic and self._completed  # every host of an elastic job ends with the consensus
 
@@ -46,8 +47,15 @@ class Leaving:
         """
         self._status.become_leaving()
         if not self._wait_until(self._has_delivered):
-            rank = self._transport.me.rank
-            _log.warning("worker %d: left after %.0f s, although its packets were unread", rank, self._timeout_s)
+            lacking = {peer.member for peer in self._peers() if not self._has_delivered_to(peer)}
+            _log.warning(
+                "worker %d: leaves after %.0f s, although workers %s have not read its packets",
+                self._transport.me.rank,
+                self._timeout_s,
+                sorted(member.rank for member in lacking),
+            )
+            if self._completed:
+                self._outdated = lacking
         holds = decided
         if holds is None:
             self._wait_until(lambda: self._holds(patient=True) is not None)
@@ -93,7 +101,7 @@ class Leaving:
 
     def _rivals(self) -> list[Channel]:
         """Return the peers that might hold the final model instead of this worker."""
-        return [peer for peer in self._peers() if self._competes(peer.member)]
+        return [peer for peer in self._peers() if self._competes(peer.member) and peer.member not in self._outdated]
 
     def _holds(self, patient: bool) -> bool | None:
         """Return whether this worker is the one with the final model: the lowest that finds no other one training.

@@ -260,7 +260,22 @@ def test_a_worker_leaves_at_once_although_the_others_keep_sending(caplog):
         return time.monotonic() - began
 
     assert simulated_job(2, train)[0] < 0.5
-    assert "unread" not in caplog.text
+    assert "have not read" not in caplog.text
+
+
+@pytest.mark.parametrize("hanging", [0, 2])
+def test_a_worker_that_hangs_until_the_others_have_left_does_not_hold_the_final_model(hanging):
+    def train(job):
+        exchange = started(job, period=2)
+        drift(exchange, 3)
+        if job.rank == hanging:
+            time.sleep(10)
+        else:
+            drift(exchange, 30)
+        return end(exchange, timeout_s=0.3)
+
+    (vector,) = [vector for holds, vector, _ in simulated_job(3, train) if holds]
+    assert vector.mean() == pytest.approx(23, abs=1)
 
 
 def test_founders_that_resume_begin_with_the_weights_of_the_first():
