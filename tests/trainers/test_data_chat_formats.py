@@ -5,6 +5,7 @@ import datetime
 import json
 from pathlib import Path
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.parquet
 import pytest
@@ -81,6 +82,12 @@ FORMATS = {
         {"messages": [user("q"), assistant("a", weight=0), user("Q"), assistant("A", weight=1)]},
         EARLIER + TURN,
     ),
+    "refusal": ({"messages": [user("Q"), assistant(None, refusal="A")]}, TURN),
+    "empty twin of a key": ({"conversations": [message | {"content": ""} for message in SHARE_GPT]}, TURN),
+    "fields that change nothing": (
+        {"messages": [user("Q"), assistant("A", id="1", finish_reason="stop")], "parallel_tool_calls": False},
+        TURN,
+    ),
     "answer with an end": ({"messages": [user("Q"), assistant("A</s>")]}, TURN),
 }
 
@@ -98,6 +105,46 @@ def test_the_loss_is_on_the_answer_given_the_question_in_every_kind_of_file(name
 def test_a_column_of_any_name_may_hold_conversations(nested):
     assert shown(read(write_csv([{"talk": CHAT}], nested), column="talk")) == [TURN]
     assert shown(read(write_csv([{"messages": CHAT}], nested))) == [TURN]
+
+
+def test_a_list_may_be_written_as_numpy_prints_it():
+    """pandas writes this form to CSV after it has read Parquet."""
+    question = "A question with } { and }\n { in it"
+    path = write_csv([{"messages": [user(question), assistant("A")]}], lambda messages: str(np.array(messages)))
+    assert shown(read(path)) == [TURN.replace("Q", question)]
+
+
+def test_the_system_instruction_of_gemini_is_the_system_message():
+    contents = [{"role": role, "parts": [{"text": text}]} for role, text in (("user", "Q"), ("model", "A"))]
+    row = {"systemInstruction": {"parts": [{"text": "S"}]}, "contents": contents}
+    assert shown(read([row])) == [SYSTEM + TURN]
+
+
+@pytest.mark.parametrize("part", [{"type": "thinking", "thinking": "R"}, {"text": "R", "thought": True}])
+def test_a_part_of_the_content_may_be_reasoning(part):
+    row = {"messages": [user("Q"), assistant([part, {"type": "text", "text": "A"}])]}
+    assert "[[<think>\nR\n</think>\n\nA<|im_end|>]]" in shown(read([row], trl_template("qwen3")))[0]
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"tool_calls": [{"name": "f", "input": {"x": 1}}]},
+        {"tool_calls": [{"function": {"name": "f"}, "arguments": {"x": 1}}]},
+        {"tool_calls": [], "function_call": {"name": "f", "arguments": '{"x": 1}'}},
+    ],
+    ids=["input", "beside the function", "beside no calls"],
+)
+def test_no_spelling_of_a_tool_call_loses_its_arguments(fields):
+    data = read([{"messages": [user("Q"), assistant("A", **fields)]}], trl_template("qwen2_5"))
+    assert '{"name": "f", "arguments": {"x": 1}}' in shown(data)[0]
+    assert not data.warnings
+
+
+def test_a_field_that_the_template_reads_causes_no_warning():
+    template = TEMPLATE.replace("{{ m.content }}", "{{ m.content }}{{ m.function_calls }}")
+    data = read([{"messages": [user("Q"), assistant("A", function_calls=" f()")]}], template)
+    assert (shown(data), data.warnings) == ([TURN.replace("A", "A f()")], [])
 
 
 def test_two_columns_of_any_name_are_a_prompt_and_its_answer():
@@ -189,8 +236,12 @@ def test_the_options_of_a_row_reach_the_template():
         ({"messages": [{"role": "system", "content": "S"}, *CHAT], "system": "T"}, "the column 'system' is not used"),
         ({"messages": [user("Q"), assistant("A", weight=0.5)]}, "a weight other than 0 or 1"),
         ({"messages": [{"role": "critic", "content": "C"}, *CHAT]}, "the role 'critic' is not in the loss"),
+        ({"question": "Q", "answer": "A", "Complex_CoT": "R"}, "the column 'complex_cot' is not used"),
+        ({"messages": CHAT, "available_tools": "[]"}, "the column 'available_tools' is not used"),
+        ({"messages": [user("Q"), assistant("A", loss_mask=0)]}, "the field 'loss_mask' of a message is not used"),
+        ({"messages": [user("Q"), assistant("A", toolCalls="f()")]}, "the field 'toolCalls' of a message is not used"),
     ],
-    ids=["rejected", "score", "label", "images", "system", "weight", "role"],
+    ids=["rejected", "score", "label", "images", "system", "weight", "role", "reasoning", "tools", "mask", "calls"],
 )
 def test_fields_that_are_not_used_are_named(row, warning):
     for file in ([row], write_parquet([row])):
@@ -210,6 +261,8 @@ def test_fields_that_are_not_used_are_named(row, warning):
         ({"messages": CHAT * 5001}, "got 10,002 messages, expected at most 10,000"),
         ({"messages": [assistant("", tool_calls=[{"name": "f", "arguments": '{"x'}])]}, "as the arguments of a tool"),
         ({"messages": [assistant("", tool_calls=[{"name": ""}])]}, "got a tool call without a name"),
+        ({"messages": [assistant("", tool_calls=[{"name": "f", "kwargs": {"x": 1}}])]}, "keys 'name, kwargs' in a"),
+        ({"question": "Q", "context": "C", "answers": "A"}, "train on the file as it is$"),
         ({"messages": CHAT, "tools": "search"}, "got 'search' as a tool"),
         ({"messages": [user("Q")]}, "found no row to train on .* 2 conversations without an answer"),
         ({"question": "Q", "answer": ["A", "B"]}, "got a list of 2 entries in 'answer', expected text"),
@@ -224,6 +277,8 @@ def test_fields_that_are_not_used_are_named(row, warning):
         "length",
         "arguments",
         "name",
+        "key of the arguments",
+        "context is no misspelled text",
         "tools",
         "no answer",
         "answers",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
@@ -31,19 +32,21 @@ _PAIRS = (
 )
 INPUT = ("input", "context")
 HISTORY = ("history",)
-SYSTEM = ("system", "system_prompt")
+SYSTEM = ("system", "system_prompt", "system_message", "system_instruction", "systeminstruction")
 TOOLS = ("tools", "functions")
 TEMPLATE_OPTIONS = ("chat_template_kwargs",)
 RATING = ("label", "kto_tag", "weight")
 _COMPANIONS = (*INPUT, *HISTORY, *SYSTEM, *TOOLS, *TEMPLATE_OPTIONS, *RATING)
 """The columns that belong to a conversation, beside its messages."""
-SIGNIFICANT = (
+_SIGNIFICANT_COLUMNS = (
     *_COMPANIONS,
-    *("rejected", "rejected_response", "score", "rating", "reward", "weights", "labels", "loss_mask", "mask"),
-    *("reasoning", "reasoning_content", "thinking", "documents", "choices", "options"),
-    *("image", "images", "audio", "audios", "video", "videos"),
+    *("rejected", "rejected_response", "score", "rating", "reward", "labels"),
+    *("documents", "choices", "options"),
 )
-"""The columns of a conversation that would change the training. A warning names those that are not used."""
+_SIGNIFICANT_WORD = re.compile(
+    r"(?<![a-z])(system|tool|function|reasoning|think|thought|cot(?![a-z])|weight|loss|mask|image|audio|video)"
+)
+_HARMLESS = ("parallel_tool_calls", "tool_choice", "tool_call_id", "tool_name", "system_fingerprint")
 
 
 class Columns(NamedTuple):
@@ -89,12 +92,23 @@ class MissingColumnError(UserError):
         if {"role", "content"} <= set(names) or {"from", "value"} <= set(names):
             fix = 'these are single messages: save each conversation as {"messages": [...]}'
         missing = next((name for name in wanted if not named(names, [name])), "text")
-        super().__init__(f"{where}: got {got}, expected {expected}; {fix}{suggestion(missing, names)}")
+        candidates = [name for name in names if wanted or folded(name) not in _COMPANIONS]  # `context` is no `text`
+        super().__init__(f"{where}: got {got}, expected {expected}; {fix}{suggestion(missing, candidates)}")
 
 
 def folded(name: str) -> str:
     """Return the name of a column without the differences that do not matter: case and outer spaces."""
     return name.strip().casefold()
+
+
+def is_significant_field(name: str) -> bool:
+    """Return whether a field of this name would change the training. A warning names it if it is not used."""
+    return folded(name) not in _HARMLESS and _SIGNIFICANT_WORD.search(folded(name)) is not None
+
+
+def is_significant_column(name: str) -> bool:
+    """Return the same for a column beside a conversation."""
+    return folded(name) in _SIGNIFICANT_COLUMNS or is_significant_field(name)
 
 
 def named(names: Iterable[str], wanted: Iterable[str]) -> list[str]:

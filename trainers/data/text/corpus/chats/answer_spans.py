@@ -10,8 +10,9 @@ from typing import NamedTuple
 
 from gosgd.configs.support.errors import UserError, describe
 from gosgd.trainers.data.text.corpus.chats.chat_template import ChatTemplate, Span, TemplateError
-from gosgd.trainers.data.text.corpus.chats.messages import ROLES
+from gosgd.trainers.data.text.corpus.chats.messages import ROLES, other_fields
 from gosgd.trainers.data.text.corpus.chats.passages import Passage, TaggedMessages
+from gosgd.trainers.data.text.corpus.columns import is_significant_field
 from gosgd.trainers.data.text.corpus.document_types import Conversation
 
 _OTHER_TEMPLATE = "choose another model, or set data.chat_template"
@@ -63,6 +64,7 @@ class _Formatting:
 
     def result(self) -> Formatted:
         self._check_text()
+        self._check_fields()
         if len(self._messages) - 1 in self._answers:
             self._text += self._template.missing_end(has_calls="tool_calls" in self._messages[-1])
         spans = [] if self._template.marks_prompt else self._with_ends(self._marked_spans())
@@ -108,6 +110,15 @@ class _Formatting:
             self._doubt(f"the chat template drops the descriptions of the tools; {_OTHER_TEMPLATE}")
         if self._answers and self._conversation.trained - self._answers.keys():
             self._doubt("an answer is empty, and is not trained")
+
+    def _check_fields(self) -> None:
+        for message in self._conversation.messages:
+            for key in other_fields(message):
+                if is_significant_field(key) and not self._template.reads(key):
+                    self._doubt(
+                        f"the field {describe(key)} of a message is not used; convert it to `content`, `tool_calls`,"
+                        " `reasoning_content` or `weight`"
+                    )
 
     def _is_shortened(self, passage: Passage) -> bool:
         start, end = passage.places[0]

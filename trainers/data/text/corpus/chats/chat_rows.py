@@ -11,6 +11,7 @@ from gosgd.trainers.data.text.corpus import columns as known
 from gosgd.trainers.data.text.corpus.chats.messages import (
     ROLE_VARIANTS,
     ROLES,
+    WEIGHT_KEYS,
     message_list,
     messages_of,
     parsed,
@@ -22,8 +23,6 @@ from gosgd.trainers.data.text.corpus.document_types import Account, Conversation
 
 MOST_MESSAGES = 10_000
 """Many templates need a time that grows with the square of the number of messages."""
-_WEIGHT_KEYS = ("weight", "train", "training", "loss", "label")
-"""Keys of a message with which OpenAI and other trainers exclude it from the loss."""
 _TRUTH_VALUES = {"true": True, "false": False}
 
 
@@ -47,7 +46,7 @@ def conversation_in(values: dict[str, Any], columns: Columns, place: str, accoun
     else:
         conversation = row.pair(values.get(columns.prompt), values[columns.main], columns)
     for name in row.unused:
-        if name in known.SIGNIFICANT:
+        if known.is_significant_column(name):
             account.doubt(f"the column {name!r} is not used; filter the rows by it, or add it to the messages", place)
     return conversation
 
@@ -183,7 +182,9 @@ class _Row:
         name = next((name for name in known.SYSTEM if name in self.unused), None)
         if name is None:
             return
-        (system,) = messages_of([{"role": "system", "content": self.unused[name]}], self._place)
+        given = self.unused[name]
+        entry = given if isinstance(given, dict) else {"content": given}
+        (system,) = messages_of([entry | {"role": "system"}], self._place)
         if not messages or messages[0]["role"] not in ("system", "developer"):
             messages.insert(0, system)
         if messages[0]["content"] == system["content"]:
@@ -194,7 +195,7 @@ class _Row:
         weights: set[float | None] = set()
         for number, message in enumerate(messages):
             if message["role"] == "assistant" and number >= first:
-                own = {_weight(message[key]) for key in _WEIGHT_KEYS if key in message}
+                own = {_weight(message[key]) for key in WEIGHT_KEYS if key in message}
                 weights |= own
                 if 0 not in own:
                     answers.add(number)

@@ -144,6 +144,10 @@ class ChatTemplate:
             return True
         return self._plain_text == other._plain_text and other._start.mark == 0
 
+    def reads(self, key: str) -> bool:
+        """Return whether the template may read a key of a message."""
+        return re.search(rf"[.'\"]{re.escape(key)}\b", self._source) is not None
+
     def adapted(self, messages: list[Message]) -> list[Message]:
         """Return the messages with the roles, the reasoning and the tool calls in the form that the template reads."""
         adapted = []

@@ -11,7 +11,7 @@ from typing import Any
 
 from gosgd.configs.support.errors import UserError, describe
 from gosgd.trainers.data.files.record_limits import is_too_deep, too_deep
-from gosgd.trainers.data.text.corpus.document_types import Message
+from gosgd.trainers.data.text.corpus.document_types import Message, is_empty
 
 ROLES = ("system", "user", "assistant", "tool")
 ROLE_VARIANTS = {"developer": "system", "ipython": "tool", "function": "tool"}
@@ -24,9 +24,14 @@ _SYNONYMS = {
 }
 _CALL_ROLES = ("function_call", "tool_call")
 _ROLE_KEYS = ("role", "from")
-_CONTENT_KEYS = ("content", "value", "text", "parts")
+_CONTENT_KEYS = ("content", "value", "text", "parts", "refusal")
 REASONING_KEYS = ("reasoning_content", "thinking", "reasoning")
+WEIGHT_KEYS = ("weight", "loss_weight", "train", "training", "loss", "label")
+"""Keys of a message with which OpenAI and other trainers exclude it from the loss."""
 _TEXT_PARTS = ("text", "input_text", "output_text")
+_REASONING_PARTS = ("thinking", "reasoning")
+_ARGUMENT_KEYS = ("arguments", "parameters", "args", "input")
+_CALL_KEYS = ("id", "call_id", "index", "type", "name", "function", "description", *_ARGUMENT_KEYS)
 _LIST_OF_OBJECTS = re.compile(r"\s*\[\s*\{")
 
 
@@ -45,7 +50,7 @@ def parsed(value: Any, place: str) -> Any:
         with contextlib.suppress(ValueError, TypeError, SyntaxError, MemoryError, RecursionError):
             with warnings.catch_warnings():
                 warnings.simplefilter("ignore")  # about the escape sequences of a text that is no Python
-                literal = ast.literal_eval(value.strip())
+                literal = ast.literal_eval(value.strip().replace("}\n {", "}, {"))  # NumPy prints no commas
             value = json.loads(json.dumps(literal))  # without the types that JSON lacks
     if is_too_deep(value):
         raise too_deep(place)
@@ -81,6 +86,12 @@ def messages_of(entries: list[Any], place: str) -> list[Message]:
     ]
 
 
+def other_fields(message: Message) -> list[str]:
+    """Return the keys of a converted message that have a value, and that only a template could use."""
+    used = ("role", "content", "tool_calls", *REASONING_KEYS, *WEIGHT_KEYS)
+    return [key for key, value in message.items() if key not in used and not is_empty(value)]
+
+
 def _message(entry: Any, place: str) -> Message:
     role = role_of(entry)
     if role is None:
@@ -90,6 +101,9 @@ def _message(entry: Any, place: str) -> Message:
     content = _pop_first(message, _CONTENT_KEYS)
     calls = _pop_first(message, ("tool_calls", "function_call"))
     reasoning = _pop_first(message, REASONING_KEYS)
+    if role == "assistant" and isinstance(content, list) and not reasoning:
+        reasoning = [_reasoning_of(part) for part in content if _is_reasoning(part)]
+        content = [part for part in content if not _is_reasoning(part)]
     if role in _CALL_ROLES:
         role, calls, content = "assistant", content, None
     if calls := parsed(calls, place):
@@ -106,7 +120,19 @@ def _message(entry: Any, place: str) -> Message:
 
 
 def _pop_first(message: Message, keys: tuple[str, ...]) -> Any:
-    return next((message.pop(key) for key in keys if key in message), None)
+    """Remove the first of the keys that has a value. In a merged data set, a message also has empty ones."""
+    present = [key for key in keys if key in message]
+    filled = [key for key in present if not is_empty(message[key])]
+    return message.pop((filled or present)[0]) if present else None
+
+
+def _is_reasoning(part: Any) -> bool:
+    return isinstance(part, dict) and (part.get("type") in _REASONING_PARTS or part.get("thought") is True)
+
+
+def _reasoning_of(part: dict[str, Any]) -> dict[str, Any]:
+    """Return a part with reasoning as a part with text."""
+    return {"text": _pop_first(dict(part), (*REASONING_KEYS, "text"))}
 
 
 def _with_keys(value: Any) -> str:
@@ -146,7 +172,11 @@ def _call(entry: Any, place: str) -> dict[str, Any]:
     function = call["function"] if isinstance(call, dict) else None
     if not isinstance(function, dict) or not isinstance(function.get("name"), str) or not function["name"].strip():
         raise UserError(f"{place}: got a tool call without a name, expected an object with `name` and `arguments`")
-    arguments: Any = next((function[key] for key in ("arguments", "parameters", "args") if function.get(key)), {})
+    fields = call | function
+    arguments: Any = next((fields[key] for key in _ARGUMENT_KEYS if fields.get(key)), {})
+    if not fields.keys() & _ARGUMENT_KEYS and any(value for key, value in fields.items() if key not in _CALL_KEYS):
+        found = _with_keys({key: value for key, value in fields.items() if key != "function"})
+        raise UserError(f"{place}: got {found} in a tool call, expected `name` and `arguments`")
     if not isinstance(parsed(arguments, place), dict):
         raise UserError(f"{place}: got {describe(arguments)} as the arguments of a tool call, expected a JSON object")
     return {"type": "function", **call, "function": {"name": function["name"], "arguments": arguments}}
