@@ -59,10 +59,11 @@ def run(given: Namespace) -> int:
     Raises:
         UserError: an option is invalid, or the directory contains no finished language model.
     """
+    from gosgd.trainers.data.text.corpus.chats.chat_template import stop_markers
     from gosgd.trainers.data.text.token_coding import Coding, choose_coding
     from gosgd.trainers.evaluation.text_generation import generate
     from gosgd.trainers.evaluation.text_model import ModelFolder
-    from gosgd.trainers.hub.tokenizer import end_ids, prompt_ids
+    from gosgd.trainers.hub.tokenizer import added_tokens, end_ids, prompt_ids
     from gosgd.trainers.runtime.precision import Precision
 
     _check_options(given)
@@ -72,12 +73,16 @@ def run(given: Namespace) -> int:
     inputs = loaded.inputs
     is_chat = _is_chat(given, loaded)
     ends: list[int] = []
+    stop_strings: list[str] = []
     if given.tokenizer is None and loaded.tokenizer is not None:
         coding = Coding(
             partial(prompt_ids, loaded.tokenizer, is_chat=is_chat),
             partial(loaded.tokenizer.decode, skip_special_tokens=True),
         )
-        ends = end_ids(loaded.tokenizer, loaded.model)
+        markers = stop_markers(loaded.tokenizer)
+        special = [marker for marker in markers if marker in added_tokens(loaded.tokenizer)]
+        ends = [*end_ids(loaded.tokenizer, loaded.model), *loaded.tokenizer.convert_tokens_to_ids(special)]
+        stop_strings = [marker for marker in markers if is_chat and marker not in special]
     else:
         coding = choose_coding(given.tokenizer, None, inputs.is_bytes)
     tokens = coding.encode(given.prompt)
@@ -87,11 +92,18 @@ def run(given: Namespace) -> int:
     if folder.run is None or folder.run.run.device == "auto":
         _move_to_gpu(loaded.model)
     options = given.length, inputs.context, given.temperature, given.seed, inputs.classes or None, ends
+
+    def is_complete(added: list[int]) -> bool:
+        return any(marker in coding.decode(added) for marker in stop_strings)
+
     # Some kernels for GPUs accept only 16 bits.
     device = next(loaded.model.parameters()).device
     with Precision(inputs.precision, device).forward() if device.type != "cpu" else contextlib.nullcontext():
-        added = generate(loaded.model, tokens, *options)
-    print(coding.decode(added if is_chat else [*tokens, *added]))
+        added = generate(loaded.model, tokens, *options, is_complete)
+    text = coding.decode(added if is_chat else [*tokens, *added])
+    for marker in stop_strings:
+        text = text.partition(marker)[0]
+    print(text)
     return DONE
 
 

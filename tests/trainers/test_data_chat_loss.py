@@ -11,7 +11,7 @@ from benchmarks.accuracy import chat_templates
 from benchmarks.accuracy.chat_forms import FORMS
 from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.text.corpus import cache
-from gosgd.trainers.hub.tokenizer import end_ids
+from gosgd.trainers.data.text.corpus.chats.chat_template import stop_markers
 
 trl = pytest.importorskip("trl")
 PLAIN = {"messages": [user("Q1"), assistant("A1"), user("Q2"), assistant("A2")]}
@@ -160,13 +160,19 @@ def test_a_template_may_react_to_the_words_of_a_message():
 
 def test_an_end_marker_that_is_no_token_causes_a_warning():
     Path("chatml.jinja").write_text(CHATML)
-    (warning,) = read([PLAIN], tokenizer=make_tokenizer(), chat_template="chatml.jinja").warnings
+    data = read([PLAIN], tokenizer=make_tokenizer(), chat_template="chatml.jinja")
+    (warning,) = data.warnings
     assert "ends an answer with <|im_end|>, which is no single token" in warning
+    assert "[[A1<|im_end|>]]\n" in shown(data)[0]
 
 
-def test_generation_stops_at_the_end_marker_of_the_template():
-    tokenizer = chat_templates.tokenizer_for(CHATML)
-    assert tokenizer.convert_ids_to_tokens(end_ids(tokenizer, None)) == ["</s>", "<|im_end|>"]
+@pytest.mark.parametrize(
+    ("name", "markers"),
+    [("qwen3", ["<|im_end|>"]), ("gptoss", ["<|return|>"]), ("glm4moe", ["<|user|>", "<|observation|>"])],
+)
+def test_generation_stops_at_the_marker_of_the_last_answer(name, markers):
+    """The <|end|> of gpt-oss ends earlier answers, but also the reasoning."""
+    assert stop_markers(chat_templates.tokenizer_for(trl_template(name))) == markers
 
 
 def test_the_tokens_of_an_earlier_version_are_not_used(monkeypatch):

@@ -148,3 +148,11 @@ def test_a_classifier_of_transformers_is_not_sampled_as_a_language_model(capsys)
     transformers.AutoTokenizer.from_pretrained("tiny").save_pretrained("run/final")
     assert main(["sample", "run", "abc", "--length=1"]) == 2
     assert "with a LlamaForSequenceClassification, expected a causal language model" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("marker", ["<|stop|>", "<|start|>"], ids=["several tokens", "a special token"])
+def test_an_answer_stops_at_the_marker_with_which_the_template_ends_it(marker, capsys):
+    Path("own.jinja").write_text("{% for m in messages %}{{ m.content }}" + marker + "\n{% endfor %}")
+    write_lines(Path("same.jsonl"), [{"messages": [*PROMPT, {"role": "assistant", "content": "No."}]}] * 20)
+    train("data.path=same.jsonl", "data.chat_template=own.jinja", "train.steps=60", "optimizer.lr=1e-2")
+    assert sample(capsys, "run", "Ask 3?", "--temperature=0", "--length=30") == "No.\n"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 
 import torch
 from torch import nn
@@ -21,6 +21,7 @@ def generate(
     seed: int = 0,
     vocabulary: int | None = None,
     ends: Collection[int] = (),
+    is_complete: Callable[[list[int]], bool] | None = None,
 ) -> list[int]:
     """Draw the next `length` tokens one by one from the model's distribution.
 
@@ -31,6 +32,7 @@ def generate(
         temperature: divides the logits; 0 always takes the most probable token.
         vocabulary: number of token ids, if the model has logits for more.
         ends: tokens that end the text early; they are not returned.
+        is_complete: gets the new tokens after each one, and ends the text early.
 
     Raises:
         UserError: the model has diverged.
@@ -49,5 +51,7 @@ def generate(
                 found.append(int(logits.argmax()))
             if found[-1] in ends:
                 found.pop()
+                break
+            if is_complete is not None and is_complete(found[len(tokens) :]):
                 break
     return found[len(tokens) :]

@@ -135,23 +135,10 @@ def start_ids(tokenizer: Tokenizer) -> list[int]:
 
 
 def end_ids(tokenizer: Tokenizer, model: Any) -> list[int]:
-    """Return the tokens that end a document or an answer."""
+    """Return the end tokens of a tokenizer and of a model."""
     of_model = getattr(getattr(model, "generation_config", None), "eos_token_id", None)
     ids = [tokenizer.eos_token_id, *(of_model if isinstance(of_model, list) else [])]
-    ids += _answer_end_ids(tokenizer)
     return list(dict.fromkeys(one for one in ids if one is not None))
-
-
-def _answer_end_ids(tokenizer: Tokenizer) -> list[int]:
-    """Return the special token after an answer in the chat template. A base model does not list it as an end."""
-    messages = [{"role": "user", "content": "Question"}, {"role": "assistant", "content": "Probe-reply"}]
-    try:
-        text = tokenizer.apply_chat_template(messages, tokenize=False)
-    except Exception:  # there is no template, or it raises anything
-        return []
-    following = text.partition("Probe-reply")[2].lstrip()
-    found = [token for token in added_tokens(tokenizer) if following.startswith(token)]
-    return [tokenizer.convert_tokens_to_ids(max(found, key=len))] if found else []
 
 
 def added_tokens(tokenizer: Tokenizer) -> tuple[str, ...]:

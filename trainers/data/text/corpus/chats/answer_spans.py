@@ -169,7 +169,7 @@ class _Formatting:
         return start, end
 
     def _with_ends(self, spans: Iterable[Span]) -> list[Span]:
-        """Add the end marker to each span that lacks it, and remove the spaces after a token that stops the model."""
+        """Add the end marker to each span that lacks it, and remove the spaces after a marker that stops the model."""
         closed = []
         ends = self._template.ends
         for start, end in _merged(spans):
@@ -180,7 +180,8 @@ class _Formatting:
                 if marker := next((one for one in ends if self._text.startswith(one, space.end())), None):
                     closed.append((start, space.end() + len(marker)))
                     continue
-            closed.append((start, start + len(written) if written.endswith(self._template.special_tokens) else end))
+            stops = written.endswith(ends) or written.endswith(self._template.special_tokens)
+            closed.append((start, start + len(written) if stops else end))
         return _merged(closed)
 
     def _misplaced(self, spans: list[Span]) -> Passage | None:
@@ -209,7 +210,7 @@ class _Formatting:
             elif markers[-1] not in self._template.special_tokens:
                 self._doubt(
                     f"the chat template ends an answer with {markers[-1]}, which is no single token of this tokenizer,"
-                    " so generation will not stop there; let the template write {{ eos_token }} instead"
+                    " so generation outside `gosgd sample` will not stop there; let the template write {{ eos_token }}"
                 )
 
 

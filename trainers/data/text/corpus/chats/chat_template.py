@@ -7,11 +7,11 @@ import re
 from functools import cached_property
 from typing import Any, NamedTuple
 
-from gosgd.configs.support.errors import clip
+from gosgd.configs.support.errors import UserError, clip
 from gosgd.trainers.data.text.corpus.chats.messages import REASONING_KEYS, ROLE_VARIANTS, parsed
 from gosgd.trainers.data.text.corpus.document_types import Message
 from gosgd.trainers.hub import hub_loading as hub
-from gosgd.trainers.hub.tokenizer import Tokenizer, added_tokens, end_texts
+from gosgd.trainers.hub.tokenizer import Tokenizer, added_tokens, chat_template, end_texts
 
 Span = tuple[int, int]
 """The position of the first character, and the position after the last."""
@@ -225,6 +225,12 @@ class ChatTemplate:
         found = re.findall(rf"{_REPLY}\s*({self.marker.pattern})", self._plain_text)
         return tuple(filter(None, dict.fromkeys([*found, self.missing_end(has_calls=True)])))
 
+    @property
+    def last_ends(self) -> list[str]:
+        """The markers after which a model that is used has finished its answer."""
+        written = re.findall(rf"{_REPLY}\s*({self.marker.pattern})", self._probe(_ANSWER))
+        return list(filter(None, dict.fromkeys([*written, *self._next_turns])))
+
     def missing_end(self, *, has_calls: bool) -> str:
         """Return the marker that ends the last answer, if the template writes it only to begin the next turn."""
         return self._next_turns[has_calls]
@@ -241,6 +247,17 @@ class ChatTemplate:
         rest = self._probe(answer, following).partition(word)[2]
         marker = self.marker.match(rest.removeprefix(rest_of_answer).lstrip())
         return "" if marker is None else marker[0]
+
+
+def stop_markers(tokenizer: Tokenizer) -> list[str]:
+    """Return the markers with which a tokenizer's template ends an answer. A base model does not list them as ends."""
+    if not tokenizer.chat_template:
+        return []
+    try:
+        source = chat_template(tokenizer, has_tools=False)
+    except UserError:  # none of its templates is the default
+        return []
+    return ChatTemplate(source, tokenizer, {}).last_ends
 
 
 def _with_all_reasoning_keys(message: Message) -> Message:
