@@ -55,7 +55,7 @@ def test_the_marked_tokens_are_the_targets_of_the_training(tokenizer, capsys, co
     shown = page(capsys, "finetune", *overrides, "--samples", "20", "--json")
     trained = ["".join(sample["trained"]) for sample in json.loads(shown.out)]
     assert sorted(trained) == sorted(tokenizer.decode(row[row >= 0]) for row in targets)
-    assert ("are cut" in shown.err) == (context == 33)
+    assert ("longer than data.context" in shown.err) == (context == 33)
 
 
 def test_text_is_shown_from_its_beginning_and_cannot_control_the_terminal(capsys):

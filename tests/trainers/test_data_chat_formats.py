@@ -322,6 +322,27 @@ def test_conversations_that_fit_are_held_out_if_the_last_ones_do_not():
     data = read(write_lines(Path("long.jsonl"), rows), context=20, test_fraction=0.1)
     assert len(shown(data)) == 2
     assert data.tokenizer.decode(next(data.test_batches())[0][0]).startswith("<user>" + "Q" * 10)
-    assert data.summary.endswith(
-        "2 for training, 1 held out, 1 cut after the context, 2 skipped without an answer in it"
+    assert data.summary.endswith("; 2 for training, the last 1 held out; too long: 1 cut, 2 skipped")
+    assert "1 cut, 2 skipped" in data.warnings[0]
+
+
+def test_the_summary_names_a_template_only_if_its_text_may_differ_from_the_original():
+    assert read([{"messages": CHAT, "system": "S"}], trl_template("qwen2_5")).summary.endswith(
+        "2 conversations, columns 'messages' and 'system', 68 tokens; tokenizer tokenizer, context 4,000;"
+        " 1 for training, the last 1 held out"
     )
+    reasoning = read([FORMS["reasoning in a key"].row], trl_template("qwen3"))
+    assert "TRL's version of the chat template (it marks answers and may keep more reasoning)" in reasoning.summary
+
+
+def test_completions_with_and_without_a_template_cause_a_warning():
+    row = {"prompt": "Q", "completion": "A"}
+    data = read([row, row | {"system": "S"}])
+    assert shown(data) == ["Q[[A</s>]]", SYSTEM + TURN]
+    assert ["set data.chat_template to format all" in warning for warning in data.warnings] == [True]
+
+
+def test_the_summary_says_why_a_small_corpus_gets_a_short_context():
+    rows = [{"text": "a" * 99}]
+    assert "context 12 (the corpus is small; see data.context);" in read(rows, context=None).summary
+    assert "context 12;" in read(rows, context=12).summary

@@ -85,6 +85,10 @@ class ConversationData(Data):
         test_tokens: largest number of tokens in an evaluation.
         is_chat: whether a chat template has formatted the samples. Otherwise each is a prompt and its continuation.
 
+    Attributes:
+        sizes: the numbers of training and held-out conversations that are used.
+        too_long: says how many are cut and skipped. It is empty if all fit into the context.
+
     Raises:
         UserError: no answer of a part begins within the context.
     """
@@ -112,20 +116,17 @@ class ConversationData(Data):
                 raise UserError(
                     f"got no {name} conversation whose answer begins within data.context = {context} tokens; raise it"
                 )
-        self._cut = sum(int((part.lengths > context + 1).sum()) for part in (self._train, self._test))
-        self._unanswered = len(train) + len(test) - len(self._train) - len(self._test)
-        if too_long := self._cut + self._unanswered:
+        self.sizes = len(self._train), len(self._test)
+        total = len(train) + len(test)
+        cut = sum(int((part.lengths > context + 1).sum()) for part in (self._train, self._test))
+        skipped = total - sum(self.sizes)
+        self.too_long = ", ".join(f"{count:,} {fate}" for count, fate in ((cut, "cut"), (skipped, "skipped")) if count)
+        if self.too_long:
+            reason = " because no answer would be left" if skipped else ""
             self.warnings = [
-                f"{too_long:,} of {len(train) + len(test):,} conversations are cut after data.context = {context}"
-                f" tokens, and {self._unanswered:,} of these are skipped because no answer is left; raise it"
+                f"{cut + skipped:,} of {total:,} conversations are longer than data.context = {context} tokens"
+                f" ({self.too_long}{reason}); raise it"
             ]
-
-    def describe(self) -> str:
-        """Return how many conversations are used, cut and skipped."""
-        return (
-            f"{len(self._train):,} for training, {len(self._test):,} held out, {self._cut:,} cut after the context,"
-            f" {self._unanswered:,} skipped without an answer in it"
-        )
 
     def _batches(self, reader: Reader) -> Batches:
         return Batches(self._training, reader, Order(len(self._train), self.batch_size, reader).steps, self.batch_size)

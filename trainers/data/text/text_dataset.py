@@ -19,7 +19,7 @@ from gosgd.trainers.data.files.text_file import Encoding
 from gosgd.trainers.data.summary_line import counted
 from gosgd.trainers.data.text.conversations import ConversationData, Conversations
 from gosgd.trainers.data.text.corpus import cache, local_files
-from gosgd.trainers.data.text.corpus.chats.chat_tokens import INSTRUCTION_TEMPLATE, NO_TEMPLATE
+from gosgd.trainers.data.text.corpus.chats.chat_tokens import INSTRUCTION_TEMPLATE, NO_TEMPLATE, OWN_TEMPLATE
 from gosgd.trainers.data.text.corpus.corpus_file import CorpusFile
 from gosgd.trainers.data.text.corpus.document_types import Account, ReadOptions
 from gosgd.trainers.data.text.corpus.hub_dataset import HubSplit
@@ -99,9 +99,11 @@ class _Corpus(NamedTuple):
         account = self.account
         parts = [counted(account.files, "file")] if account.files else []
         parts.append(counted(account.documents, "conversation" if self.is_chat else "document"))
-        parts += [f"column {column!r}" for column in account.columns]
-        parts += [f"with {template}" for template in account.templates]
+        if account.columns:
+            *first, last = map(repr, account.columns)
+            parts.append(f"columns {', '.join(first)} and {last}" if first else f"column {last}")
         parts.append(counted(len(self.arrays["tokens"]), "token"))
+        parts += [f"with {template}" for template in account.templates if template != OWN_TEMPLATE]
         return f"{self.name}: {', '.join(parts)}{account.describe_skipped()}"
 
 
@@ -136,16 +138,29 @@ def text(config: TextConfig) -> Data:
         data.tokenizer = tokenizer
         rows = (row for _, targets in data.test_batches() for row in targets)
         data.bytes_per_token = tokenizers.bytes_per_token(tokenizer, rows)
-    described = f"the last {100 * config.test_fraction:g} %" if test is None else test.describe()
-    data.summary = (
-        f"{train.describe()}; tokenizer {config.tokenizer or BYTES}, context {data.shape[0]:,}; held out: {described}"
-    )
-    if isinstance(data, ConversationData):
-        data.summary += f"; {data.describe()}"
+    data.summary = _summary(config, data, train, test)
     warnings = (test.account.warnings if test else {}) | train.account.warnings
     doubts = train.account.describe_doubts() + (test.account.describe_doubts() if test else [])
     data.warnings = [*warnings.values(), *doubts, *data.warnings]
     return data
+
+
+def _summary(config: TextConfig, data: Data, train: _Corpus, test: _Corpus | None) -> str:
+    (context,) = data.shape
+    sequences = f"tokenizer {config.tokenizer or BYTES}, context {context:,}"
+    if config.context is None and not train.is_chat and context < _context(config, data.tokenizer, _TEXT_CONTEXT):
+        sequences += " (the corpus is small; see data.context)"
+    parts = [train.describe(), sequences]
+    if test is not None:
+        parts.append(f"held out: {test.describe()}")
+    elif isinstance(data, ConversationData):
+        training, held_out = data.sizes
+        parts.append(f"{training:,} for training, the last {held_out:,} held out")
+    else:
+        parts.append(f"held out: the last {100 * config.test_fraction:g} %")
+    if isinstance(data, ConversationData) and data.too_long:
+        parts.append(f"too long: {data.too_long}")
+    return "; ".join(parts)
 
 
 def _standard_library() -> LocalFiles:
@@ -246,7 +261,7 @@ def _conversation_data(config: TextConfig, corpus: _Corpus, held_out: _Corpus | 
         train, test = train.split(config.test_fraction, context)
     if INSTRUCTION_TEMPLATE in corpus.account.templates:  # it is saved with the model, which needs it for its prompts
         tokenizer.chat_template = tokenizers.instruction_template(tokenizer)
-    return ConversationData(
+    data = ConversationData(
         train,
         test,
         context=context,
@@ -255,3 +270,10 @@ def _conversation_data(config: TextConfig, corpus: _Corpus, held_out: _Corpus | 
         test_tokens=config.test_tokens,
         is_chat=corpus.account.templates != [NO_TEMPLATE],
     )
+    if data.is_chat and NO_TEMPLATE in corpus.account.templates:
+        data.warnings = [
+            *data.warnings,
+            f"{corpus.name}: prompts and completions without a system prompt are joined as they are, and the other"
+            " rows are in the chat template; set data.chat_template to format all of them",
+        ]
+    return data

@@ -142,7 +142,7 @@ class ChatTemplate:
         """Whether another version gives a plain chat the same text and loss, or adds a missing end of the prompt."""
         if other._start.follows_prompt and not self._start.follows_prompt:
             return True
-        return self._plain_text == other._plain_text and other._start.mark == 0
+        return self.plain_text == other.plain_text and other._start.mark == 0
 
     def reads(self, key: str) -> bool:
         """Return whether the template may read a key of a message."""
@@ -163,7 +163,7 @@ class ChatTemplate:
                 message = _with_calls(message, self._call_form)
             adapted.append(message)
         start = self._tokenizer.bos_token
-        if start and adapted[0]["content"].startswith(start) and start in self._plain_text:
+        if start and adapted[0]["content"].startswith(start) and start in self.plain_text:
             adapted[0]["content"] = adapted[0]["content"].removeprefix(start)
         return adapted
 
@@ -216,13 +216,14 @@ class ChatTemplate:
         return not text or _FUNCTION in text
 
     @cached_property
-    def _plain_text(self) -> str:
+    def plain_text(self) -> str:
+        """The text of two questions and answers, without tools and reasoning."""
         return self._probe(_ANSWER, _QUESTION, _ANSWER)
 
     @cached_property
     def ends(self) -> tuple[str, ...]:
         """The markers that end an answer. Some templates have another one for the last answer."""
-        found = re.findall(rf"{_REPLY}\s*({self.marker.pattern})", self._plain_text)
+        found = re.findall(rf"{_REPLY}\s*({self.marker.pattern})", self.plain_text)
         return tuple(filter(None, dict.fromkeys([*found, self.missing_end(has_calls=True)])))
 
     @property
@@ -237,7 +238,7 @@ class ChatTemplate:
 
     @cached_property
     def _next_turns(self) -> tuple[str, str]:
-        if not self._plain_text.rstrip().endswith(_REPLY):
+        if not self.plain_text.rstrip().endswith(_REPLY):
             return "", ""
         calling = _with_calls(_CALLING, self._call_form)
         return self._next_turn(_ANSWER, _QUESTION, _REPLY), self._next_turn(calling, _RESULT, _FUNCTION)

@@ -21,8 +21,8 @@ from gosgd.trainers.hub.tokenizer import Tokenizer
 
 NO_TEMPLATE = "no template"
 INSTRUCTION_TEMPLATE = "a plain template for instructions"
-_OWN_TEMPLATE = "the chat template"
-_TRAINING_TEMPLATE = "TRL's version of the chat template"
+OWN_TEMPLATE = "the chat template"
+_TRAINING_TEMPLATE = "TRL's version of the chat template (it marks answers and may keep more reasoning)"
 _CHARACTERS_AT_ONCE = 1 << 16
 _TEMPLATES_KEPT = 16
 
@@ -124,9 +124,10 @@ class _Formatter:
             for_training = self._template(training_source, options)
             # TRL also changes the text of some plain chats, which the model's own template formats correctly.
             if not _is_plain(conversation) or own.is_replaced_by(for_training):
-                self._account.use_template(_TRAINING_TEMPLATE)
+                has_own_text = _is_plain(conversation) and own.plain_text == for_training.plain_text
+                self._account.use_template(OWN_TEMPLATE if has_own_text else _TRAINING_TEMPLATE)
                 return for_training
-        self._account.use_template(_OWN_TEMPLATE)
+        self._account.use_template(OWN_TEMPLATE)
         return own
 
     def _make_template(self, source: str, options: str) -> ChatTemplate:
