@@ -32,6 +32,9 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--json", action="store_true", help="print a list of objects with `text` and `trained`, its spans in the loss"
     )
+    parser.add_argument(
+        "--all", action="store_true", help="count and check the whole of a large corpus, and keep it in the cache"
+    )
     add_tokenizer(parser)
 
 
@@ -43,7 +46,6 @@ def run(given: Namespace) -> int:
     """
     from gosgd.launch.programs.load_config import locate_errors, read
     from gosgd.launch.tools.preview import preview
-    from gosgd.trainers import data as datasets
     from gosgd.trainers.data.text.token_coding import choose_coding
 
     if given.samples < 1:
@@ -52,7 +54,7 @@ def run(given: Namespace) -> int:
     with contextlib.redirect_stdout(sys.stderr):  # what the user's code prints must not become a part of the JSON
         loaded = read(given.config, given.overrides)
         with locate_errors(loaded, "data"):
-            data = datasets.build(_without_preprocessing(loaded.config.data))
+            data = _read(loaded.config.data, given.all)
             coding = choose_coding(given.tokenizer, _tokenizer(loaded.config, data), data.bytes_per_token == 1)
             found = preview(data, given.samples, coding.decode, coloured)
     if given.json:
@@ -66,10 +68,15 @@ def run(given: Namespace) -> int:
     return DONE
 
 
-def _without_preprocessing(config: Any) -> Any:
-    """Return options with which the values of a table can be recognized, and not all images are decoded."""
+def _read(config: Any, is_whole: bool) -> Data:
+    """Read the data so that the values of a table can be recognized, and without decoding all images."""
+    from gosgd.trainers import data as datasets
+    from gosgd.trainers.data.text import TextConfig, text_preview
+
+    if isinstance(config, TextConfig) and config.name == "text" and not is_whole:
+        return text_preview(config)
     changes = {name: False for name in ("normalize", "in_memory") if name in type(config).model_fields}
-    return config.model_copy(update=changes)
+    return datasets.build(config.model_copy(update=changes))
 
 
 def _tokenizer(run: Run, data: Data) -> Tokenizer | None:

@@ -13,6 +13,7 @@ from gosgd.configs import load
 from gosgd.launch.cli.main import main
 from gosgd.trainers import data as datasets
 from gosgd.trainers.config import Run
+from gosgd.trainers.data.text.corpus import beginning
 
 pytestmark = pytest.mark.usefixtures("job")
 CHATS = ["finetune", "model.path=tiny", "data.path=chat.jsonl", "data.context=100"]
@@ -67,6 +68,34 @@ def test_text_is_shown_from_its_beginning_and_cannot_control_the_terminal(capsys
         {"text": "cdefghij\ufffd", "trained": ["defghij\ufffd"]},
     ]
     assert r"⟦é\x1b[2Jabc⟧" in page(capsys, *job).out
+
+
+@pytest.mark.parametrize("kind", ["chats", "documents", "one document"])
+def test_only_the_beginning_of_a_large_corpus_is_read(kind, tokenizer, capsys, monkeypatch):
+    monkeypatch.setattr(beginning, "_MOST_CHARACTERS", 2000)
+    rows = {
+        "chats": list(map(chat, range(100))),
+        "documents": [{"text": f"Café {number}."} for number in range(1000)],
+        "one document": [{"text": "Café. " * 1000}],
+    }[kind]
+    write_lines(Path("large.jsonl"), rows)
+    job = [*CHATS, "data.path=large.jsonl", "data.test_fraction=0.001", "--json"]
+    part, whole = page(capsys, *job), page(capsys, *job, "--all")
+    assert part.out == whole.out
+    assert ("only the beginning" in part.err, "only the beginning" in whole.err) == (True, False)
+    assert f"1 file, {len(rows):,} " in whole.err
+    assert page(capsys, *job).err == whole.err  # the cache has it now
+
+    with Path("large.jsonl").open("a") as file:
+        file.write('{"text": "no JSON\n')
+    assert samples(capsys, *job) == json.loads(whole.out)
+    assert main(["preview", *job, "--all"]) == 2
+
+
+def test_the_training_gets_the_whole_corpus_after_a_preview(tokenizer, capsys, monkeypatch):
+    monkeypatch.setattr(beginning, "_MOST_CONVERSATIONS", 4)
+    assert "chat.jsonl: 4 conversations at the beginning" in page(capsys, *CHATS).out
+    assert datasets.build(load("finetune", CHATS[1:], Run).config.data).sizes == (9, 1)
 
 
 def test_token_files_are_shown_as_ids_or_as_the_pretrained_model_reads_them(tokenizer, capsys):

@@ -69,14 +69,16 @@ class TextFile:
     Args:
         given: the encoding of files that are not Unicode.
         guess: when such a file is read as cp1252 if no encoding is given. Otherwise it is read as invalid UTF-8.
+        is_partial: whether only the beginning will be read, so that the rest need not decide on the encoding.
 
     Attributes:
         warning: says that the encoding was guessed.
     """
 
-    def __init__(self, file: DataFile, given: str | None, guess: Guess) -> None:
+    def __init__(self, file: DataFile, given: str | None, guess: Guess, is_partial: bool = False) -> None:
         self.path = file.path
         self._file = file
+        self._is_partial = is_partial
         self.warning: str | None = None
         self.encoding = wide_encoding(file.head) or self._narrow_encoding(given, guess)
 
@@ -104,7 +106,8 @@ class TextFile:
 
     def _byte_blocks(self) -> Iterator[bytes]:
         """Read the bytes that decide on the encoding. An empty block follows if they are the whole file."""
-        inspected = max(_LEAST_INSPECTED, _MOST_EXPANSION * self.path.stat().st_size)
+        whole = 0 if self._is_partial else _MOST_EXPANSION * self.path.stat().st_size
+        inspected = max(_LEAST_INSPECTED, whole)
         with self._file.open() as file:
             for _ in range(inspected // BLOCK):
                 block = file.read(BLOCK)

@@ -122,10 +122,10 @@ class ConversationData(Data):
         skipped = total - sum(self.sizes)
         self.too_long = ", ".join(f"{count:,} {fate}" for count, fate in ((cut, "cut"), (skipped, "skipped")) if count)
         if self.too_long:
-            reason = " because no answer would be left" if skipped else ""
+            result = f" ({self.too_long} because no answer would be left)" if skipped else ", and are cut"
             self.warnings = [
                 f"{cut + skipped:,} of {total:,} conversations are longer than data.context = {context} tokens"
-                f" ({self.too_long}{reason}); raise it"
+                f"{result}; raise it"
             ]
 
     def _batches(self, reader: Reader) -> Batches:

@@ -19,6 +19,7 @@ from gosgd.trainers.data.files.text_file import Encoding
 from gosgd.trainers.data.summary_line import counted
 from gosgd.trainers.data.text.conversations import ConversationData, Conversations
 from gosgd.trainers.data.text.corpus import cache, local_files
+from gosgd.trainers.data.text.corpus.beginning import beginning_of
 from gosgd.trainers.data.text.corpus.chats.chat_tokens import INSTRUCTION_TEMPLATE, NO_TEMPLATE, OWN_TEMPLATE
 from gosgd.trainers.data.text.corpus.corpus_file import CorpusFile
 from gosgd.trainers.data.text.corpus.document_types import Account, ReadOptions
@@ -97,8 +98,11 @@ class _Corpus(NamedTuple):
 
     def describe(self) -> str:
         account = self.account
-        parts = [counted(account.files, "file")] if account.files else []
-        parts.append(counted(account.documents, "conversation" if self.is_chat else "document"))
+        documents = counted(account.documents, "conversation" if self.is_chat else "document")
+        if account.is_partial:
+            parts = [f"{documents} at the beginning"]
+        else:
+            parts = [counted(account.files, "file"), documents] if account.files else [documents]
         if account.columns:
             *first, last = map(repr, account.columns)
             parts.append(f"columns {', '.join(first)} and {last}" if first else f"column {last}")
@@ -114,8 +118,19 @@ def text(config: TextConfig) -> Data:
     Raises:
         UserError: the corpus or the tokenizer cannot be found or read, or the corpus is too short.
     """
+    return _data(config, is_partial=False)
+
+
+def text_preview(config: TextConfig) -> Data:
+    """Like `text`, but of a large corpus that the cache lacks only the beginning is read. It is not for training."""
+    return _data(config, is_partial=True)
+
+
+def _data(config: TextConfig, is_partial: bool) -> Data:
     as_bytes = config.tokenizer in (None, BYTES)
-    options = ReadOptions(config.column, config.encoding, config.format, as_bytes, config.prompt_column)
+    options = ReadOptions(
+        config.column, config.encoding, config.format, as_bytes, config.prompt_column, is_partial=is_partial
+    )
     if config.path is None:
         source: Source = _standard_library()
     else:
@@ -153,13 +168,15 @@ def _summary(config: TextConfig, data: Data, train: _Corpus, test: _Corpus | Non
     parts = [train.describe(), sequences]
     if test is not None:
         parts.append(f"held out: {test.describe()}")
-    elif isinstance(data, ConversationData):
+    elif isinstance(data, ConversationData) and not train.account.is_partial:
         training, held_out = data.sizes
         parts.append(f"{training:,} for training, the last {held_out:,} held out")
     else:
         parts.append(f"held out: the last {100 * config.test_fraction:g} %")
     if isinstance(data, ConversationData) and data.too_long:
         parts.append(f"too long: {data.too_long}")
+    if train.account.is_partial or (test is not None and test.account.is_partial):
+        parts.append("only the beginning was counted and checked, and --all reads the rest")
     return "; ".join(parts)
 
 
@@ -215,13 +232,18 @@ def _read(source: Source, config: TextConfig, options: ReadOptions, tokenizer: T
     has_template = config.chat_template is not None
 
     def tokenize(account: Account) -> Iterator[cache.Arrays]:
-        return arrays_of(source.documents(options, account), tokenizer, config.separator, has_template, account)
+        documents = source.documents(options, account)
+        if options.is_partial:
+            documents = beginning_of(documents, account)
+        return arrays_of(documents, tokenizer, config.separator, has_template, account)
 
-    arrays, account = cache.cached(
-        identity=[source.identity(), dataclasses.asdict(options), config.tokenizer, config.separator, has_template],
-        version=[source.version(), None if tokenizer is None else tokenizers.fingerprint(tokenizer)],
-        tokenize=tokenize,
-    )
+    options_of_training = dataclasses.asdict(dataclasses.replace(options, is_partial=False))
+    identity = [source.identity(), options_of_training, config.tokenizer, config.separator, has_template]
+    version = [source.version(), None if tokenizer is None else tokenizers.fingerprint(tokenizer)]
+    if options.is_partial:
+        arrays, account = cache.look_up(identity, version) or cache.temporary(tokenize)
+    else:
+        arrays, account = cache.cached(identity, version, tokenize)
     if "tokens" not in arrays and account.columns:
         doubts = "".join(f"; {doubt}" for doubt in account.describe_doubts()[:1])
         raise UserError(f"data.path: found no row to train on in {source.name}{account.describe_skipped()}{doubts}")
@@ -240,12 +262,16 @@ def _context(config: TextConfig, tokenizer: Tokenizer | None, suitable: int) -> 
 
 def _text_data(config: TextConfig, corpus: _Corpus, held_out: _Corpus | None, tokenizer: Tokenizer | None) -> Data:
     train = corpus.arrays["tokens"]
-    if held_out is None:
+    if held_out is None and corpus.account.is_partial:
+        test = train  # the held-out end has not been read
+    elif held_out is None:
         cut = len(train) - round(config.test_fraction * len(train))
         train, test = train[:cut], train[cut:]
     else:
         test = held_out.arrays["tokens"]
     fitting = max(1, (len(train) - 1) // (_LEAST_BATCHES * config.batch_size))
+    if corpus.account.is_partial:
+        fitting = _TEXT_CONTEXT
     config = config.model_copy(update={"context": _context(config, tokenizer, min(_TEXT_CONTEXT, fitting))})
     return TextData(config, train, test, vocab_size=256 if tokenizer is None else len(tokenizer))
 

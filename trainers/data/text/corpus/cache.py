@@ -57,14 +57,28 @@ def cached(identity: Any, version: Any, tokenize: Tokenize) -> tuple[Arrays, Acc
     Raises:
         UserError: the corpus cannot be read, or the disk is full.
     """
-    entry = cache_folder() / _digest([_VERSION, identity])
-    stamp = _digest(version)
+    entry, stamp = _entry(identity), _digest(version)
     with contextlib.ExitStack() as stack:
         try:
             stack.enter_context(_locked(entry))
         except OSError as error:
-            return _open(entry, stamp) or _without_cache(stamp, tokenize, error)
+            return _open(entry, stamp) or _without_cache(tokenize, error)
         return _open(entry, stamp) or _write(entry, stamp, tokenize)
+
+
+def look_up(identity: Any, version: Any) -> tuple[Arrays, Account] | None:
+    """Map the arrays of a corpus if the cache has this version of it. It does not wait for a process that writes."""
+    return _open(_entry(identity), _digest(version))
+
+
+def temporary(tokenize: Tokenize) -> tuple[Arrays, Account]:
+    """Tokenize into temporary files, which stay mapped after their removal."""
+    with tempfile.TemporaryDirectory(prefix="gosgd-corpus-") as folder:
+        return _write(Path(folder), "", tokenize)
+
+
+def _entry(identity: Any) -> Path:
+    return cache_folder() / _digest([_VERSION, identity])
 
 
 def _digest(value: Any) -> str:
@@ -83,10 +97,8 @@ def _locked(entry: Path) -> Iterator[None]:
         yield
 
 
-def _without_cache(stamp: str, tokenize: Tokenize, error: OSError) -> tuple[Arrays, Account]:
-    """Tokenize into temporary files, which stay mapped after their removal."""
-    with tempfile.TemporaryDirectory(prefix="gosgd-corpus-") as folder:
-        arrays, account = _write(Path(folder), stamp, tokenize)
+def _without_cache(tokenize: Tokenize, error: OSError) -> tuple[Arrays, Account]:
+    arrays, account = temporary(tokenize)
     account.warn(
         "cache",
         f"cannot write to {cache_folder()} ({error.strerror}), so every worker reads the corpus again; set"

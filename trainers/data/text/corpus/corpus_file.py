@@ -49,7 +49,7 @@ class CorpusFile(DataFile):
 
     def text(self) -> TextFile:
         """Return the text. The model learns it, so the encoding is guessed only if the result is plausible."""
-        text = TextFile(self, self._options.encoding, guess="if western")
+        text = TextFile(self, self._options.encoding, guess="if western", is_partial=self._options.is_partial)
         if text.warning is not None:
             self._account.warn("guessed encoding", text.warning)
         return text
@@ -57,7 +57,8 @@ class CorpusFile(DataFile):
     def blocks(self) -> Iterator[str]:
         """Read a file that is one document."""
         if self._options.as_bytes:
-            return TextFile(self, self._options.encoding, guess="never").verbatim_blocks()
+            text = TextFile(self, self._options.encoding, guess="never", is_partial=self._options.is_partial)
+            return text.verbatim_blocks()
         return self.text().blocks()
 
     def check_document(self) -> None:

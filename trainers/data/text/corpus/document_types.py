@@ -56,6 +56,7 @@ class ReadOptions:
     Attributes:
         as_bytes: whether each byte is a token. Text files then keep their line ends, and need not be valid UTF-8.
         is_data_set: false among texts, such as source code, where a file with the keys `input` and `output` is a text.
+        is_partial: whether only the beginning will be read, which then also decides on the encoding.
     """
 
     column: str | None
@@ -64,6 +65,7 @@ class ReadOptions:
     as_bytes: bool
     prompt_column: str | None = None
     is_data_set: bool = True
+    is_partial: bool = False
 
 
 @dataclass
@@ -76,6 +78,7 @@ class Account:
         doubts: for each warning about conversations, their number and the first of them.
         templates: descriptions of the templates that have formatted the conversations.
         splits: all splits of a data set on the Hub.
+        is_partial: whether only the beginning of the corpus was read.
     """
 
     files: int = 0
@@ -86,6 +89,7 @@ class Account:
     doubts: dict[str, tuple[int, str]] = field(default_factory=dict)
     templates: list[str] = field(default_factory=list)
     splits: list[str] = field(default_factory=list)
+    is_partial: bool = False
 
     def use_column(self, name: str) -> None:
         """Note a column that the documents come from."""
