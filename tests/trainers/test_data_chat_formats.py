@@ -290,6 +290,13 @@ def test_rows_that_cannot_be_read_are_refused_with_the_cause(row, message):
         read([row])
 
 
+@pytest.mark.parametrize(("name", "content"), [("a.jsonl", ""), ("a.json", "[]"), ("a.csv", "prompt,completion\n")])
+def test_a_file_without_rows_is_refused_as_such(name, content):
+    Path(name).write_text(content)
+    with pytest.raises(UserError, match=f"got {name} without rows or text"):
+        read(name)
+
+
 def test_settings_among_source_files_are_no_prompts_and_answers():
     Path("code").mkdir()
     Path("code/main.py").write_text("print(1)\n" * 20)

@@ -247,6 +247,8 @@ def _read(source: Source, config: TextConfig, options: ReadOptions, tokenizer: T
     if "tokens" not in arrays and account.columns:
         doubts = "".join(f"; {doubt}" for doubt in account.describe_doubts()[:1])
         raise UserError(f"data.path: found no row to train on in {source.name}{account.describe_skipped()}{doubts}")
+    if "tokens" not in arrays and isinstance(source, LocalFiles) and source.kind == "file":
+        raise UserError(f"data.path: got {source.name} without rows or text{account.describe_skipped()}")
     if "tokens" not in arrays:
         raise UserError(f"data.path: found no text files in {source.name} that have text{account.describe_skipped()}")
     return _Corpus(source.name, arrays, account)

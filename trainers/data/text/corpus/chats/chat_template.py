@@ -223,14 +223,17 @@ class ChatTemplate:
     @cached_property
     def ends(self) -> tuple[str, ...]:
         """The markers that end an answer. Some templates have another one for the last answer."""
-        found = re.findall(rf"{_REPLY}\s*({self.marker.pattern})", self.plain_text)
+        found = self._markers_after_replies(self.plain_text)
         return tuple(filter(None, dict.fromkeys([*found, self.missing_end(has_calls=True)])))
 
     @property
     def last_ends(self) -> list[str]:
         """The markers after which a model that is used has finished its answer."""
-        written = re.findall(rf"{_REPLY}\s*({self.marker.pattern})", self._probe(_ANSWER))
+        written = self._markers_after_replies(self._probe(_ANSWER))
         return list(filter(None, dict.fromkeys([*written, *self._next_turns])))
+
+    def _markers_after_replies(self, text: str) -> list[str]:
+        return re.findall(rf"{_REPLY}\s*({self.marker.pattern})", text)
 
     def missing_end(self, *, has_calls: bool) -> str:
         """Return the marker that ends the last answer, if the template writes it only to begin the next turn."""
