@@ -117,6 +117,7 @@ class Delivery:
         complete: whether this member has all blocks of the base. Only then may it make packets.
         closed: whether it makes no more packets.
         sponsor: the member that it has asked for the base.
+        packets_sent: number of packets with the first block that it has sent, once for each receiver.
         packets_received: number of packets of others with the first block that it has added.
         bases_received: number of times that it has got all blocks from others.
     """
@@ -135,6 +136,7 @@ class Delivery:
         self.complete = False
         self.closed = False
         self.sponsor: Member | None = None
+        self.packets_sent = 0
         self.packets_received = 0
         self.bases_received = 0
 
@@ -293,6 +295,7 @@ class Delivery:
                 for number, packet in log.stream(origin).after(view.has(origin)):
                     _send(peer, Packet(block, origin, number, packet))
                     view.sent[origin] = number
+                    self.packets_sent += block == 0
         elif theirs is not None and theirs.need == Need.BASE and self.complete and view.served != theirs.edition:
             view.served = theirs.edition
             data, ready = self._base.copy(block)

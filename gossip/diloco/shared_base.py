@@ -31,7 +31,6 @@ class SharedBase:
 
     Attributes:
         backend: has the events of the device.
-        packets_sent: number of packets with the first block so far.
     """
 
     def __init__(
@@ -39,12 +38,11 @@ class SharedBase:
     ) -> None:
         self._flat = flat
         self._approve = approve
-        self.backend = copying.backend_for(flat.vector)
+        self.backend = copying.backend_for(flat.vector)  # type: ignore[attr-defined]
         self._completions = CompletionQueue()
         self.weights = weights
         self.blocks = range(len(weights.blocks))
         self.delivery = Delivery(transport, self, self._sizes(transport))
-        self.packets_sent = 0
 
     def _sizes(self, transport: Transport) -> Sizes:
         base, count, slot_bytes = self.weights.vector, len(self.blocks), transport.spec.slot_bytes
@@ -81,7 +79,6 @@ class SharedBase:
             self.weights.forget_unsent(block)
         elif self.delivery.complete:
             self.delivery.send(block, packet.numpy())
-            self.packets_sent += block == 0
 
     def keep_progress(self, block: int) -> None:
         """Move a block of the base to the weights without a packet, because this worker is alone."""

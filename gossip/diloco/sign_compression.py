@@ -64,8 +64,9 @@ def compressed_bytes(length: int) -> int:
 
 def fused_add(weights: Tensor, base: Tensor, scales: Tensor, signs: Tensor) -> None:
     """Add the values that scales and signs stand for to two tensors. If it is compiled, this takes one pass."""
-    torch._check(weights.shape[1] == 8)  # with constant lengths the inner loops are unrolled
-    torch._check(weights.shape[2] == GROUP)
+    # With constant lengths the inner loops are unrolled.
+    torch._check(weights.shape[1] == 8)  # type: ignore[no-untyped-call]
+    torch._check(weights.shape[2] == GROUP)  # type: ignore[no-untyped-call]
     values = torch.where(signs.int() << _shifts(weights.device) < 0, -scales, scales)
     weights.add_(values)
     base.add_(values)

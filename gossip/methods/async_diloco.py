@@ -66,9 +66,8 @@ class AsyncDiLoCo(PeerExchange):
     def _open_transport(self) -> Transport:
         job = self.job
         spec = self._vector_spec(SLOTS)
-        spec = replace(
-            spec, slot_bytes=slot_bytes(self.flat.vector.nbytes), fingerprint=spec.fingerprint ^ _FINGERPRINT
-        )
+        fingerprint = spec.fingerprint ^ _FINGERPRINT
+        spec = replace(spec, slot_bytes=slot_bytes(self.flat.vector.nbytes), fingerprint=fingerprint)
         if job.hosts is None:
             return SharedMemory(job.directory, job.rank, spec)
         return MultiHost(job.directory, job.rank, spec, job.hosts, buffers=RECEIVE_BUFFERS)
@@ -212,7 +211,7 @@ class AsyncDiLoCo(PeerExchange):
     def stats(self) -> dict[str, float | None]:
         """Return counts since the start, and the period."""
         return {
-            "sent": self._base.packets_sent,
+            "sent": self.delivery.packets_sent,
             "received": self.delivery.packets_received,
             "merged_bytes": self.queue.received_bytes,
             "kept_bytes": sum(log.kept_bytes for log in self.delivery.logs),

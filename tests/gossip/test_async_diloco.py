@@ -76,6 +76,7 @@ def test_the_model_moves_by_one_update_for_each_step_of_the_job_whatever_the_spe
     assert_one_model([result[:3] for result in results])
     steps = [result[3] for result in results]
     assert steps[0] > 4 * steps[3]
+    assert results[0][2]["sent"] == pytest.approx(3 * steps[0] / 10, abs=4)
     torch.testing.assert_close(results[0][1], torch.full((SIZE,), sum(steps) / 4), rtol=1e-3, atol=0)
 
 
