@@ -2,7 +2,7 @@
 
 A worker with weights w, base b, momentum m and residual e makes a packet p from a block:
 
-    d = w - b,   m <- mu m + d,   u = e + outer_lr (d + mu m),   p = compress(u),   e <- u - p,   w <- b
+    d = w - b,   m <- mu m + d,   u = e + outer_lr (d + mu m),   p = compress(u),   e <- gamma (u - p),   w <- b
 
 Every worker, the sender too, then adds share * p to b and to w. Nothing here communicates, or waits for a GPU.
 """
@@ -29,16 +29,20 @@ class BaseWeights:
     Args:
         weights: the vector of the worker [D], which is changed in place. The base begins as a copy of it.
         parameters: number of its elements that are parameters, a multiple of 8. Buffers follow them.
+        outer_momentum, error_feedback: mu and gamma.
 
     Attributes:
         vector: the base [D].
         blocks: the parts of the vector that have packets of their own.
     """
 
-    def __init__(self, weights: Tensor, parameters: int, outer_lr: float, outer_momentum: float) -> None:
+    def __init__(
+        self, weights: Tensor, parameters: int, outer_lr: float, outer_momentum: float, error_feedback: float = 1.0
+    ) -> None:
         self._weights = weights
         self._outer_lr = outer_lr
         self._outer_momentum = outer_momentum
+        self._error_feedback = error_feedback
         self._device = weights.device
         self.vector = weights.to(base_dtype(weights.dtype), copy=True)
         self.blocks = split_into_blocks(parameters, len(weights) - parameters)
@@ -82,7 +86,7 @@ class BaseWeights:
                 update = self._take_update(weights, base, residual, *momentum)
                 for plane in planes:
                     self._compression.compress(update, *next(plane))
-                residual.copy_(update)
+                residual.copy_(update if self._error_feedback == 1 else update.mul_(self._error_feedback))
         if built is not packet:
             for on_host, on_device in zip((packet, *kept), (built, *unsent), strict=True):
                 on_host.copy_(on_device, non_blocking=True)

@@ -49,7 +49,8 @@ class AsyncDiLoCo(PeerExchange):
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         flat = self.flat
-        weights = BaseWeights(flat.vector, flat.parameter_size, self.options.outer_lr, self.options.outer_momentum)
+        outer = self.options.outer_lr, self.options.outer_momentum, self.options.error_feedback
+        weights = BaseWeights(flat.vector, flat.parameter_size, *outer)
         self._base = SharedBase(flat, weights, self.transport, self._guard.watch.approves)
         self.delivery = self._base.delivery
         self.queue = self.delivery.channels

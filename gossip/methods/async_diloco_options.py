@@ -41,6 +41,8 @@ class AsyncDiLoCoConfig(MethodConfig):
         outer_lr: factor on the mean of the workers' updates.
         outer_momentum: Nesterov momentum over the updates of successive periods. The base then moves
             outer_lr / (1 - outer_momentum) times as far as the workers.
+        error_feedback: fraction of what a packet has left out that goes into the next one. With 1 every update arrives
+            in full, but parts of it many periods late.
         bits: for each parameter in a packet, without 3 % for scales.
         start_timeout_s: longest wait for the other workers' processes at the start.
     """
@@ -49,6 +51,7 @@ class AsyncDiLoCoConfig(MethodConfig):
     period: Annotated[int, Field(ge=1, le=1_000_000)] | Literal["auto"] = "auto"
     outer_lr: float = Field(default=1.0, gt=0, le=2)
     outer_momentum: float = Field(default=0.0, ge=0, lt=1)
+    error_feedback: float = Field(default=1.0, ge=0, le=1)
     bits: int = Field(default=1, ge=1, le=2)
     start_timeout_s: float = Field(default=120.0, gt=0)
 

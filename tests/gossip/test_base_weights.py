@@ -44,11 +44,13 @@ def add_all(base, packets):
 
 
 @pytest.mark.parametrize("device", DEVICES)
-@pytest.mark.parametrize(("outer_lr", "momentum", "planes"), [(1.0, 0.0, 1), (0.8, 0.5, 1), (0.7, 0.9, 2)])
-def test_packets_follow_the_formula(monkeypatch, device, outer_lr, momentum, planes):
+@pytest.mark.parametrize(
+    ("outer_lr", "momentum", "feedback", "planes"), [(1, 0, 1, 1), (1, 0.5, 0.5, 1), (0.7, 0.9, 1, 2)]
+)
+def test_packets_follow_the_formula(monkeypatch, device, outer_lr, momentum, feedback, planes):
     monkeypatch.setattr(sign_compression, "_CPU_PIECE", 4096)
     weights = random_vector(0).to(device)
-    base = BaseWeights(weights, PARAMETERS, outer_lr, momentum)
+    base = BaseWeights(weights, PARAMETERS, outer_lr, momentum, feedback)
     b, m, e = weights.double().cpu().numpy(), 0.0, 0.0
     for period in range(1, 4):
         weights += random_vector(period).to(device)
@@ -59,7 +61,7 @@ def test_packets_follow_the_formula(monkeypatch, device, outer_lr, momentum, pla
         for _ in range(planes):
             p = signs_and_scales(u)
             b, u = b + p / 4, u - p
-        m, e = bfloat16(m), bfloat16(u)
+        m, e = bfloat16(m), bfloat16(feedback * u)
         # A value next to 0 may get the other sign, and a scale the next number of bfloat16.
         assert np.mean(np.abs(base.vector.cpu().numpy() - b) > 1e-5) < 0.02
         assert torch.equal(weights, base.vector)
