@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import ipaddress
+import os
 import secrets
 import socket
 import struct
@@ -19,6 +20,7 @@ from typing import Any
 
 from torch._C._distributed_c10d import Store
 
+from gosgd.configs.support.errors import UserError
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.store.signed_records import Records
 
@@ -138,12 +140,35 @@ def _running(prefix: str) -> str:
 
 def interface(address: str) -> str | None:
     """The network interface that leads to an address; None if it is unknown."""
+    return _interfaces().get(_own_address_towards(address) or "")
+
+
+def listening_address(hosts: Hosts) -> str:
+    """Return the address of this host on the job's interface, or else the one that leads to MASTER_ADDR.
+
+    Raises:
+        UserError: there is none.
+    """
+    for address, name in _interfaces().items():
+        if name == hosts.interface and not address.startswith("fe80:"):  # only valid with the name of an interface
+            return address
+    master = os.environ.get("MASTER_ADDR", "127.0.0.1")
+    mine = _own_address_towards(master)
+    if mine is None:
+        raise UserError(
+            f"got MASTER_ADDR={master}, expected an address at which all hosts, also this one, reach the first host;"
+            " set it to an IP address"
+        )
+    return mine
+
+
+def _own_address_towards(address: str) -> str | None:
     for family, elsewhere in _ELSEWHERE.items():
         with contextlib.suppress(OSError):
             mine = _source(family, address)
             if ipaddress.ip_address(mine).is_loopback and not address.startswith(("127.", "::1")):
                 mine = _source(family, elsewhere)  # a name of this host, which only here is the loopback interface
-            return _interfaces().get(mine)
+            return mine
     return None
 
 

@@ -43,7 +43,7 @@ class Registrar(threading.Thread):
 
     def run(self) -> None:
         """Look for addresses until `ended` is set or the store is lost."""
-        hosts = Hosts(_clone(self._hosts.store), self._hosts.key, self._hosts.prefix, (), ())
+        hosts = Hosts(clone_store(self._hosts.store), self._hosts.key, self._hosts.prefix, (), ())
         rank = self._address.member.rank
         pause = _FIRST_PAUSE_S
         try:
@@ -81,7 +81,7 @@ class Registrar(threading.Thread):
             self._missing.discard(rank)
 
 
-def _clone(store: Store) -> Store:
+def clone_store(store: Store) -> Store:
     """A separate connection, so that a late answer does not delay other users of the store."""
     try:
         copy: Store = store.clone()  # type: ignore[attr-defined, unused-ignore]

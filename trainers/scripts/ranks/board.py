@@ -7,9 +7,11 @@ Here a record appears whole or not at all, and no operation waits.
 from __future__ import annotations
 
 import contextlib
+import io
 import os
 import threading
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Iterable
 from enum import IntEnum
 from pathlib import Path
 
@@ -89,6 +91,32 @@ class Board:
     def names(self) -> list[str]:
         """Return the names of all records."""
         return [name for name in os.listdir(self._prefix) if not name.startswith(".")]  # noqa: PTH208
+
+    def stamp(self, name: str) -> None:
+        """Set the modification time of a record to now. The kernel's own times are too coarse to order records."""
+        with contextlib.suppress(FileNotFoundError):
+            os.utime(self._prefix + name, ns=(time.time_ns(),) * 2)
+
+    def time_of(self, name: str) -> int | None:
+        """Return the modification time of a record in nanoseconds, or None if it does not exist."""
+        try:
+            return os.stat(self._prefix + name).st_mtime_ns  # noqa: PTH116
+        except FileNotFoundError:
+            return None
+
+    def copy_in(self, name: str, change: Change, pieces: Iterable[Data]) -> None:
+        """Put or replace a record of another host, piece by piece. This does not call `on_change`."""
+        draft = f".{threading.get_native_id()}"
+        path = self._prefix + draft
+        try:
+            with io.BufferedWriter(io.FileIO(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "w")) as file:
+                file.writelines(pieces)
+            self.stamp(draft)
+            with contextlib.suppress(FileExistsError):
+                (os.link if change is Change.PUT else os.replace)(path, self._prefix + name)
+        finally:
+            with contextlib.suppress(FileNotFoundError):
+                os.unlink(path)  # noqa: PTH108
 
     def _draft(self, parts: tuple[Data, ...]) -> str:
         path = f"{self._prefix}.{threading.get_native_id()}"

@@ -1,0 +1,324 @@
+"""Records of a script between the boards of several hosts, with real processes on the loopback interface."""
+
+import contextlib
+import os
+import signal
+import socket
+import threading
+import time
+
+import pytest
+from support.peak_memory import peak_rise
+from support.remote_objects import in_new_process, reaped, until
+from support.remote_workers import KEY, Link, hosts_of
+from torch.distributed import HashStore, TCPStore
+
+from gosgd.configs.support.errors import UserError
+from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.store.relayed_store import RelayedStore
+from gosgd.gossip.store.rendezvous import Hosts
+from gosgd.trainers.scripts.ranks import board_link
+from gosgd.trainers.scripts.ranks.board import Board
+from gosgd.trainers.scripts.ranks.board_link import BoardLink
+from gosgd.trainers.scripts.ranks.signed_channel import SignedChannel
+
+CAPACITY = 6
+LARGE = 4 << 20
+
+
+class Process:
+    """A rank in a process of its own."""
+
+    def __init__(self, port, rank, folder):
+        self.board, self.hosts = Board(folder), hosts_of(port, CAPACITY, rank)
+        self.link = BoardLink(self.board, self.hosts, rank, CAPACITY, folder.name)
+
+    def change(self, *changes):
+        for method, *arguments in changes:
+            getattr(self.board, method)(*arguments)
+
+    def port(self):
+        return self.link._me.port
+
+    def advertise(self, port):
+        self.link._me = self.link._me._replace(port=port)
+        self.hosts.put(f"board/{self.link._me.rank}", self.link._me)
+
+    def limit_backlog(self, changes):
+        board_link._BACKLOG = changes
+        for sender in self.link._senders.values():
+            sender._longest_queue = changes
+
+    def queued(self):
+        return sum(len(sender._queue or ()) for sender in self.link._senders.values())
+
+    def close(self, timeout_s):
+        self.link.close(timeout_s)
+
+    def memory_until(self, path):
+        return peak_rise(lambda: until(path.exists))
+
+
+class NarrowLink(Link):
+    """A proxy that counts bytes. Each connection carries `allowed` bytes, and then only a trickle."""
+
+    allowed, carried = float("inf"), 0
+
+    def _carry(self, one, other):
+        mine = 0
+        with contextlib.suppress(OSError):
+            while content := one.recv(1 << 14):
+                mine += len(content)
+                with self._lock:
+                    self.carried += len(content)
+                if mine > self.allowed:
+                    time.sleep(0.2)
+                other.sendall(content)
+        with contextlib.suppress(OSError):
+            other.shutdown(socket.SHUT_RDWR)
+        one.close()
+
+
+class Job:
+    def __init__(self, folder, stack):
+        self.store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+        self.a, self.b, self.c = (Board(folder / host) for host in "abc")
+        self.stack = stack
+        self.handles = stack.enter_context(reaped([]))
+
+    def start(self, rank, board):
+        handle = in_new_process(Process, self.store.port, rank, board.folder)
+        self.handles.append(handle)
+        handle.answer()
+        return handle
+
+    def narrow_link_to(self, process):
+        link = self.stack.enter_context(contextlib.closing(NarrowLink(process.ask("port"))))
+        process.ask("advertise", link.port)
+        return link
+
+
+@pytest.fixture
+def job(tmp_path, monkeypatch):
+    monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")
+    with contextlib.ExitStack() as stack:
+        yield Job(tmp_path, stack)
+
+
+def deliver(process, name, *boards):
+    """Wait until the boards have all earlier changes of the process."""
+    process.ask("change", ("put", name))
+    until(lambda: all(board.has(name) for board in boards))
+
+
+def in_order(board):
+    return sorted(board.names(), key=board.time_of)
+
+
+def test_changes_reach_all_other_hosts_in_their_order(job):
+    sender, *_ = job.start(0, job.a), job.start(1, job.b), job.start(2, job.b), job.start(3, job.c)
+    sender.ask("change", ("put", "gone", b"x"), ("replace", "state", b"old"))
+    deliver(sender, "first", job.b, job.c)
+    names = [f"record-{number * 37 % 100}" for number in range(100)]
+    puts = [("put", name, name.encode()) for name in names]
+    sender.ask("change", *puts, ("remove", "gone"), ("replace", "state", b"new"))
+    deliver(sender, "last", job.b, job.c)
+    for board in (job.b, job.c):
+        assert in_order(board) == ["first", *names, "state", "last"]
+        assert [board.get(name) for name in [*names, "state"]] == [name.encode() for name in [*names, "new"]]
+
+
+def test_a_late_host_gets_the_history_of_a_dead_author_in_its_order(job):
+    author, _ = job.start(0, job.a), job.start(1, job.b)
+    names = [f"record-{number * 37 % 1200}" for number in range(1200)]
+    author.ask("change", *[("put", name, b"x") for name in names])
+    deliver(author, "last", job.b)
+    author.kill()
+    job.start(0, job.c)
+    until(lambda: job.c.has("last"))
+    assert in_order(job.c) == [*names, "last"]
+
+
+def test_a_record_that_its_killed_author_has_not_sent_is_supplied_by_another_process(job):
+    author, other, _ = job.start(0, job.a), job.start(1, job.a), job.start(2, job.b)
+    deliver(author, "one", job.b)
+    deliver(other, "two", job.b)
+    job.a.put("unsent", b"x")
+    author.kill()
+    assert until(lambda: job.b.get("unsent")) == b"x"
+
+
+def test_a_restarted_receiver_gets_what_it_has_missed_and_nothing_is_queued_meanwhile(job):
+    sender, receiver = job.start(0, job.a), job.start(1, job.b)
+    sender.ask("change", ("put", "gone", b"x"), ("replace", "state", b"old"), ("put", "again", b"old"))
+    deliver(sender, "first", job.b)
+    receiver.kill()
+    sender.ask("change", ("remove", "gone"), ("put", "new"), ("replace", "state", b"new"))
+    sender.ask("change", ("remove", "again"), ("put", "again", b"new"))
+    until(lambda: sender.ask("queued") == 0)
+    job.start(1, job.b)
+    deliver(sender, "last", job.b)
+    assert in_order(job.a) == in_order(job.b) == ["first", "new", "state", "again", "last"]
+    assert job.b.get("state") == job.b.get("again") == b"new"
+
+
+def test_a_stopped_receiver_is_replaced_and_applies_no_old_changes_when_it_continues(job):
+    stopped, sender = job.start(0, job.b), job.start(2, job.a)
+    deliver(sender, "first", job.b)
+    job.start(1, job.b)
+    stopped.signal(signal.SIGSTOP)
+    sender.ask("change", ("replace", "state", b"old"))
+    until(lambda: job.b.has("state"))
+    sender.ask("change", ("replace", "state", b"new"))
+    deliver(sender, "second", job.b)
+    stopped.signal(signal.SIGCONT)
+    deliver(stopped, "third", job.a)
+    stopped.ask("close", 60)
+    assert job.b.get("state") == b"new"
+
+
+def test_heartbeats_pass_a_large_record_and_queued_replacements_are_sent_once(job):
+    link = job.narrow_link_to(job.start(0, job.b))
+    sender = job.start(1, job.a)
+    deliver(sender, "first", job.b)
+    link.allowed = 100_000
+    sender.ask("change", ("put", "large", bytes(8 * LARGE)))
+    until(lambda: link.carried > link.allowed)
+    for number in range(50):
+        sender.ask("change", ("put", f"record-{number}"), ("replace", "state", bytes([number]) * 50_000))
+    sender.ask("change", ("replace", "beat-1", b"alive"))
+    until(lambda: job.b.has("beat-1"))
+    assert not job.b.has("large")
+    link.allowed = float("inf")
+    assert until(lambda: job.b.get("state")) == bytes([49]) * 50_000
+    assert job.b.has("record-49")
+    assert link.carried < 8 * LARGE + 1_000_000
+
+
+def test_changes_beyond_the_limit_of_the_queue_arrive_in_their_order(job):
+    link = job.narrow_link_to(job.start(0, job.b))
+    sender = job.start(1, job.a)
+    deliver(sender, "first", job.b)
+    sender.ask("limit_backlog", 10)
+    link.allowed = 100_000
+    sender.ask("change", ("put", "large", bytes(8 * LARGE)))
+    until(lambda: link.carried > link.allowed)
+    names = [f"record-{number}" for number in range(50)]
+    sender.ask("change", ("remove", "first"), *[("put", name) for name in names])
+    assert sender.ask("queued") <= 10
+    link.allowed = float("inf")
+    deliver(sender, "last", job.b)
+    assert in_order(job.b) == ["large", *names, "last"]
+
+
+def test_several_senders_transfer_a_large_record_once(job):
+    content = os.urandom(LARGE)
+    job.a.put("large", content)
+    link = job.narrow_link_to(job.start(0, job.b))
+    link.allowed = 100_000
+    senders = [job.start(rank, job.a) for rank in (1, 2, 3)]
+    for rank, sender in enumerate(senders):
+        deliver(sender, f"beat-{rank}", job.b)
+    link.allowed = float("inf")
+    for sender in senders:
+        sender.ask("close", 60)
+    assert job.b.get("large") == content
+    assert link.carried < 1.1 * LARGE
+
+
+def test_a_record_arrives_whole_after_a_cut_in_its_middle(job):
+    link = job.narrow_link_to(job.start(0, job.b))
+    link.allowed = 100_000
+    content = os.urandom(LARGE)
+    job.start(1, job.a).ask("change", ("put", "large", content))
+    until(lambda: link.carried > 2 * link.allowed)
+    link.cut()
+    link.allowed = float("inf")
+    assert until(lambda: job.b.get("large")) == content
+    until(lambda: [path.name for path in job.b.folder.iterdir()] == ["large"])
+
+
+def test_neither_side_holds_a_large_record_in_memory(job):
+    job.a.put("large", bytes(16 * LARGE))
+    link = job.narrow_link_to(receiver := job.start(0, job.b))
+    link.allowed = 0
+    sides = [receiver, job.start(1, job.a)]
+    for side in sides:
+        side.begin("memory_until", job.b.folder / "large")
+    link.allowed = float("inf")
+    assert max(side.answer() for side in sides) < 4 * LARGE
+
+
+def test_close_sends_the_rest_and_ends_all_threads_and_sockets(job):
+    job.start(1, job.b)
+    hosts = hosts_of(job.store.port, CAPACITY, 0)
+    link = BoardLink(job.a, hosts, 0, CAPACITY, "a")
+    job.a.put("large", bytes(LARGE))
+    job.a.put("last")
+    link.close(60)
+    assert in_order(job.b) == ["large", "last"]
+    until(lambda: not any(thread.name == "gosgd-board-link" for thread in threading.enumerate()))
+    assert link._listener.fileno() == -1
+
+
+@pytest.mark.parametrize(("number", "timeout_s"), [(signal.SIGSTOP, 0.2), (signal.SIGKILL, 3600)])
+def test_close_waits_neither_beyond_its_limit_nor_for_a_host_that_has_ended(job, number, timeout_s):
+    sender, receiver = job.start(0, job.a), job.start(1, job.b)
+    deliver(sender, "first", job.b)
+    receiver.signal(number)
+    sender.ask("change", ("put", "large", bytes(LARGE)))
+    sender.ask("close", timeout_s)
+    assert not job.b.has("large")
+
+
+def test_one_address_in_a_relayed_store_connects_both_directions(job):
+    directories = [JobDirectory.create(2, 2) for _ in range(2)]
+    for directory in directories:
+        job.stack.callback(directory.remove)
+    stores = [RelayedStore(directory) for directory in directories]
+    for rank, board in enumerate((job.a, job.b)):
+        hosts = Hosts(stores[rank], KEY, "job", (), (rank,), elastic=True, interface="lo")
+        job.stack.callback(BoardLink(board, hosts, rank, 2, board.folder.name).close, 0)
+        board.put(f"from-{rank}")
+    stores[0].deliver(stores[1].own_records())
+    until(lambda: job.a.has("from-1") and job.b.has("from-0"))
+
+
+@pytest.fixture
+def local(job):
+    """A link in this process, and a channel to it that has not been authenticated."""
+    link = BoardLink(job.a, Hosts(HashStore(), KEY, "job", (), ()), 0, 1, "a")
+    job.stack.callback(link.close, 0)
+    channel = SignedChannel(socket.create_connection(("127.0.0.1", link._me.port)))
+    job.stack.callback(channel.close)
+    return link, channel
+
+
+def write(channel, name):
+    channel.write({"do": "write", "name": name, "change": 0, "bytes": 1, "ask": False}, b"x")
+
+
+def test_a_connection_with_another_key_is_refused(local, caplog):
+    _, channel = local
+    with pytest.raises(UserError, match="another secret"):
+        channel.greet(b"of another job")
+    until(lambda: "closed a connection" in caplog.text)
+
+
+@pytest.mark.parametrize("name", ["../outside", ".hidden", ""])
+def test_a_name_outside_the_board_is_refused(job, local, caplog, name):
+    link, channel = local
+    channel.greet(link._key("a"))
+    write(channel, name)
+    until(lambda: "expected one without a slash" in caplog.text)
+    assert not [path for path in job.a.folder.parent.rglob("*") if path.is_file()]
+
+
+def test_a_message_that_is_signed_for_another_position_is_refused(job, local, caplog):
+    link, channel = local
+    channel.greet(link._key("a"))
+    write(channel, "valid")
+    next(channel._written)
+    write(channel, "invalid")
+    until(lambda: "wrong signature" in caplog.text)
+    assert job.a.names() == ["valid"]

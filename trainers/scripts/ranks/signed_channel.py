@@ -1,0 +1,73 @@
+"""A connection between two hosts on which every message is signed, and no operation waits for long."""
+
+from __future__ import annotations
+
+import hmac
+import itertools
+import json
+import secrets
+import socket
+import struct
+from multiprocessing import AuthenticationError
+from typing import Any
+
+from gosgd.gossip.central.server_protocol import Channel
+from gosgd.gossip.store.signed_records import sign
+
+SILENCE_S = 5
+"""Time after which a silent peer counts as lost."""
+_LONGEST_MESSAGE = 1 << 21
+_SIGNATURE_BYTES = 32
+
+
+class SignedChannel(Channel):
+    """A channel whose messages cannot be changed, repeated or reordered without the key.
+
+    Call `greet` at one end and `admit` at the other, and then `write` and `read`. An operation raises a
+    `BlockingIOError` if it makes no progress for `SILENCE_S`.
+    """
+
+    def __init__(self, connected: socket.socket) -> None:
+        for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):
+            connected.setsockopt(socket.SOL_SOCKET, option, struct.pack("ll", SILENCE_S, 0))
+        super().__init__(connected)
+        self._written, self._read = itertools.count(), itertools.count()
+
+    def greet(self, key: bytes) -> None:
+        """Authenticate the end that has connected; see `Channel.authenticate`."""
+        nonce = secrets.token_hex(16)
+        self.authenticate(key, {"nonce": nonce})
+        self._write_key, self._read_key = _keys(key, nonce, self.receive().get("nonce"))
+
+    def admit(self, key: bytes) -> None:
+        """Authenticate the end that has accepted; see `Channel.authenticate_worker`."""
+        nonce = secrets.token_hex(16)
+        self._read_key, self._write_key = _keys(key, self.authenticate_worker(key).get("nonce"), nonce)
+        self.send({"nonce": nonce})
+
+    def write(self, message: dict[str, Any], data: bytes = b"") -> None:
+        """Send a message and the bytes that belong to it."""
+        body = json.dumps(message).encode() + b"\n" + data
+        self._connection.send_bytes(_signature(self._write_key, next(self._written), body) + body)
+
+    def read(self) -> tuple[dict[str, Any], bytes]:
+        """Receive a message and its bytes.
+
+        Raises:
+            AuthenticationError: its signature is wrong.
+        """
+        frame = self._connection.recv_bytes(_LONGEST_MESSAGE)
+        signature, body = frame[:_SIGNATURE_BYTES], frame[_SIGNATURE_BYTES:]
+        if not hmac.compare_digest(signature, _signature(self._read_key, next(self._read), body)):
+            raise AuthenticationError("a message has a wrong signature")
+        message, _, data = body.partition(b"\n")
+        return json.loads(message), data
+
+
+def _keys(key: bytes, *nonces: Any) -> tuple[bytes, bytes]:
+    """Return a key for each direction of one connection."""
+    return sign(key, "forth", nonces), sign(key, "back", nonces)
+
+
+def _signature(key: bytes, position: int, body: bytes) -> bytes:
+    return hmac.digest(key, position.to_bytes(8, "big") + body, "sha256")
