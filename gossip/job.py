@@ -11,7 +11,7 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
@@ -42,6 +42,14 @@ SILENCE_S = 300.0
 
 _stores: list[Store] = []
 """One per exchange; kept, because the object of rank 0 may be the server of the store."""
+
+
+_provided: list[Callable[[], Job]] = []
+
+
+def provide_job(find: Callable[[], Job]) -> None:
+    """Let `Job.from_environment` call `find` from now on, because the environment is that which a script expects."""
+    _provided.append(find)
 
 
 @dataclass(frozen=True)
@@ -79,6 +87,8 @@ class Job:
             UserError: the environment is incomplete, or the store at MASTER_ADDR cannot be reached.
             TimeoutError: a worker has not started.
         """
+        if _provided and shard is None:
+            return _provided[-1]()
         rank, workers = _integer("RANK", 0), _integer("WORLD_SIZE", 1)
         joined = JOB in os.environ and rank >= workers > 0  # it was added to a running job
         if not (joined or 0 <= rank < workers):

@@ -8,8 +8,18 @@ from typing import Any
 from torch import nn
 
 
+class StoppedByPeer(BaseException):
+    """Ends the `with` block of an exchange in order, because the worker that evaluates has ended the training."""
+
+
 class Listener:
-    """Is told about the life cycle of one exchange. This one does nothing."""
+    """Is told about the life cycle of one exchange. This one does nothing.
+
+    Attributes:
+        has_block: whether a `with` statement will close the exchange.
+    """
+
+    has_block = False
 
     def begins_at(self, steps: int) -> int:
         """Return the steps that the weights contain at the start. The listener may load newer weights first."""
@@ -17,6 +27,9 @@ class Listener:
 
     def plans(self, total_steps: int) -> None:
         """Take note of the steps that all workers together will make."""
+
+    def leaves(self) -> None:
+        """React to the end of this worker's steps, before it waits for those of the others."""
 
     def ends(self, last: bool) -> None:
         """React to the orderly end of the exchange, before its memory is released.

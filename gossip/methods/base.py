@@ -18,6 +18,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
+from typing_extensions import Self
 
 from gosgd.configs.component_registry import Registry
 from gosgd.configs.support.errors import UserError
@@ -31,7 +32,7 @@ from gosgd.gossip.health.weight_guard import WeightGuard
 from gosgd.gossip.job import Job
 from gosgd.gossip.lifecycle.coordination import Coordination, GossipCoordination, RejoiningCoordination
 from gosgd.gossip.lifecycle.hooks import after_each_step, before_training_pass
-from gosgd.gossip.lifecycle.listener import Listener, listener_of
+from gosgd.gossip.lifecycle.listener import Listener, StoppedByPeer, listener_of
 from gosgd.gossip.lifecycle.shared_memory_space import make_room, shared_memory
 from gosgd.gossip.lifecycle.startup import check_models
 from gosgd.gossip.lifecycle.supervision import (
@@ -253,6 +254,10 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
 
     # ---- before the start
 
+    def defer_start(self) -> None:
+        """Keep forward passes from calling `start`."""
+        self._start_hook.remove()
+
     def wrap(self, model: nn.Module) -> nn.Module:
         """Return the module that the training loop calls: DDP for `fully_sync`, otherwise the model itself."""
         return model
@@ -436,6 +441,10 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
     def answer(self) -> None:
         """Answer messages without a local step, in a long pause such as an evaluation. This changes the weights."""
 
+    def receive(self) -> None:
+        """Merge the messages that have arrived, and send none unless the method must."""
+        self.answer()
+
     def stats(self) -> dict[str, float | None]:
         """Return values for the metrics. Counts begin at the start."""
         return {"recoveries": self.recoveries} if self.rejoins else {}
@@ -497,12 +506,17 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
 
     # ---- end
 
-    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+    def __enter__(self) -> Self:
+        self.listener.has_block = True
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> bool:
         try:
-            if kind is None:
+            if kind in (None, StoppedByPeer):
                 self.close()
         finally:
             self.abandon()  # does nothing after a successful `close`
+        return kind is StoppedByPeer
 
     def close(self, timeout_s: float = 60.0, stay: bool = True) -> bool:
         """Leave the job. A second call does nothing.
@@ -517,15 +531,15 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         """
         if self._closed:
             return False
-        last = self.leave(timeout_s, stay)
-        self.release(last)
-        return last
+        self.release(self.leave(timeout_s, stay))
+        return self.holds_consensus
 
     def leave(self, timeout_s: float = 60.0, stay: bool = True) -> bool:
         """Do the first half of `close`. After it, the last worker can still read what the others have published."""
         if self._left or self._closed:
             return self.holds_consensus
         self._consensus.refuse_in_block("close()")
+        self.listener.leaves()
         if not self.status.started:
             self.start()
         if not self.check_weights():

@@ -52,6 +52,12 @@ class ReplicatedExchange(Replication):
         """Call `step()` after every step of `optimizer`, until this worker leaves the job."""
         self._hooks += after_each_step(optimizer, self.step)
 
+    def defer_start(self) -> None:
+        """Keep forward passes from calling `start`."""
+        self._start_hook.remove()
+        if self.exchange is not None:
+            self.exchange.defer_start()
+
     def start(self, steps: int = 0, interrupted: Callable[[], bool] = lambda: False) -> bool:
         """Join the job; see `Exchange.start`."""
         self._started = True

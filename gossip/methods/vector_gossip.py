@@ -182,6 +182,12 @@ class VectorGossip(PeerExchange):
         self.flat.synchronize()
         self._answer()
 
+    def receive(self) -> None:
+        """Merge the messages that have arrived, and send none."""
+        if not self._consensus.in_model and not self._guard.recovery.pending:
+            self.flat.synchronize()
+            joining_and_leaving.maintain(self.queue, self.steps)
+
     def _answer(self) -> None:
         self._pushes.push_next(self.steps)
         joining_and_leaving.maintain(self.queue, self.steps)

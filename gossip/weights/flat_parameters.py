@@ -147,7 +147,7 @@ class FlatParameters:
                     shards.append((one.whole, padded))
                 elif one.tensor.dtype == dtype:
                     one.tensor.data = parts[-1]
-        self._model = model
+        self.model = model
         if shards:
             sharded_replicas.replace_memory(model, shards)
         self._find_parts_of_whole(found, sizes, align)
@@ -285,6 +285,14 @@ class FlatParameters:
             values.copy_(last_finite)
             self._version = self.vector._version
 
+    def forget_moved_model(self) -> None:
+        """Let the vector stand alone if the model has been converted or moved since its last step."""
+        try:
+            self._restore_views()
+        except UserError:
+            self.model = nn.Module()
+            self._views, self._mirrors, self._places, self._pointers = [], [], [], []
+
     def _restore_views(self) -> None:
         try:  # fast for hundreds of tensors after every step
             moved = [store[key].data_ptr() for store, key in self._places] != self._pointers  # type: ignore[union-attr]
@@ -303,7 +311,7 @@ class FlatParameters:
             UserError: it does not.
         """
         self.forget_gathered()
-        for name, parameter in self._model.named_parameters():
+        for name, parameter in self.model.named_parameters():
             if parameter.requires_grad and parameter.numel() and not self.exchanges(parameter):
                 raise UserError(
                     f"got parameter {name!r}, which is trained but not exchanged: it was frozen or did not exist when"
@@ -313,7 +321,7 @@ class FlatParameters:
     def forget_gathered(self) -> None:
         """Let the model compute with the present weights, although it has gathered or mirrored earlier ones."""
         self._catch_up()
-        sharded_replicas.forget_gathered(self._model)
+        sharded_replicas.forget_gathered(self.model)
 
     def nonfinite(self) -> str | None:
         """Name of the first parameter with a value that is not finite; reads all weights and waits for the device."""
