@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
-from typing import Any
+import functools
+import sys
+from collections.abc import Callable, Iterator
+from importlib.abc import MetaPathFinder
+from importlib.machinery import ModuleSpec
+from typing import Any, cast
 
 from gosgd.configs.support.errors import UserError
 from gosgd.configs.support.installed_packages import installed_version
@@ -31,6 +35,50 @@ def patch(package: str, target: object, /, **attributes: Any) -> None:
             )
     for name, value in attributes.items():
         setattr(target, name, value)
+
+
+def wrap(package: str, target: object, name: str) -> Callable[[Callable[..., Any]], None]:
+    """Return a decorator that replaces a function like `patch`. The new one gets the original as its first argument."""
+
+    def replace(wrapper: Callable[..., Any]) -> None:
+        original: Any = getattr(target, name, None)
+
+        @functools.wraps(original)
+        def replacement(*arguments: Any, **options: Any) -> Any:
+            return wrapper(original, *arguments, **options)
+
+        patch(package, target, **{name: replacement})
+
+    return replace
+
+
+def when_imported(name: str, adapt: Callable[[Any], None]) -> None:
+    """Call `adapt` with a module: at once if it has been imported, and otherwise at the end of its import."""
+    if name in sys.modules:
+        adapt(sys.modules[name])
+    else:
+        sys.meta_path.insert(0, _AfterImport(name, adapt))
+
+
+class _AfterImport(MetaPathFinder):
+    def __init__(self, name: str, adapt: Callable[[Any], None]) -> None:
+        self._name = name
+        self._adapt = adapt
+
+    def find_spec(self, name: str, path: Any, target: Any = None) -> ModuleSpec | None:
+        if name != self._name:
+            return None
+        later = sys.meta_path[sys.meta_path.index(self) + 1 :]
+        spec: Any = next(filter(None, (finder.find_spec(name, path, target) for finder in later)), None)
+        if spec is not None:
+            execute = spec.loader.exec_module
+
+            def execute_and_adapt(module: Any) -> None:
+                execute(module)
+                self._adapt(module)
+
+            spec.loader.exec_module = execute_and_adapt
+        return cast(ModuleSpec | None, spec)
 
 
 @contextlib.contextmanager
