@@ -3,11 +3,23 @@
 from __future__ import annotations
 
 import contextlib
+import re
 from collections.abc import Iterable
 from pathlib import Path
 from typing import TextIO
 
 from tqdm import tqdm
+
+_BAR = re.compile(r".*?\[[\d:]+(<[\d:?]+)?, +[\d.?]+ ?\S*/\S*?(, [^\]]*)?\](\x1b\[A)*")
+"""A progress bar of tqdm, which ends with the times and the rate in brackets."""
+
+
+def _without_bar(line: str) -> str | None:
+    """Return a line, or the message that a script has printed after a progress bar; None if there is only a bar."""
+    if "\r" not in line:
+        return line
+    last = line.rpartition("\r")[2]
+    return (last[bar.end() :].strip() or None) if (bar := _BAR.match(last)) else None
 
 
 class GrowingLog:
@@ -29,7 +41,7 @@ class GrowingLog:
         # A progress bar is read again from its last carriage return, by which it is recognized when its line ends.
         self._position += max(after_last_line, text.rfind(b"\r"))
         lines = text.decode(errors="replace").split("\n")[:-1]
-        return [line for line in lines if "\r" not in line.rstrip("\r")]
+        return [shown for line in lines if (shown := _without_bar(line.rstrip("\r"))) is not None]
 
 
 def show_lines(lines: Iterable[str], stream: TextIO) -> None:
