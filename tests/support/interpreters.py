@@ -25,6 +25,12 @@ from typing import Any, NoReturn
 
 _SHOWN = ("RANK", "GOSGD_SHM_DIR")
 _CLONE_NEWNS, _CLONE_NEWNET, _MS_REC, _MS_SLAVE, _MNT_DETACH = 0x20000, 0x40000000, 1 << 14, 1 << 19, 2
+_SCRIPT_GLOBALS: list[dict[str, Any]] = []
+"""Keeps a script's variables until the process ends, as an interpreter does.
+
+A DDP model that is freed right after destroy_process_group() joins gloo's threads while it holds the GIL. That is a
+deadlock if one of them still needs the GIL to release the tensors of the last collective.
+"""
 
 
 def python(arguments: Sequence[str]) -> int:
@@ -38,7 +44,7 @@ def python(arguments: Sequence[str]) -> int:
         sys.argv = rest
         runpy.run_module(rest[0], run_name="__main__", alter_sys=True)
     else:
-        runpy.run_path(first, run_name="__main__")
+        _SCRIPT_GLOBALS.append(runpy.run_path(first, run_name="__main__"))
     return 0
 
 

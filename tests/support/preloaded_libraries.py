@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import gc
 import importlib
+import multiprocessing
 import os
 import signal
 import sys
@@ -36,6 +37,9 @@ class _Parent:
             os.dup2(output, 2)
             os.environ.clear()
             os.environ.update(variables)
+            # As in a new interpreter, so that a script can start loader processes.
+            multiprocessing.current_process().daemon = False
+            multiprocessing.set_start_method(None, force=True)
             code = program(arguments)
         except BaseException:
             traceback.print_exc()
@@ -50,18 +54,25 @@ class _Parent:
 
 
 @contextlib.contextmanager
-def preloaded(libraries: Sequence[str]) -> Iterator[Callable[[Path, Program, Sequence[str]], str]]:
-    """Yield a function that runs a program in a folder, checks that it exits with code 0, and returns its output."""
+def preloaded(libraries: Sequence[str]) -> Iterator[Callable[..., str]]:
+    """Yield a function that runs a program in a folder, checks its exit code, and returns its output."""
 
-    def run(folder: Path, program: Program, arguments: Sequence[str]) -> str:
-        pid = parent.ask("start", folder, program, arguments, environment())
+    def run(
+        folder: Path,
+        program: Program,
+        arguments: Sequence[str],
+        expected_code: int = 0,
+        variables: Mapping[str, str] | None = None,
+    ) -> str:
+        pid = parent.ask("start", folder, program, arguments, {**environment(), **(variables or {})})
         try:
             (code,) = until(lambda: parent.ask("exit_codes", pid))
         except BaseException:
             os.kill(pid, signal.SIGTERM)
+            print((folder / "output").read_text())  # pytest shows it with the failure
             raise
         output = (folder / "output").read_text()
-        assert code == 0, output
+        assert code == expected_code, f"exit code {code}, expected {expected_code}:\n{output}"
         return output
 
     with reaped([in_new_process(_Parent, libraries)]) as (parent,):
