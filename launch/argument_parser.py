@@ -81,6 +81,27 @@ def add_resume(parser: argparse.ArgumentParser) -> None:
     )
 
 
+def add_script_choices(parser: argparse._ActionsContainer) -> None:
+    """Add the options that say how a script trains. They are None if they are not given."""
+    parser.add_argument(
+        "--steps",
+        choices=["auto", "equal", "by-speed"],
+        help="whether fast workers make more steps (default: auto, which does so where it is known to be safe)",
+    )
+    parser.add_argument(
+        "--group-size",
+        type=int,
+        metavar="N",
+        help="processes of each worker, which average their gradients with DDP, such as a host's GPUs (default: 1)",
+    )
+    parser.add_argument(
+        "--exchange",
+        action="append",
+        metavar="KEY=VALUE",
+        help="method=NAME or an option of the method, for a script that sets none; may be repeated (default: rho=auto)",
+    )
+
+
 def add_tokenizer(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--tokenizer", metavar="MODULE:NAME", help="object with encode(text) and decode(ids), for token files"

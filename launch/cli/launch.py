@@ -14,7 +14,7 @@ import math
 from argparse import ArgumentParser, Namespace
 from typing import Any
 
-from gosgd.launch.argument_parser import Parser, add_value, duration
+from gosgd.launch.argument_parser import Parser, add_script_choices, add_value, duration
 
 
 class _TargetParser(Parser):
@@ -57,6 +57,7 @@ def _add_script(parser: ArgumentParser) -> None:
     add = group.add_argument
     add("-m", dest="is_module", action="store_true", help="SCRIPT names a module, as after python -m")
     add("--run-dir", dest="dir", metavar="DIR", help="run directory (default: runs/NAME)")
+    add_script_choices(group)
     add("--restarts", type=int, metavar="N", help="restarts of a worker in a row")
     add("--max-workers", type=int, metavar="N", help="workers that can be in the job at once")
     add("--grace", dest="grace_s", type=duration, metavar="T", help="time for the workers to save after a signal")

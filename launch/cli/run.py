@@ -3,6 +3,7 @@
 examples:
   gosgd run train.py --epochs 3
   gosgd run --workers 4 -m package.train
+  gosgd run --steps equal --exchange method=async_diloco train.py
   gosgd run --resume auto train.py --epochs 3
   gosgd run --join runs/train --workers 2
   gosgd run --listen 10.0.0.1:29400 train.py
@@ -18,7 +19,7 @@ from argparse import ArgumentParser, Namespace
 from typing import TYPE_CHECKING
 
 from gosgd.configs.support.errors import UserError
-from gosgd.launch.argument_parser import NOT_RESUMED, add_resume, add_value, duration
+from gosgd.launch.argument_parser import NOT_RESUMED, add_resume, add_script_choices, add_value, duration
 from gosgd.launch.cli.place_options import add_join_and_listen, given_place
 from gosgd.launch.placement.places import Place, launch
 from gosgd.launch.process_setup import is_child_of_torchrun
@@ -29,8 +30,11 @@ if TYPE_CHECKING:
 
 def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("-m", dest="is_module", action="store_true", help="SCRIPT names a module, as after python -m")
-    parser.add_argument("--workers", type=int, metavar="N", help="worker processes to start (default: one per GPU)")
+    parser.add_argument(
+        "--workers", type=int, metavar="N", help="workers to start (default: one for each GPU or group)"
+    )
     parser.add_argument("--run-dir", metavar="DIR", help="run directory (default: runs/NAME, then runs/NAME-2 ...)")
+    add_script_choices(parser)
     add_resume(parser)
     add_join_and_listen(parser, "needs no SCRIPT")
     add_value(parser, "--restarts", 3, "N", "restarts of a worker in a row")
@@ -50,6 +54,8 @@ def run(given: Namespace) -> int:
     place = given_place(given)
     if given.join is not None and ((given.script and place.address is None) or given.resume != NOT_RESUMED):
         raise UserError("got --join with SCRIPT or --resume, expected --join alone: the job has a script")
+    if given.join is not None and (given.steps or given.group_size or given.exchange):
+        raise UserError("got --join with --steps, --group-size or --exchange, expected none: the job has chosen them")
     if given.workers is not None and given.workers < 1:
         raise UserError(f"got --workers {given.workers}, expected 1 or more")
     if is_child_of_torchrun():
@@ -65,6 +71,7 @@ def run(given: Namespace) -> int:
 
 
 def _program(given: Namespace) -> ScriptProgram:
+    from gosgd.launch.programs.script_plan import script_choices
     from gosgd.launch.programs.script_program import ScriptProgram
     from gosgd.trainers.scripts.config import Script
 
@@ -85,4 +92,5 @@ def _program(given: Namespace) -> ScriptProgram:
             "log_every": given.log_every,
             "checkpoint_every_s": given.checkpoint_every,
         },
+        choices=script_choices(given),
     )

@@ -9,7 +9,7 @@ from gosgd.launch.cluster.elastic import check_elastic
 from gosgd.launch.cluster.node_job import NodeJob
 from gosgd.launch.cluster.script_job import check_script_job
 from gosgd.launch.cluster.yaml_job import check_job
-from gosgd.launch.programs.script_plan import OPTIONS
+from gosgd.launch.programs.script_plan import OPTIONS, script_choices
 from gosgd.trainers.scripts.config import Script
 
 
@@ -36,6 +36,7 @@ def _job(given: Namespace) -> NodeJob:
         return check_job(given.config, given.overrides, given.nodes, given.workers_per_node, given.gpus_per_node)
     if given.overrides:
         raise UserError(f"got {given.overrides[0]} after a script, expected its arguments at the end, after --")
+    options |= script_choices(given)
     script = Script(path=given.config, is_module=given.is_module, arguments=tuple(given.script_arguments))
     gpus = given.gpus_per_node is not None
     return check_script_job(script, options, given.nodes, given.gpus_per_node if gpus else given.workers_per_node, gpus)

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
-from gosgd.gossip.lifecycle.supervision import GossipSupervision
+from gosgd.configs.support.errors import UserError
 from gosgd.launch.cluster.control_characters import refuse_control_characters
 from gosgd.launch.cluster.node_job import NodeJob, check_count
-from gosgd.launch.programs.script_plan import OPTIONS, stored_run
+from gosgd.launch.programs.script_plan import OPTIONS, stored_run, supervision_of
 from gosgd.launch.supervisor.job_spec import limits_of
 from gosgd.trainers.run.run_directory import RunDirectory
 from gosgd.trainers.scripts.config import Script, ScriptOptions, ScriptRun
@@ -49,11 +51,12 @@ class ScriptJob(NodeJob):
 
     def _options(self) -> list[str]:
         changed = self.run.run.model_dump(exclude={"dir", "workers"}, exclude_defaults=True)
-        return [word for field, value in changed.items() for word in (OPTIONS[field], str(value))]
+        exchange = [("exchange", f"{key}={json.dumps(value)}") for key, value in changed.pop("exchange", {}).items()]
+        return [word for field, value in (*changed.items(), *exchange) for word in (OPTIONS[field], str(value))]
 
 
 def check_script_job(
-    script: Script, options: Mapping[str, str | float], nodes: int, workers_per_node: int, gpus: bool
+    script: Script, options: Mapping[str, Any], nodes: int, workers_per_node: int, gpus: bool
 ) -> ScriptJob:
     """Check a script's command line for a number of nodes and workers. The script need not exist on this machine.
 
@@ -68,15 +71,22 @@ def check_script_job(
     refuse_control_characters("script", script.path)
     for argument in script.arguments:
         refuse_control_characters("argument of the script", argument)
+    group_size = options.get("group_size", 1)
+    if gpus:
+        if workers_per_node % group_size:
+            raise UserError(f"got {workers_per_node} GPUs on a node, expected a multiple of --group-size {group_size}")
+        workers_per_node //= group_size
     checked = ScriptOptions.of(**{"dir": f"runs/{script.name}", "workers": nodes * workers_per_node, **options})
     refuse_control_characters("--run-dir", checked.dir)
     return ScriptJob(
         run=ScriptRun(name=script.name, script=script, run=checked),
-        supervision=GossipSupervision("gosgd"),
+        supervision=supervision_of(checked),
         limits=limits_of(checked, threads=1),  # as under torchrun
         nodes=nodes,
         workers_per_node=workers_per_node,
-        processes_per_node=workers_per_node,
+        processes_per_node=workers_per_node * group_size,
         gpus=gpus,
-        cpus=workers_per_node * (_CPUS_PER_GPU if gpus else 1),  # an estimate: threads and loaders are unknown
+        cpus=workers_per_node
+        * group_size
+        * (_CPUS_PER_GPU if gpus else 1),  # an estimate: threads and loaders are unknown
     )

@@ -5,19 +5,23 @@ from __future__ import annotations
 import importlib.util
 import os
 import sys
+from argparse import Namespace
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 import torch
 
 from gosgd.configs import Loaded, dump, load
 from gosgd.configs.support.errors import UserError
 from gosgd.configs.support.usable_processors import usable_processors
-from gosgd.gossip.lifecycle.supervision import GossipSupervision
+from gosgd.configs.yaml_document import parse
+from gosgd.gossip.lifecycle.supervision import Supervision
+from gosgd.gossip.methods import METHODS
 from gosgd.launch.programs.program import ProgramPlan
 from gosgd.launch.supervisor.job_spec import Command, limits_of
 from gosgd.trainers.run.run_directory import RunDirectory
-from gosgd.trainers.scripts.config import Script, ScriptRun
+from gosgd.trainers.scripts.config import Script, ScriptOptions, ScriptRun, SharedSettings
 
 OPTIONS = {
     "dir": "--run-dir",
@@ -26,6 +30,9 @@ OPTIONS = {
     "grace_s": "--grace",
     "checkpoint_every_s": "--checkpoint-every",
     "log_every": "--log-every",
+    "steps": "--steps",
+    "group_size": "--group-size",
+    "exchange": "--exchange",
 }
 """The option of `gosgd run` and `gosgd launch` for each field of `ScriptOptions`."""
 
@@ -39,10 +46,10 @@ class ScriptPlan(ProgramPlan):
         workers = run.run.workers
         return cls(
             loaded=Loaded(run, directory.resolved, dump(run), {}, {}),
-            description=run.script.model_dump_json(),
+            description=SharedSettings.of_run(run).model_dump_json(),
             directory=directory,
-            supervision=GossipSupervision("gosgd"),
-            limits=limits_of(run.run, threads=usable_processors() if workers == 1 else 1),
+            supervision=supervision_of(run.run),
+            limits=limits_of(run.run, threads=usable_processors() if workers * run.run.group_size == 1 else 1),
             workers=workers,
             accelerators=torch.accelerator.device_count() > 0,
         )
@@ -54,6 +61,46 @@ class ScriptPlan(ProgramPlan):
     def worker_command(self, further_arguments: Sequence[str]) -> Command:
         """Return the command that runs the script of the run directory."""
         return Command("gosgd.launch.workers.script_main", [str(self.directory.path.absolute())])
+
+
+def script_choices(given: Namespace) -> dict[str, Any]:
+    """Return the fields of `ScriptOptions` that `add_script_choices` has got.
+
+    Raises:
+        UserError: a value of `--exchange` is not KEY=VALUE.
+    """
+    exchange = {}
+    for word in given.exchange or ():
+        key, equals, value = word.partition("=")
+        if not equals or not key:
+            raise UserError(f"--exchange: got {word!r}, expected KEY=VALUE, such as rho=0.5 or method=async_diloco")
+        exchange[key] = parse(value, lambda _: "--exchange", (key,)).data
+    if given.group_size is not None and given.group_size < 1:
+        raise UserError(f"got --group-size {given.group_size}, expected 1 or more")
+    choices = {"steps": given.steps, "group_size": given.group_size, "exchange": exchange}
+    return {name: value for name, value in choices.items() if value}
+
+
+def supervision_of(options: ScriptOptions) -> Supervision:
+    """Check the exchange of a script, and return how its workers are supervised.
+
+    Raises:
+        UserError: an option is invalid, or the workers of the method wait for each other.
+    """
+    given = dict(options.exchange)
+    name = str(given.pop("method", "gosgd"))
+    try:
+        method = METHODS.get(name)
+        checked = method.Options.of(**given)
+        checked.check(options.workers)
+    except UserError as error:
+        raise UserError(f"--exchange: {error}") from None
+    if not method.gossips:
+        raise UserError(
+            f"--exchange: got method={name}, whose workers depend on each other or on a server; expected gosgd or"
+            f" async_diloco, or use gosgd.attach(model, optimizer, method={name!r}) under torchrun"
+        )
+    return method.supervision(name, checked)
 
 
 def stored_run(directory: RunDirectory) -> ScriptRun:

@@ -6,6 +6,7 @@ import itertools
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
 from gosgd.configs.support.errors import UserError
 from gosgd.gossip.devices.device_assignment import find_accelerators
@@ -20,7 +21,7 @@ from gosgd.launch.supervisor.fork_server import ForkServer
 from gosgd.launch.supervisor.job_membership import JobMembership
 from gosgd.launch.supervisor.job_spec import JobSpec
 from gosgd.trainers.run.run_directory import RunDirectory
-from gosgd.trainers.scripts.config import Script, ScriptOptions, ScriptRun
+from gosgd.trainers.scripts.config import Script, ScriptOptions, ScriptRun, SharedSettings
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -33,6 +34,7 @@ class ScriptProgram(Program):
         folder: the run directory that the user has named.
         max_workers: number of workers that can be in a new job at once.
         options: the `ScriptOptions` that concern only this host.
+        choices: those that all hosts share.
     """
 
     command = "run"
@@ -41,6 +43,7 @@ class ScriptProgram(Program):
     folder: str | None
     max_workers: int
     options: Mapping[str, float]
+    choices: Mapping[str, Any]
 
     def plan_new(self, job: Job | None = None) -> ScriptPlan:
         assert self.script is not None
@@ -51,13 +54,15 @@ class ScriptProgram(Program):
     def _configuration(self, folder: str) -> ScriptRun:
         assert self.script is not None
         workers = self._workers_here()
-        options = ScriptOptions.of(dir=folder, workers=workers, max_workers=self.max_workers, **self.options)
+        options = ScriptOptions.of(
+            dir=folder, workers=workers, max_workers=self.max_workers, **self.options, **self.choices
+        )
         if workers > options.max_workers:
             options = ScriptOptions.of(**options.model_dump() | {"max_workers": workers})
         return ScriptRun(name=self.script.name, script=self.script, run=options)
 
     def _workers_here(self) -> int:
-        return self.workers or max(1, len(find_accelerators().names))
+        return self.workers or max(1, len(find_accelerators().names) // self.choices.get("group_size", 1))
 
     def _named_folder(self) -> str | None:
         return self.folder if self.resume in (NOT_RESUMED, "auto") else self.resume
@@ -80,7 +85,8 @@ class ScriptProgram(Program):
         return ScriptPlan.of(stored_run(directory), directory)
 
     def plan_to_join(self, job: JobDescription) -> tuple[ScriptPlan, int]:
-        of_job = Script.model_validate_json(job.description)
+        settings = SharedSettings.model_validate_json(job.description)
+        of_job = settings.script
         if self.listens and self.script != of_job:
             raise UserError(
                 f"--listen: got an address whose job runs {' '.join([of_job.path, *of_job.arguments])}; expected the"
@@ -94,8 +100,9 @@ class ScriptProgram(Program):
             resume="auto" if earlier else NOT_RESUMED,
             workers=job.workers,
             max_workers=job.capacity,
+            choices=settings.model_dump(exclude={"script"}),
         )
-        return in_job.plan_new(), self._workers_here()
+        return in_job.plan_new(), replace(in_job, workers=self.workers)._workers_here()
 
     def _earlier_folder(self, job: JobDescription) -> str | None:
         """Return the run directory with which this host has been in the run before, if there is one."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shutil
+import time
 from collections.abc import Sequence
 from typing import Any
 
@@ -9,17 +11,33 @@ from gosgd.launch.errors import RunFailedError
 from gosgd.launch.supervisor.script_output import FAILURE, ScriptOutput
 from gosgd.launch.supervisor.supervised_process import WorkerProcess
 from gosgd.launch.supervisor.supervisor import Exit, Supervisor
-from gosgd.trainers.scripts.script_worker import training_is_over
+from gosgd.trainers.scripts.job_marks import JobMarks
 
 
 class ScriptSupervisor(Supervisor):
-    """Restarts the workers of a script like those of a YAML job, unless the script itself is at fault."""
+    """Restarts the workers of a script like those of a YAML job, unless the script itself is at fault.
+
+    Scripts save on rank 0. So if that worker has not run to its end, it is started once more after the others.
+    """
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         self._output = ScriptOutput()
         self._raised: dict[WorkerProcess, Exit] = {}
+        self._killed: set[WorkerProcess] = set()
         self._failure_after_training: Exit | None = None
+        self._is_saving = False
+
+    def _enter_job(self) -> None:
+        super()._enter_job()
+        self._marks = JobMarks(self._job, self.plan.directory)
+
+    def _run_processes(self) -> int:
+        try:
+            return super()._run_processes()
+        finally:
+            if hasattr(self, "_marks") and not self._job.ranks_in_use() - set(self._membership.ranks):
+                shutil.rmtree(self._marks.spill, ignore_errors=True)
 
     def _watch(self) -> None:
         try:
@@ -28,6 +46,28 @@ class ScriptSupervisor(Supervisor):
             self._output.show_news(self._workers)
         if self._failure_after_training is not None and not self.interrupted:
             raise self._run_failed(self._failure_after_training, "the script has failed after the training")
+
+    def _has_ended(self) -> bool:
+        if not all(worker.done for worker in self._workers):
+            return False
+        first = self._workers[0]
+        has_trained = self._marks.kept_summary() is not None or any(map(self._marks.has_completed, self._ranks()))
+        if first.rank == 0 and has_trained and not (self._marks.has_completed(0) or self._is_saving):
+            if self._failure_after_training is not None:
+                return True
+            self._is_saving = True
+            self._not_restarted.clear()
+            first.done, first.due = False, time.monotonic()
+            self._progress.say(f"{first.name} is started again, so that the script saves the final model")
+            return False
+        return super()._has_ended()
+
+    def _ranks(self) -> list[int]:
+        return [worker.rank for worker in self._workers if worker.rank is not None]
+
+    def _check_departure(self, worker: WorkerProcess, rank: int) -> None:
+        if not self._marks.has_completed(rank):
+            super()._check_departure(worker, rank)
 
     def _collect_exits(self) -> list[Exit]:
         failures = super()._collect_exits()
@@ -42,23 +82,41 @@ class ScriptSupervisor(Supervisor):
         return member is not None and self._view.trains(member) and self._view.status(member).steps_made > 0
 
     def _handle_failures(self, failures: list[Exit]) -> None:
-        """End the job if the script has raised an error in every worker: a restart would only repeat it."""
+        """Do not restart a script whose error comes after an epoch or a training: that would only repeat it."""
+        self._killed |= {failure.process for failure in failures if failure.code < 0}
         raised = [failure for failure in failures if failure.code > 0]
-        if raised and training_is_over(self._job):
-            self._failure_after_training = self._failure_after_training or raised[0]
-            for failure in raised:
-                self._log_event("failure", failure.process, exit_code=failure.code)
-                failure.process.done = True
-            failures = [failure for failure in failures if failure not in raised]
+        late = [one for one in raised if self._marks.has_failed_after_training(one.process.rank or 0)]
+        for failure in late:
+            self._log_event("failure", failure.process, exit_code=failure.code)
+            failure.process.done = True
+            self._job.give_up(failure.process.rank or 0)
+            if not self._marks.is_attached():  # as under torchrun; otherwise another worker may still be saving
+                raise self._run_failed(failure, "the script has failed after an epoch or after the training")
+            self._failure_after_training = self._failure_after_training or failure
+        self._raised |= {failure.process: failure for failure in raised if failure not in late}
+        if others := [failure for failure in failures if failure not in late]:
+            super()._handle_failures(others)
+
+    def _postpone_restart(self, failure: Exit) -> None:
+        """Restart a worker even if the job is ending, because collective operations after the training wait for it."""
+        if self._marks.is_attached() and self._marks.kept_summary() is None:  # it might train alone
+            super()._postpone_restart(failure)
         else:
-            self._raised |= {failure.process: failure for failure in raised}
-        if failures:
-            super()._handle_failures(failures)
+            self._restart(failure)
 
     def _restart(self, failure: Exit) -> None:
         if len(self._raised) == len(self._workers) and failure.code > 0:
             raise self._run_failed(failure, "the script has failed in every worker")
         super()._restart(failure)
+
+    def _can_go_on_without(self, failure: Exit) -> bool:
+        """Return True also if a signal has begun the failures. Errors of the script itself end the job."""
+        was_killed = failure.process in self._killed and self._is_dispensable(failure.process)
+        return not self._is_saving and (was_killed or super()._can_go_on_without(failure))
+
+    def _give_up(self, failure: Exit) -> None:
+        self._job.give_up(failure.process.rank or 0)
+        super()._give_up(failure)
 
     def _run_failed(self, failure: Exit, why: str) -> RunFailedError:
         """Show the whole traceback of the script, if it has ended with one."""

@@ -11,6 +11,8 @@ from gosgd.launch.supervisor.supervised_process import WorkerProcess
 
 WARNING = "gosgd: warning: "
 """Begins the warnings of gosgd in the log of a worker."""
+REMARK = "gosgd: note: "
+"""Begins the other lines for the user, which are shown without it."""
 FAILURE = "The script has failed:"
 """Line in the log of a worker before the traceback with which its script has ended."""
 
@@ -45,11 +47,12 @@ class ScriptOutput:
             files |= {path: self._files.get(path) or _LogOfScript(path) for path in (output, errors)}
             show_lines(files[output].new_lines(), sys.stdout)
             is_first = worker is workers[0] and worker.attempt == 0
-            show_lines([line for line in files[errors].new_lines() if self._is_shown(line, is_first)], sys.stderr)
+            shown = [line for line in files[errors].new_lines() if self._is_shown(line, is_first)]
+            show_lines([line.removeprefix(REMARK) for line in shown], sys.stderr)
         self._files = files
 
     def _is_shown(self, line: str, is_first: bool) -> bool:
-        if not line.startswith(WARNING):
+        if not line.startswith((WARNING, REMARK)):
             return is_first and bool(line.strip())
         is_new = line not in self._warnings
         self._warnings.add(line)

@@ -319,8 +319,8 @@ class Supervisor:
         process = failure.process
         now = time.monotonic()
         delay = process.restart_policy.failed(now, self._progress.step(), self._was_killed_in_training(failure))
-        if delay is None and failure.code == INVALID_INPUT and self._is_dispensable(process):
-            self._give_up(process)
+        if delay is None and self._can_go_on_without(failure):
+            self._give_up(failure)
             return
         if delay is None:
             raise self._run_failed(failure, self._no_restart_left())
@@ -344,6 +344,10 @@ class Supervisor:
     def _no_restart_left(self) -> str:
         return f"no restart is left ({self.plan.setting('restarts')} = {self.plan.limits.restarts})"
 
+    def _can_go_on_without(self, failure: Exit) -> bool:
+        """Return whether the job continues although a process has no restart left."""
+        return failure.code == INVALID_INPUT and self._is_dispensable(failure.process)
+
     def _is_dispensable(self, process: WorkerProcess) -> bool:
         """Return whether the job can continue, or has ended, without this process."""
         if not self.plan.supervision.can_spare_a_worker():
@@ -351,11 +355,15 @@ class Supervisor:
         others_train = any(not other.done for other in self._workers if other is not process)
         return others_train or self._has_final_model()
 
-    def _give_up(self, worker: WorkerProcess) -> None:
-        """Continue without a worker that refuses to start, for example because its model was changed."""
+    def _give_up(self, failure: Exit) -> None:
+        """Continue without a worker that has no restart left, for example because its model was changed."""
+        worker = failure.process
         worker.done = True
         if worker.rank is not None and not self._view.has_joined(worker.rank):
             self._continue_without_founder(worker.rank)
+        if failure.code != INVALID_INPUT:
+            self._progress.say(f"{failure}; {self._no_restart_left()}, the others continue without it")
+            return
         why = " ".join(last_message("\n".join(worker.output())).split())
         self._progress.say(f"{worker.name} refused to start, the others continue without it: {why}")
 

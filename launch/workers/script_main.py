@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import io
 import logging
 import os
@@ -20,87 +19,110 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from gosgd.configs import load
 from gosgd.configs.support.errors import UserError
-from gosgd.gossip.job import JOB
-from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.job import Job
 from gosgd.gossip.queue.joining_and_leaving import JobOverError
 from gosgd.launch.errors import DONE, FAILED, INVALID_INPUT, exit_code, say
 from gosgd.launch.process_setup import exit_on_signals
-from gosgd.launch.supervisor.script_output import FAILURE, WARNING
+from gosgd.launch.supervisor.job_spec import Command
+from gosgd.launch.supervisor.script_output import FAILURE, REMARK, WARNING
+from gosgd.launch.workers.group_processes import group_processes, run_in_group
 from gosgd.launch.workers.worker_main import run_as_worker
+from gosgd.trainers.integrations.lightning_patches import patch_lightning
+from gosgd.trainers.integrations.transformers_patches import patch_transformers
 from gosgd.trainers.run.run_directory import RunDirectory
 from gosgd.trainers.scripts.config import Script, ScriptRun
-from gosgd.trainers.scripts.script_worker import ScriptWorker, final_model_is_being_saved, training_is_over
+from gosgd.trainers.scripts.script_worker import ScriptWorker, Stopped
+from gosgd.trainers.scripts.steps.step_mode import NOTE
 
 _WITHOUT_EXCHANGE_S = 10.0
 """Time for which a script may make steps of an optimizer before it builds its exchange, as to find a learning rate."""
+_variables: dict[str, Any] = {}
+"""Those of the script, which live until the process ends, as in Python. To free DDP earlier can deadlock with gloo."""
 
 
 def main(arguments: Sequence[str]) -> NoReturn:
-    """Run the script of the run directory that is the only argument, then end this process."""
-    directory = RunDirectory(arguments[0])
-    run_as_worker(lambda: _work(directory), directory.path)
+    """Run the script of the run directory that is the first argument, then end this process.
 
-
-def _work(directory: RunDirectory) -> int:
-    run = load(directory.resolved, [], ScriptRun).config
-    job = JobDirectory.open(os.environ[JOB])
-    with contextlib.ExitStack() as stack:
-        if training_is_over(job):
-            if final_model_is_being_saved(job) or directory.read_summary() is not None:
-                return DONE
-            job = _job_that_only_saves()
-            stack.callback(job.remove)
-        _prepare_process()
-        worker = ScriptWorker(run, directory, job)
-        worker.install()
-        code = _run_script(run.script, worker)
-        worker.finish(succeeded=code == DONE)
-        return code
-
-
-def _job_that_only_saves() -> JobDirectory:
-    """Return a job for this worker alone, because the one with the final model has died before its script saved it.
-
-    The worker continues from the checkpoint, which is at the last step.
+    With a second argument this is a process of a worker other than its first.
     """
-    job = JobDirectory.create(capacity=int(os.environ["WORLD_SIZE"]), founders=1)
-    os.environ |= {JOB: str(job.path), "RANK": "0", "LOCAL_RANK": "0"}
-    return job
+    directory = RunDirectory(arguments[0])
+    if arguments[1:]:
+        run_in_group(lambda job: _work(directory, job))
+    run_as_worker(lambda: _work_with_group(directory), directory.path)
 
 
-def _prepare_process() -> None:
+def _work_with_group(directory: RunDirectory) -> int:
+    size = load(directory.resolved, [], ScriptRun).config.run.group_size
+    others = Command("gosgd.launch.workers.script_main", [str(directory.path), "follow"])
+    for library in ("GLOO", "NCCL") if size > 1 else ():  # a group is on one host, whose name need not resolve
+        os.environ.setdefault(f"{library}_SOCKET_IFNAME", "lo")
+    with group_processes(size, Job.from_environment(), others) as job:
+        sys.exit(_work(directory, job))  # this ends the others at once; after a success they have ended
+
+
+def _work(directory: RunDirectory, job: Job) -> int:
+    run = load(directory.resolved, [], ScriptRun).config
+    worker = ScriptWorker(run, directory, job)
+    _prepare_process(worker)
+    worker.install()
+    patch_transformers()
+    patch_lightning()
+    code = _run_script(run.script, worker)
+    worker.leave(has_failed=code != DONE)
+    return code
+
+
+def _prepare_process(worker: ScriptWorker) -> None:
     """Make this process look as if torchrun had started it."""
-    environment = os.environ
-    environment.setdefault("LOCAL_WORLD_SIZE", environment["WORLD_SIZE"])
-    environment.setdefault("MASTER_ADDR", "127.0.0.1")  # Accelerate requires it; nothing connects to it
+    environment, ranks = os.environ, worker.ranks
+    group = ranks.group
+    environment["LOCAL_WORLD_SIZE"] = str(int(environment.get("LOCAL_WORLD_SIZE", ranks.workers)) * group.size)
+    environment["LOCAL_RANK"] = str(worker.job.local_rank * group.size + group.index)
+    environment["RANK"] = str(ranks.rank if worker.marks.is_attached() else ranks.visible_rank)
+    environment["WORLD_SIZE"] = str(ranks.size)
+    # Libraries recognize torchrun by these. Nothing connects to the address.
+    environment.setdefault("MASTER_ADDR", "127.0.0.1")
+    environment.setdefault("MASTER_PORT", "29500")
+    environment.setdefault("GROUP_RANK", "0")
+    environment.setdefault("TORCHELASTIC_RUN_ID", "gosgd")
     if devices := torch.accelerator.device_count():  # workers may share devices, and scripts use this as an index
         environment["LOCAL_RANK"] = str(int(environment["LOCAL_RANK"]) % devices)
+    else:
+        environment.setdefault("ACCELERATE_USE_CPU", "true")  # otherwise each process would train alone
+        if ranks.is_guest:
+            environment["LOCAL_RANK"] = str(min(ranks.visible_rank, int(environment["LOCAL_WORLD_SIZE"]) - 1))
     torch.default_generator.seed()  # forked processes would all draw the same numbers
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True)  # the launcher shows the lines as they are written
-    warnings = logging.StreamHandler()
-    warnings.setLevel(logging.WARNING)
-    warnings.setFormatter(logging.Formatter(f"\n{WARNING}%(message)s"))  # a progress bar may not have ended its line
+    handler = logging.StreamHandler()
+    handler.setLevel(NOTE)
+    handler.setFormatter(_ForLauncher())
     log = logging.getLogger("gosgd")
-    log.addHandler(warnings)
+    log.addHandler(handler)
+    log.setLevel(NOTE)
     log.propagate = False
+
+
+class _ForLauncher(logging.Formatter):
+    def format(self, record: logging.LogRecord) -> str:
+        # A progress bar may not have ended its line.
+        return f"\n{REMARK if record.levelno == NOTE else WARNING}{record.getMessage()}"
 
 
 def _run_script(script: Script, worker: ScriptWorker) -> int:
     """Run the script, report how it has failed, and return the exit code."""
-    _refuse_training_without_exchange(script, worker)
+    updates = _UpdatesWithoutExchange(script, worker)
     try:
-        _execute(script)
-        if worker.exchange is None:
-            raise _no_exchange(script)
+        try:
+            _execute(script)
+        except SystemExit as end:
+            if end.code or isinstance(end, Stopped) or _is_from_signal(end):
+                return exit_code(end)
+        updates.check_end()
+        worker.complete()
     except JobOverError:  # this worker was restarted too late
-        worker.exchange = None
         return DONE
-    except SystemExit as end:
-        if not end.code and worker.exchange is None and not _is_from_signal(end):
-            print(f"\n{FAILURE}", file=sys.stderr)
-            say(str(_no_exchange(script)))
-            return INVALID_INPUT
+    except Stopped as end:
         return exit_code(end)
     except UserError as error:
         _print_traceback(error)
@@ -116,32 +138,35 @@ def _execute(script: Script) -> None:
     sys.argv = [script.path, *script.arguments]
     if script.is_module:
         sys.path.insert(0, str(Path.cwd()))
-        runpy.run_module(script.path, run_name="__main__", alter_sys=True)
+        _variables.update(runpy.run_module(script.path, run_name="__main__", alter_sys=True))
     else:
         sys.path.insert(0, str(Path(script.path).resolve().parent))
-        runpy.run_path(script.path, run_name="__main__")
+        _variables.update(runpy.run_path(script.path, run_name="__main__"))
 
 
-def _no_exchange(script: Script) -> UserError:
-    return UserError(
-        f"got {script.path}, which exchanges no weights; expected `with gosgd.attach(model, optimizer):` around its"
-        " training loop, or a GossipCallback in its trainer"
-    )
+class _UpdatesWithoutExchange:
+    """Ends a script that trains without DDP or an exchange, whose workers would train separate models for hours."""
 
+    def __init__(self, script: Script, worker: ScriptWorker) -> None:
+        self._script = script
+        self._worker = worker
+        self._deadline: float | None = None
+        if worker.ranks.size > 1:
+            register_optimizer_step_post_hook(self._check_update)
 
-def _refuse_training_without_exchange(script: Script, worker: ScriptWorker) -> None:
-    """End a script that trains without an exchange, whose workers would otherwise train separate models for hours."""
-    deadline: float | None = None
+    def _check_update(self, *_: Any) -> None:
+        if not self._worker.has_exchanged and not torch.compiler.is_compiling():
+            self._deadline = self._deadline or time.monotonic() + _WITHOUT_EXCHANGE_S
+            if time.monotonic() > self._deadline:
+                self.check_end()
 
-    def check(*_: Any) -> None:
-        nonlocal deadline
-        if worker.exchange is not None:
-            return
-        deadline = deadline or time.monotonic() + _WITHOUT_EXCHANGE_S
-        if time.monotonic() > deadline:
-            raise _no_exchange(script)
-
-    register_optimizer_step_post_hook(check)
+    def check_end(self) -> None:
+        """Raise a `UserError` if the script has made updates, but none with gossip."""
+        if self._deadline is not None and not self._worker.has_exchanged:
+            raise UserError(
+                f"got {self._script.path}, which exchanges no weights; expected a model in DistributedDataParallel, as"
+                " for torchrun, or `with gosgd.attach(model, optimizer):` around its training loop"
+            )
 
 
 def _is_from_signal(end: SystemExit) -> bool:

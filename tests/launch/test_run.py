@@ -150,13 +150,17 @@ dist.destroy_process_group()
 @pytest.mark.parametrize(
     ("parts", "expected_code", "message"),
     [
-        ({"before": "sys.exit()"}, 2, "train.py, which exchanges no weights; expected `with gosgd.attach"),
+        (
+            {"before": "torch.optim.SGD(torch.nn.Linear(1, 1).parameters()).step(); sys.exit()"},
+            2,
+            "train.py, which exchanges no weights; expected a model in DistributedDataParallel",
+        ),
         ({"before": "raise KeyError('of the user')"}, 1, "the script has failed in every worker"),
         ({"after": "raise KeyError('of the user')"}, 1, "the script has failed after the training"),
         (
-            {"before": "dist.init_process_group('gloo')", "during": "dist.all_reduce(x)"},
+            {"before": "dist.init_process_group('gloo')", "during": "dist.broadcast(x, 0)"},
             2,
-            "torch.distributed.all_reduce, expected no collective operation",
+            "the loop calls torch.distributed.broadcast between its steps, but fast workers have made more steps",
         ),
         (
             {"before": "gosgd.build('persyn', torch.nn.Linear(1, 1), tau=2)"},

@@ -50,10 +50,7 @@ def check_complete_training(folder):
     assert first["weight"] == second["weight"] == saved_weight(folder)
     assert (first["step"], second["step"]) == (80, 80)  # four epochs, as with DDP
     assert (first["rate"], second["rate"]) == (0, 0)
-    evaluations = [int(step) for step in (folder / "evaluations").read_text().split()]
-    assert evaluations == sorted(set(evaluations))  # each is made once
-    assert set(evaluations) <= {20, 40, 60, 80}
-    assert evaluations[-1] == 80
+    assert (folder / "evaluations").read_text().split() == ["20", "40", "60", "80"]
 
 
 @pytest.mark.parametrize("trainer", TRAINERS)
@@ -82,11 +79,11 @@ def test_early_stopping_ends_all_workers_with_the_same_best_model(job, launch, t
 
 
 @pytest.mark.parametrize("launcher", LAUNCHERS)
-def test_workers_divide_a_stream_and_a_collective_operation_is_refused(job, launch, launcher):
+def test_workers_divide_a_stream_and_can_reduce_in_every_step(job, launch, launcher):
     launch(launcher, SCRIPT, "stream")
     first, second = results(job)
     assert (first["seen"], second["seen"]) == ([*range(0, 16, 2)] * 2, [*range(1, 16, 2)] * 2)
-    assert "torch.distributed.all_reduce, expected no collective operation: gossip workers" in first["error"]
+    assert first["sums"] == second["sums"] == [*range(1, 32, 4)] * 2
 
 
 def test_a_loop_with_accelerate_ends_with_the_consensus(launch):

@@ -1,6 +1,6 @@
 """Scripts of users with transformers' Trainer and with Lightning, for `gosgd run`; run by test_run_trainers.py.
 
-Worker 0 is killed after its first evaluation. Worker 1 evaluates the second time, and then waits for its return.
+They have the callbacks of gosgd 0.2.0. Worker 0 is killed after the first evaluation; worker 1 waits for its return.
 """
 
 import json
@@ -24,8 +24,9 @@ found = {}
 
 
 def record_evaluation(step):
-    with Path("evaluations").open("a") as file:
-        print(step, file=file)
+    if RANK == 1:
+        with Path("evaluations").open("a") as file:
+            print(step, file=file)
 
 
 def before_step(exchange):
@@ -145,10 +146,8 @@ def with_a_stream():
 
         def training_step(self, batch, index):
             found.setdefault("seen", []).extend(batch.tolist())
-            try:
-                dist.all_reduce(batch.clone())
-            except ValueError as error:
-                found["error"] = str(error)
+            dist.all_reduce(total := batch.clone())
+            found.setdefault("sums", []).extend(total.tolist())
             return self.line(x[batch], batch % 2)["loss"]
 
         def configure_optimizers(self):

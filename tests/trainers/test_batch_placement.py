@@ -46,9 +46,8 @@ def collate(samples):
         ("total", SAMPLES, {"non_blocking": False}),
         ("total", SAMPLES, {"non_blocking": True}),
         ("total", Stream(), {"non_blocking": False, "dispatch_batches": False}),
-        ("total", Stream(), {"non_blocking": True, "dispatch_batches": True}),
     ],
-    ids=["each", "total", "non-blocking", "stream", "dispatched-stream"],
+    ids=["each", "total", "non-blocking", "stream"],
 )
 def test_a_batch_with_its_own_to_is_moved_once_as_by_accelerate(tmp_path, stop, dataset, accelerator):
     from transformers import Trainer, TrainingArguments  # seconds, which only one process of the tests should spend

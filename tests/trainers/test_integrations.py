@@ -3,7 +3,6 @@
 import json
 import re
 import shutil
-import time
 from functools import partial
 from pathlib import Path
 
@@ -12,14 +11,9 @@ import pytest
 import torch
 from support.commands import Command, environment
 from support.interpreters import having_imported, started_by_lightning, torchrun
-from support.remote_objects import until
-from support.workers import Team, replayed
 from torch import nn
 
 from gosgd.configs.support.errors import UserError
-from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.control_words import Member
-from gosgd.gossip.membership.host_members import JobMembers
 from gosgd.gossip.membership.job_directory import root
 from gosgd.trainers.integrations.callback_base import IndependentTraining, require
 
@@ -51,13 +45,22 @@ def run_in_one_job(folder, *scripts):
     return printed_by(partial(having_imported, LIBRARIES, torchrun), folder, *options, *scripts)
 
 
-def test_workers_train_independently_and_end_with_the_consensus(tmp_path):
+def with_callback(page):
+    """Return the script of a page after the change that it shows for the callback."""
+    text = (ROOT / "docs" / page).read_text()
+    script, change = (re.search(rf"^```{kind}\n(.*?)^```", text, re.M | re.S)[1] for kind in ("python", "diff"))
+    (before,), (imports, _, after) = (re.findall(rf"^[{sign}](.*)", change, re.M) for sign in "-+")
+    assert before in script
+    return script.replace(before, f"{imports}\n{after}")
+
+
+def test_the_callbacks_gossip_under_torchrun_and_all_workers_end_with_the_consensus(tmp_path):
     scripts = [tmp_path / name for name in ("accelerate/loop.py", "gpt2/train.py", "lightning/train.py")]
     for script in scripts:
         script.parent.mkdir()
     shutil.copy(ROOT / "examples/accelerate_loop.py", scripts[0])
     for page, script in zip(("transformers.md", "lightning.md"), scripts[1:], strict=True):
-        script.write_text(re.search(r"^```python\n(.*?)^```", (ROOT / "docs" / page).read_text(), re.M | re.S)[1])
+        script.write_text(with_callback(page))
     (tmp_path / "best").mkdir()
     best = shutil.copy(ROOT / "tests/support/best_models.py", tmp_path / "best")
     reports = re.findall("consensus of 2 workers.*", run_in_one_job(tmp_path, *scripts, best))
@@ -70,18 +73,10 @@ def test_workers_train_independently_and_end_with_the_consensus(tmp_path):
         found = [json.loads((place / f"found-{rank}.json").read_text()) for rank in range(2)]
         assert min(one["sent"] for one in found) > 0
         assert min(one["received"] for one in found) > 0
-        assert {one["trained"] for one in found} <= {"GPT2LMHeadModel", "Classifier"}  # without DDP around it
-        assert found[0]["seed"] != found[1]["seed"]
         assert found[0].get("best") == found[1].get("best")  # `trainer.test()` loads this checkpoint
-        shares = [set(one["share"]) for one in found]
-        assert min(map(len, shares)) > 1000
-        assert len(shares[0] & shares[1]) < 8  # a few samples fill the last batch
         assert (place / checkpoints / last).exists()
-        assert (place / checkpoints / "worker-1" / last).exists()
-
-        consensus = replayed(place / "trace").state["0.0" if found[0]["mass"] else "1.0"]
-        for file in ("saved-0", "saved-1", "model-0", "model-1"):
-            np.testing.assert_allclose(np.load(place / f"{file}.npy"), consensus, rtol=1e-4, atol=1e-5)
+        for file in ("saved-1", "model-0", "model-1"):
+            np.testing.assert_array_equal(np.load(place / f"{file}.npy"), np.load(place / "saved-0.npy"))
 
 
 def test_lightning_may_start_the_processes_and_average_weights(tmp_path):
@@ -89,45 +84,10 @@ def test_lightning_may_start_the_processes_and_average_weights(tmp_path):
     assert int(re.search(r"sent (\d+)", said)[1]) > 0
 
 
-class SmallTraining(IndependentTraining):
-    def __init__(self, method, rank, options):
-        super().__init__(**options)
-        model = nn.Linear(2, 1)
-        self.join(model, [torch.optim.SGD(model.parameters())], 0)
-
-
-def test_all_survivors_know_that_a_worker_has_died():
-    """Otherwise some would wait for the others in the process group."""
-    team = Team("gosgd", 3, {"rho": 0.5}, worker=SmallTraining)
-    try:
-        first, second, third = team.workers
-        first.begin("leave")
-        words = JobMembers(team.directory).open(Member(0, 0))
-        until(lambda: words[control_words.FINISHED])
-        third.kill()
-        assert [second.ask("leave"), first.answer()] == [False, False]
-    finally:
-        team.end()
-
-
-def test_a_finished_worker_waits_for_one_that_makes_a_long_pause():
-    """If it left, the other one would wait for it in the process group."""
-    team = Team("gosgd", 2, {"rho": 0.5}, worker=SmallTraining)
-    try:
-        first, second = team.workers
-        first.begin("leave")
-        time.sleep(1.0)
-        assert not first.answered()
-        second.begin("leave")
-        assert [first.answer(), second.answer()] == [True, True]
-    finally:
-        team.end()
-
-
 def test_no_exchange_takes_place_between_the_steps_of_several_optimizers():
     """A GAN's generator may still need the weights of its forward pass when the discriminator has made its step."""
     training, model = IndependentTraining(rho=0.1), nn.Linear(2, 1)
-    optimizers = [torch.optim.SGD(model.parameters()) for _ in range(2)]
+    optimizers = [torch.optim.SGD([parameter]) for parameter in model.parameters()]
     training.join(model, optimizers, 0)
     optimizers[1].step()
     assert training.exchange.steps == 0

@@ -1,6 +1,8 @@
 """A patch of another library fails loudly if the library has renamed or removed the attribute."""
 
-import os
+import importlib
+import subprocess
+import sys
 
 import pytest
 import torch
@@ -8,6 +10,7 @@ from torch.optim import Optimizer
 
 from gosgd.configs import load
 from gosgd.configs.support.errors import UserError
+from gosgd.configs.support.patches import when_imported, wrap
 from gosgd.launch.programs.memory_check import _optimizer_state
 from gosgd.trainers.config import Run
 
@@ -37,27 +40,28 @@ def test_a_version_of_torch_without_the_patched_function_is_refused(monkeypatch)
         memory_of_adam()
 
 
-@pytest.mark.filterwarnings("ignore:The `srun` command is available")
-def test_a_version_of_lightning_without_the_patched_method_is_refused(monkeypatch):
-    from lightning.pytorch import Trainer
-    from lightning.pytorch.strategies import DDPStrategy
-
-    from gosgd.trainers.integrations.lightning import GossipCallback
-
-    monkeypatch.setattr(os, "environ", dict(os.environ))  # the callback sets RANK and WORLD_SIZE
-    trainer = Trainer(accelerator="cpu", devices=1, strategy=DDPStrategy(), logger=False)
-    monkeypatch.delattr(DDPStrategy, "configure_ddp")
-    with pytest.raises(UserError, match=r"got lightning \S+, whose DDPStrategy has no attribute 'configure_ddp'"):
-        GossipCallback().setup(trainer, None, "fit")
+def test_a_function_that_a_library_lacks_is_not_wrapped():
+    with pytest.raises(UserError, match=r"got torch \S+, whose module has no attribute 'renamed'"):
+        wrap("torch", torch.optim, "renamed")(print)
 
 
-def test_a_version_of_accelerate_without_the_patched_attribute_is_refused():
-    from accelerate.state import AcceleratorState
+def test_a_module_is_adapted_at_the_end_of_its_import(tmp_path, monkeypatch):
+    (tmp_path / "library_of_a_test.py").write_text("def double(x):\n    return 2 * x\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(sys, "meta_path", [*sys.meta_path])
+    when_imported("library_of_a_test", lambda module: wrap("it", module, "double")(lambda double, x: double(x) + 1))
+    assert importlib.import_module("library_of_a_test").double(2) == 5
+    del sys.modules["library_of_a_test"]
 
-    from gosgd.trainers.scripts.accelerate_setup import set_processes
 
-    try:
-        with pytest.raises(UserError, match=r"got accelerate \S+, whose PartialState has no attribute 'renamed'"):
-            set_processes(renamed=1)
-    finally:
-        AcceleratorState._reset_state(reset_partial_state=True)
+@pytest.mark.slow
+def test_importing_gosgd_and_its_callbacks_replaces_nothing():
+    code = """
+import lightning, torch, transformers
+kinds = torch.utils.data.DataLoader, torch.nn.parallel.DistributedDataParallel, transformers.Trainer, lightning.Trainer
+before = [dict(vars(kind)) for kind in kinds]
+import gosgd.trainers.integrations.lightning, gosgd.trainers.integrations.transformers
+from gosgd import *
+assert before == [dict(vars(kind)) for kind in kinds]
+"""
+    subprocess.run([sys.executable, "-c", code], check=True)

@@ -8,14 +8,13 @@ from typing import TYPE_CHECKING, Any
 
 from gosgd.configs.support.installed_packages import installed_version
 from gosgd.trainers.integrations.callback_base import require
-
-_MODULES = {"lightning": "lightning.pytorch", "pytorch-lightning": "pytorch_lightning"}
+from gosgd.trainers.integrations.lightning_patches import MODULES
 
 
 def _import_installed() -> list[ModuleType]:
-    installed = [package for package in _MODULES if installed_version(package)]
+    installed = [package for package in MODULES if installed_version(package)]
     require(installed[0] if installed else "lightning", ">=2.6,<3")
-    return [importlib.import_module(_MODULES[package]) for package in installed]
+    return [importlib.import_module(MODULES[package]) for package in installed]
 
 
 PACKAGES = _import_installed()

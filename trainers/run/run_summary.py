@@ -46,17 +46,26 @@ def summarize(
     Args:
         began: start time of the job, in seconds since 1970.
     """
-    seconds = time.time() - began
+    summary = empty_summary(name, method, exchange.job.workers, directory)
+    summary["seconds"] = time.time() - began
+    summary["steps"] = exchange.job_step
+    summary["steps_total"] = exchange.total_steps(earlier=True)
+    summary["samples_per_second"] = exchange.total_steps() * samples_per_step / max(summary["seconds"], 1e-9)
+    return summary
+
+
+def empty_summary(name: str, method: str, workers: int, directory: RunDirectory) -> RunSummary:
+    """Return the summary of a job without steps."""
     return {
         "format_version": SUMMARY.version,
         "name": name,
         "method": method,
-        "workers": exchange.job.workers,
-        "steps": exchange.job_step,
+        "workers": workers,
+        "steps": 0,
         "epochs": None,
-        "steps_total": exchange.total_steps(earlier=True),
-        "samples_per_second": exchange.total_steps() * samples_per_step / max(seconds, 1e-9),
-        "seconds": seconds,
+        "steps_total": 0,
+        "samples_per_second": 0.0,
+        "seconds": 0.0,
         "mass_total": None,
         "mass_lost": None,
         "consensus_error": None,

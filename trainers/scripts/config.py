@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any, Literal
 
 from gosgd.configs.schema_base import Config, Field
+
+Steps = Literal["auto", "equal", "by-speed"]
 
 
 class Script(Config):
@@ -37,6 +40,9 @@ class ScriptOptions(Config):
         grace_s: seconds that workers have to save and leave after a stop signal.
         log_every: local steps between lines of metrics.
         checkpoint_every_s: seconds between checkpoints of the consensus model; 0: only at the end.
+        steps: whether fast workers make more steps; `auto` does so where it is known to be safe.
+        group_size: processes of each worker, which average their gradients with DDP.
+        exchange: `method` and its options, for a script that sets none.
     """
 
     dir: str
@@ -46,6 +52,9 @@ class ScriptOptions(Config):
     grace_s: float = Field(default=30.0, gt=0)
     log_every: int = Field(default=50, ge=1)
     checkpoint_every_s: float = Field(default=600.0, ge=0)
+    steps: Steps = "auto"
+    group_size: int = Field(default=1, ge=1)
+    exchange: dict[str, Any] = Field(default_factory=dict)
 
 
 class ScriptRun(Config):
@@ -54,3 +63,17 @@ class ScriptRun(Config):
     name: str
     script: Script
     run: ScriptOptions
+
+
+class SharedSettings(Config):
+    """What a host that joins takes over from the job."""
+
+    script: Script
+    steps: Steps
+    group_size: int
+    exchange: dict[str, Any]
+
+    @classmethod
+    def of_run(cls, run: ScriptRun) -> SharedSettings:
+        """Return the settings of a run."""
+        return cls(script=run.script, steps=run.run.steps, group_size=run.run.group_size, exchange=run.run.exchange)

@@ -13,6 +13,8 @@ from gosgd.configs.support.errors import UserError
 from gosgd.gossip.methods import Exchange
 from gosgd.trainers.checkpoints import file_format
 from gosgd.trainers.run.run_directory import RunDirectory, packages
+from gosgd.trainers.scripts.ranks.status import Position
+from gosgd.trainers.scripts.training import Progress
 
 
 class Saved(NamedTuple):
@@ -36,8 +38,12 @@ class ConsensusCheckpoint:
         self._directory = directory
         self.path = directory.checkpoints / "consensus.safetensors"
 
-    def write(self, exchange: Exchange) -> None:
+    def write(self, exchange: Exchange, training: int, progress: Progress | None, began_at: float) -> None:
         """Save the weights that the model has now.
+
+        Args:
+            training: its number in the script.
+            began_at: the start of the run's first job, in seconds since 1970.
 
         Raises:
             OSError: the file cannot be written.
@@ -49,15 +55,34 @@ class ConsensusCheckpoint:
             workers=exchange.job.workers,
             incarnation=exchange.me.generation,
             job=max(0, self._directory.job_number()),
-            method="gosgd",
+            method=exchange.Options.model_fields["method"].default,
             optimizer="",
             fingerprint=exchange.flat.fingerprint,
             dimension=exchange.flat.dimension,
             packages=packages(),
             job_step=exchange.job_step,
         )
-        state = {"vector": exchange.flat.vector, "further": exchange.further_groups.values_by_name()}
+        state = {
+            "vector": exchange.flat.vector,
+            "further": exchange.further_groups.values_by_name(),
+            "training": training,
+            "progress": None if progress is None else [*progress.position, progress.batches, progress.accumulation],
+            "began_at": began_at,
+        }
         file_format.to_file(about, state).write(self.path)
+
+    def is_of(self, training: int, this_job: bool = False) -> bool:
+        """Return whether the file exists and has the weights of a training, if asked for also of the present job."""
+        if not self.path.exists():
+            return False
+        about, state = file_format.read(self.path)
+        return state.get("training", 1) == training and (not this_job or about.job == self._directory.job_number())
+
+    def progress(self) -> tuple[Progress | None, float | None]:
+        """Return the last two arguments of `write`. Files of gosgd 0.2.0 have neither."""
+        _, state = file_format.read(self.path)
+        numbers = state.get("progress")
+        return None if numbers is None else Progress(Position(*numbers[:3]), *numbers[3:]), state.get("began_at")
 
     def read(self, exchange: Exchange) -> Saved:
         """Return the content.

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import sys
 from collections.abc import Iterator, Sized
 
 import torch
@@ -9,8 +11,10 @@ from torch.utils.data import Sampler
 
 from gosgd.configs.support.errors import UserError
 from gosgd.gossip.methods import Exchange
-from gosgd.trainers.scripts.job_epochs import JobEpochs
-from gosgd.trainers.scripts.script_worker import ScriptWorker
+from gosgd.trainers.scripts.attached_training import AttachedTraining
+from gosgd.trainers.scripts.script_process import current_process
+from gosgd.trainers.scripts.steps.loader_pass import LoaderPass
+from gosgd.trainers.scripts.without_launcher import follow_attached
 
 
 class JobSampler(Sampler[list[int]]):
@@ -23,7 +27,8 @@ class JobSampler(Sampler[list[int]]):
             for inputs, targets in loader: ...
 
     An epoch ends on all workers at once, when they have together made a step for every batch. A restarted worker gets
-    no batches of the epochs that are over, and so it arrives at the position of the job.
+    no batches of the epochs that are over, and so it arrives at the position of the job. Between epochs the model of
+    every worker is the consensus, and schedulers of torch that step after each batch follow the job.
 
     Args:
         data: the data set, of which only the length is used.
@@ -59,12 +64,15 @@ class JobSampler(Sampler[list[int]]):
         self._shuffle = shuffle
         self._seed = seed
         self._accumulation = accumulation
-        self._epochs = JobEpochs(batches, exchange.job.workers, accumulation)
+        self._batches = batches
+        self._steps = math.ceil(math.ceil(batches / accumulation) / exchange.job.workers)
         self._epoch = 0
+        if exchange.rejoins and exchange.job.shard is None and exchange.job.directory.capacity > 1:
+            follow_attached(exchange)
 
     def __len__(self) -> int:
         """Return the batches of one worker in an epoch, if all workers are equally fast."""
-        return self._epochs.steps * self._accumulation
+        return self._steps * self._accumulation
 
     def set_epoch(self, epoch: int) -> None:
         """Choose the epoch of the next iteration. Without this call, each iteration is the next epoch."""
@@ -72,31 +80,42 @@ class JobSampler(Sampler[list[int]]):
 
     def __iter__(self) -> Iterator[list[int]]:
         """Yield the samples of this worker's batches, until the job has completed the epoch."""
-        epoch = self._epoch
+        loader_pass = self.begin_pass()
+        process = current_process()
+        if loader_pass is None or process is None:
+            yield from self._next_share()  # workers that step together must make the same number of steps
+            return
+        for batch in loader_pass:
+            if loader_pass.accepts():
+                process.hand_over(loader_pass, sys._getframe())
+                yield batch
+        process.finish_pass(loader_pass)
+
+    def begin_pass(self) -> LoaderPass | None:
+        """Return the batches of the next epoch for a loader, which tells when its loop gets them."""
+        process = current_process()
+        training = None if process is None else process.active
+        if process is None or not isinstance(training, AttachedTraining) or training.exchange is not self._exchange:
+            return None
+        loader_pass = LoaderPass(self._next_share(), self._samples)
+
+        def begin(loader_pass: LoaderPass) -> None:
+            training.begin_pass(loader_pass, self._epoch, self._accumulation)
+            process.note_plan(samples_per_step=self._batch_size * self._accumulation)
+
+        loader_pass.on_first_draw = begin
+        return loader_pass
+
+    def _next_share(self) -> Iterator[list[int]]:
+        """Yield the batches of this rank in the next epoch. The first batches of the epoch fill the last steps."""
+        order = self._order(self._epoch)
         self._epoch += 1
-        if not self._exchange.status.started:
-            self._exchange.start()
-        if ScriptWorker.current is not None:
-            ScriptWorker.current.records.announce(samples_per_step=self._batch_size * self._accumulation)
-        numbers = self._of_job(epoch) if self._exchange.rejoins else self._of_own_share()
-        order = None
-        for number in numbers:
-            order = self._order(epoch) if order is None else order
-            yield order[number * self._batch_size : (number + 1) * self._batch_size].tolist()
-
-    def _of_job(self, epoch: int) -> Iterator[int]:
-        exchange = self._exchange
-        first_step = exchange.status.steps_made
-        for drawn, part in enumerate(self._epochs.parts(exchange, epoch)):
-            ahead = max(0, drawn - (exchange.status.steps_made - first_step))  # loaders draw batches in advance
-            if self._epochs.steps_left(exchange, epoch) <= ahead:
-                return
-            yield from part
-
-    def _of_own_share(self) -> Iterator[int]:
-        """Yield a fixed share, because workers that step together must make the same number of steps."""
-        for _, (_, number) in zip(range(len(self)), self._epochs.in_equal_shares(self._exchange), strict=False):
-            yield number
+        job, size = self._exchange.job, self._batch_size
+        for step in range(self._steps):
+            first = (step * job.workers + min(job.rank, job.workers - 1)) * self._accumulation
+            for number in range(first, first + self._accumulation):
+                start = number % self._batches * size
+                yield order[start : start + size].tolist()
 
     def _order(self, epoch: int) -> torch.Tensor:
         if not self._shuffle:

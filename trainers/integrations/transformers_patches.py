@@ -1,0 +1,255 @@
+"""All that gosgd replaces in transformers' Trainer, and all its private names that this needs."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+import json
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor
+from torch.utils.data import IterableDataset
+
+from gosgd.configs.support.patches import patched, when_imported, wrap
+from gosgd.trainers.integrations.accelerate_patches import patch_accelerate
+from gosgd.trainers.integrations.trainer_steps import TrainerSteps, next_multiple, obstacle_in_hooks
+from gosgd.trainers.scripts.script_process import ScriptProcess, in_main_thread
+from gosgd.trainers.scripts.steps.step_mode import Obstacle
+from gosgd.trainers.scripts.torch_patches import refuse_sharding
+
+_WITHOUT_END = 2**62
+_STEP_HOOKS = ("on_step_begin", "on_pre_optimizer_step", "on_optimizer_step", "on_substep_end", "on_step_end")
+_TIMINGS = ("runtime", "per_second", "preparation_time")
+
+
+@functools.cache
+def patch_transformers() -> None:
+    """Prepare the Trainer, when the script imports it."""
+    patch_accelerate()
+    when_imported("transformers.trainer", lambda module: _patch_trainer(module.Trainer))
+
+
+def _patch_trainer(kind: Any) -> None:
+    @wrap("transformers", kind, "train")
+    def train(original: Any, trainer: Any, *arguments: Any, **options: Any) -> Any:
+        def run() -> Any:
+            process = in_main_thread()
+            if process is not None and process.ranks.size > 1:
+                _check_whole_model(trainer)
+            result = original(trainer, *arguments, **options)
+            if process is not None:
+                process.end_training()
+            return result
+
+        # No event of a callback has the Trainer.
+        callbacks = [one for one in trainer.callback_handler.callbacks if hasattr(one, "wait_for_consensus")]
+        return callbacks[0].train(trainer, run) if callbacks else run()
+
+    if not hasattr(kind, "_run_epoch"):  # in transformers 4 the loop is one function, which gets equal steps
+        return
+
+    @wrap("transformers", kind, "_run_epoch")
+    def run_epoch(original: Any, trainer: Any, *arguments: Any, **options: Any) -> None:
+        process = in_main_thread()
+        if process is None or not process.replaces_ddp:
+            return original(trainer, *arguments, **options)  # type: ignore[no-any-return]
+        given = inspect.signature(original).bind(trainer, *arguments, **options).arguments
+        steps = _EpochOfTrainer(process, trainer, given)
+        if steps.may_differ:
+            given |= {"steps_in_epoch": steps.length, "num_update_steps_per_epoch": _WITHOUT_END}
+        with steps.driving(given["model"]), steps.following():
+            original(**given)
+        return None
+
+
+def _check_whole_model(trainer: Any) -> None:
+    if trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled:
+        refuse_sharding("FSDP" if trainer.is_fsdp_enabled else "DeepSpeed")
+
+
+@contextlib.contextmanager
+def restoring_callbacks_with(trainer: Any, restore: Callable[[Callable[[], None]], None]) -> Iterator[None]:
+    """Let the Trainer call `restore` with its own function, when it restores its callbacks from a checkpoint."""
+    with patched(
+        "transformers", trainer, _load_callback_state=functools.partial(restore, trainer._load_callback_state)
+    ):
+        yield
+
+
+class _OpenLength(int):
+    """The length of an epoch whose end is not known. It equals the batches so far, after which an update is due.
+
+    transformers 5.6 makes the update after a short last step only if its count of batches equals the length.
+    """
+
+    fetched = 0
+
+    def __eq__(self, batches: object) -> bool:
+        return batches == self.fetched
+
+    __hash__ = int.__hash__
+
+
+class _EpochOfTrainer(TrainerSteps):
+    """One call of `Trainer._run_epoch`, whose arguments are `given`."""
+
+    def __init__(self, process: ScriptProcess, trainer: Any, given: dict[str, Any]) -> None:
+        self._trainer = trainer
+        self._accumulation = trainer.args.gradient_accumulation_steps
+        self._batches = given["steps_in_epoch"]
+        self._steps = given["num_update_steps_per_epoch"]
+        self._dataset = getattr(given["train_dataloader"], "dataset", None)
+        self._is_prepared = type(given["train_dataloader"]).__name__ == "DataLoaderShard"
+        is_resumed = given["epoch"] == given["epochs_trained"] and not trainer.args.ignore_data_skip
+        skipped = given["steps_trained_in_current_epoch"] // self._accumulation if is_resumed else 0
+        super().__init__(process, given["epoch"], trainer.state.global_step, self._steps - skipped)
+        self.length = _OpenLength(_WITHOUT_END)
+        self.length.fetched = skipped * self._accumulation
+        self._obstacle = self._find_obstacle()
+        self._updates_since_log = trainer.state.global_step - trainer._globalstep_last_logged
+        self._mean_loss: Tensor | float = 0.0
+
+    def obstacle(self) -> Obstacle | None:
+        return self._obstacle
+
+    def _find_obstacle(self) -> Obstacle | None:
+        trainer, args = self._trainer, self._trainer.args
+        if isinstance(self._dataset, IterableDataset):
+            return Obstacle("the data set is a stream", "use a data set with a length", is_certain=True)
+        if not self._is_prepared:
+            return Obstacle("the Trainer has its own loader", "pass it through accelerator.prepare", is_certain=True)
+        if getattr(args, "num_generations", None):
+            return Obstacle("the Trainer compares the completions of all ranks", "", is_certain=True)
+        if args.include_num_input_tokens_seen not in (False, "no"):
+            return Obstacle("the Trainer counts the tokens of each step", "turn include_num_input_tokens_seen off")
+        hooks = [getattr(one, name) for one in trainer.callback_handler.callbacks for name in _STEP_HOOKS]
+        return obstacle_in_hooks([*hooks, trainer.training_step, trainer.compute_loss], {"global_step"}, "transformers")
+
+    def next_event(self, after: int) -> float:
+        args, state = self._trainer.args, self._trainer.state
+        evaluates = state.eval_steps if args.eval_strategy == "steps" else 0
+        saves = state.save_steps if args.save_strategy == "steps" else 0
+        return next_multiple(after, (evaluates, saves, state.max_steps))
+
+    @contextlib.contextmanager
+    def following(self) -> Iterator[None]:
+        """Replace the methods that count steps, log, evaluate and save, in a block."""
+        trainer, handler, args = self._trainer, self._trainer.callback_handler, self._trainer.args
+        self._process.note_plan(trainer.state.max_steps, args.per_device_train_batch_size * self._accumulation)
+        self._on_step_end = handler.on_step_end
+        of_trainer = {
+            "get_batch_samples": functools.partial(self._get_batches, trainer.get_batch_samples),
+            "_maybe_log_save_evaluate": functools.partial(self._log_save_evaluate, trainer._maybe_log_save_evaluate),
+            "_save_checkpoint": functools.partial(self._save, trainer._save_checkpoint),
+        }
+        of_handler = {
+            "on_step_end": self._end_step,
+            "on_epoch_end": functools.partial(self._end_epoch, handler.on_epoch_end),
+            "on_log": functools.partial(self._note_logs, handler.on_log),
+        }
+        with patched("transformers", trainer, **of_trainer), patched("transformers", handler, **of_handler):
+            yield
+
+    def _get_batches(self, original: Any, *arguments: Any) -> Any:
+        batches, items = original(*arguments)
+        self.length.fetched += len(batches)
+        self._trainer.control.should_epoch_stop |= not batches
+        return batches, items
+
+    def _end_step(self, args: Any, state: Any, control: Any, **options: Any) -> Any:
+        self._updates_since_log += 1
+        if not self.by_speed:
+            self.shown = self.reached = state.global_step
+            return self._show(moved=True, **options)
+        self.read_job(self._process.is_at_last_batch)
+        return self._show(self.advance(), **options)
+
+    def _show(self, moved: bool, **options: Any) -> Any:
+        trainer = self._trainer
+        self._set_step(self.shown)
+        control = self._on_step_end(trainer.args, trainer.state, trainer.control, **options)
+        if not moved:  # the events of this step have taken place
+            control.should_log = control.should_evaluate = control.should_save = False
+        control.should_epoch_stop |= self.shown >= self.end
+        return control
+
+    def _set_step(self, step: int) -> None:
+        batches = (self._steps - (self.end - step)) * self._accumulation
+        self._trainer.state.global_step = step
+        self._trainer.state.epoch = self.epoch() + min(1.0, batches / self._batches)
+
+    def _end_epoch(self, original: Any, *arguments: Any, **options: Any) -> Any:
+        self.meet(ends_epoch=True)
+        return original(*arguments, **options)
+
+    def _log_save_evaluate(self, original: Any, loss_sum: Tensor, *arguments: Any, **options: Any) -> None:
+        trainer = self._trainer
+        log_save_evaluate = functools.partial(original, loss_sum, *arguments, **options)
+        while True:
+            if self.by_speed:
+                self._log_skipped_steps(log_save_evaluate, loss_sum)
+            control = trainer.control
+            ends_epoch = control.should_epoch_stop or control.should_training_stop
+            if self.by_speed and (control.should_log or ends_epoch):
+                self._scale_loss(loss_sum)
+            if ends_epoch or control.should_evaluate or control.should_save:
+                self.meet(ends_epoch)
+            if control.should_log:
+                self._updates_since_log = 0
+            log_save_evaluate()
+            if trainer.control.should_training_stop or not self.is_behind:
+                return
+            trainer.control = self._show(self.advance())
+
+    def _log_skipped_steps(self, log: Callable[[], None], loss_sum: Tensor) -> None:
+        """Log at every step at which DDP would. The ranks add up their losses, so all need the same intervals."""
+        trainer, control = self._trainer, self._trainer.control
+        every = trainer.state.logging_steps if trainer.args.logging_strategy == "steps" else 0
+        while (step := next_multiple(trainer._globalstep_last_logged, [every])) < self.shown:
+            self._set_step(int(step))
+            self._scale_loss(loss_sum)
+            self._updates_since_log = 0
+            trainer.control = type(control)(should_log=True)
+            log()
+        trainer.control = control
+        self._set_step(self.shown)
+
+    def _scale_loss(self, loss_sum: Tensor) -> None:
+        """Turn the sum over this rank's steps into one over the steps of the job, by which the Trainer divides it."""
+        steps = self._trainer.state.global_step - self._trainer._globalstep_last_logged
+        if self._updates_since_log:
+            self._mean_loss = loss_sum / self._updates_since_log
+        loss_sum.zero_().add_(self._mean_loss * steps)
+        self._updates_since_log = steps
+
+    def _save(self, original: Any, model: Any, trial: Any) -> None:
+        """Save a checkpoint. A restarted script takes from its predecessor's what that would have set or logged."""
+        if not self._process.ranks.repeats:
+            original(model, trial)
+            return
+        state, folder = self._trainer.state, Path(self._trainer._get_output_dir(trial=trial))
+        if (best := folder / f"checkpoint-{state.best_global_step}").exists():
+            state.best_model_checkpoint = str(best)
+        if (saved := folder / f"checkpoint-{state.global_step}" / "trainer_state.json").exists():
+            state.log_history = json.loads(saved.read_text())["log_history"]
+
+    def _note_logs(self, original: Any, args: Any, state: Any, control: Any, logs: Any, **options: Any) -> Any:
+        """Copy the losses to the run directory."""
+        if self._process.ranks.repeats:  # the job has logged this step, and this process has skipped its batches
+            if "loss" in logs:
+                state.log_history.pop()
+            return control
+        if "loss" in logs:
+            self._process.note(**{name: logs[name] for name in ("loss", "learning_rate") if name in logs})
+        figures = {
+            name.removeprefix("eval_"): value
+            for name, value in logs.items()
+            if name.startswith("eval_") and isinstance(value, int | float) and not name.endswith(_TIMINGS)
+        }
+        if figures:
+            is_final = state.global_step >= state.max_steps and not args.load_best_model_at_end
+            self._process.note_evaluation(state.global_step, figures, is_final)
+        return original(args, state, control, logs, **options)

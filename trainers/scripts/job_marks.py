@@ -1,0 +1,55 @@
+"""Files in the job directory with which the workers of a script tell their supervisor how it has fared."""
+
+from __future__ import annotations
+
+import json
+
+from gosgd.configs.support.atomic_files import to_json, write_atomically
+from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.trainers.run.run_directory import RunDirectory
+from gosgd.trainers.run.run_summary import RunSummary
+
+
+class JobMarks:
+    """The marks of one host.
+
+    Attributes:
+        spill: folder in the run directory for records that do not fit into the shared memory.
+    """
+
+    def __init__(self, job: JobDirectory, directory: RunDirectory) -> None:
+        self._job = job
+        self._summary = job.path / "summary.json"
+        self.spill = directory.path / f".records-{job.host()}"
+
+    def mark_attached(self) -> None:
+        """Record that the script builds its own exchange."""
+        self._job.claim("attached")
+
+    def is_attached(self) -> bool:
+        """Return whether the script builds its own exchange."""
+        return (self._job.path / "attached").exists()
+
+    def mark_completed(self, rank: int) -> None:
+        """Record that the script of a worker has run to its end."""
+        self._job.claim(f"completed-{rank}")
+
+    def has_completed(self, rank: int) -> bool:
+        """Return whether the script of a worker has run to its end."""
+        return (self._job.path / f"completed-{rank}").exists()
+
+    def mark_failure_after_training(self, rank: int) -> None:
+        """Record that the script has raised an error after an epoch or a training, which a restart would repeat."""
+        self._job.claim(f"failed-{rank}")
+
+    def has_failed_after_training(self, rank: int) -> bool:
+        """Return whether `mark_failure_after_training` has been called."""
+        return (self._job.path / f"failed-{rank}").exists()
+
+    def keep_summary(self, summary: RunSummary) -> None:
+        """Keep the summary of a training until a script has ended, because it tells that the job is done."""
+        write_atomically(self._summary, lambda draft: draft.write_text(to_json(summary)), flush=False)
+
+    def kept_summary(self) -> RunSummary | None:
+        """Return the summary of the last training, or None if none has ended on this host."""
+        return json.loads(self._summary.read_text()) if self._summary.exists() else None

@@ -1,0 +1,95 @@
+"""The tensors of a script that differ between its ranks, by names that are the same on all."""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Iterable, Mapping
+
+import torch
+from torch import Tensor, nn
+
+from gosgd.gossip.weights.tensor_pieces import checksum
+
+_AVERAGE = "moving average of "
+
+
+class ModelState:
+    """Reads and writes the trained tensors of a model, and those of its moving averages.
+
+    A moving average is another module of the same class that changes during the training. Each rank's follows its own
+    weights, so their mean is the moving average of the consensus.
+
+    Args:
+        model: the module that is exchanged, or a list of them.
+    """
+
+    def __init__(self, model: nn.Module) -> None:
+        self.model = model
+        self._trained = {name for name, parameter in model.named_parameters() if parameter.requires_grad}
+        self._modules = list(model) if isinstance(model, nn.ModuleList) else [model]
+        self._copies = [
+            [(copy, _checksums(copy.parameters())) for copy in self._copies_of(one)] for one in self._modules
+        ]
+
+    def _copies_of(self, module: nn.Module) -> list[nn.Module]:
+        shapes = [parameter.shape for parameter in module.parameters()]
+        own = set(map(id, self.model.modules()))
+        found = [one for one in gc.get_referrers(type(module)) if type(one) is type(module) and id(one) not in own]
+        return [one for one in found if [parameter.shape for parameter in one.parameters()] == shapes]
+
+    def weights(self) -> dict[str, Tensor]:
+        """Return the parameters that are or were trained, and the buffers."""
+        named = dict(self.model.named_parameters())
+        self._trained |= {name for name, one in named.items() if one.requires_grad or one.grad is not None}
+        return _dense({name: one for name, one in named.items() if name in self._trained} | _buffers(self.model))
+
+    def averages(self) -> dict[str, Tensor]:
+        """Return the tensors of the moving averages. Several of one module could not be told apart on other ranks."""
+        tensors = {}
+        for number, copies in enumerate(self._copies):
+            changed = [copy for copy, first in copies if _checksums(copy.parameters()) != first]
+            if len(changed) == 1:
+                named = dict(changed[0].named_parameters()) | _buffers(changed[0])
+                tensors |= {f"{_AVERAGE}{number}.{name}": tensor for name, tensor in named.items()}
+        return _dense(tensors)
+
+    def checksums(self) -> list[int]:
+        """Return numbers that change with the `weights`."""
+        return _checksums(self.weights().values())
+
+    def copy(self) -> dict[str, Tensor]:
+        """Return a copy of the `weights` in host memory."""
+        return {name: tensor.detach().to("cpu", copy=True) for name, tensor in self.weights().items()}
+
+    def write(self, values: Mapping[str, Tensor]) -> None:
+        """Give the model and its moving averages the tensors of any rank."""
+        device = next(self.model.parameters()).device
+        if device.type != "cpu":
+            torch.accelerator.synchronize(device)  # a message may still be copied from the weights
+        self._trained |= values.keys()
+        has_averages = any(name.startswith(_AVERAGE) for name in values)
+        for name, tensor in (self.weights() | (self.averages() if has_averages else {})).items():
+            if name in values and values[name].shape == tensor.shape:
+                with torch.inference_mode(tensor.is_inference()):
+                    tensor.data.copy_(values[name])
+
+
+def _buffers(model: nn.Module) -> dict[str, Tensor]:
+    return {
+        name: buffer
+        for prefix, module in model.named_modules()
+        for name, buffer in module.named_buffers(prefix, recurse=False)
+        if name.rpartition(".")[2] not in module._non_persistent_buffers_set
+    }
+
+
+def _dense(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    return {name: tensor for name, tensor in tensors.items() if _is_dense(tensor)}
+
+
+def _is_dense(tensor: Tensor) -> bool:
+    return tensor.layout == torch.strided and tensor.numel() > 0 and not tensor.is_meta
+
+
+def _checksums(tensors: Iterable[Tensor]) -> list[int]:
+    return [int(checksum(tensor)) for tensor in tensors if _is_dense(tensor)]

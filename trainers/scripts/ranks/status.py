@@ -1,0 +1,64 @@
+"""What each process of a script tells the others about itself."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import NamedTuple
+
+END = 2**62
+"""Stands for the end of an epoch or of a training in a `Position`."""
+
+
+class Position(NamedTuple):
+    """A place in the run of a script, which has the same name in all its processes. Later places are greater.
+
+    Attributes:
+        training: counts from 1; it is 0 before the first training.
+    """
+
+    training: int = 0
+    epoch: int = 0
+    step: int = 0
+
+    def __str__(self) -> str:
+        return ".".join(map(str, self))
+
+
+START = Position()
+
+
+@dataclass
+class Status:
+    """The state of one process.
+
+    Attributes:
+        generation: number of earlier processes with this rank.
+        host: identifies the job directory of its host.
+        earlier: the farthest position of the earlier processes.
+        in_step: whether the others wait for it. A restarted process is not in step until it has caught up.
+        in_exchange: whether it is a member of the exchange, for which that waits at its end.
+        has_weights: whether its weights belong to the consensus.
+        ended: whether its script has ended.
+        wants: the position whose consensus it is waiting for.
+        met: the last position at which it has got the consensus.
+        used: batches that this rank has used in the epoch `used_in`.
+        batch_s: its time for a batch, or 0 if that is not known.
+        plateau_steps: calls of `ReduceLROnPlateau.step`, after the last of which it had `learning_rates`.
+    """
+
+    generation: int
+    pid: int
+    host: str
+    position: Position = START
+    earlier: Position = START
+    in_step: bool = True
+    in_exchange: bool = False
+    has_weights: bool = False
+    ended: bool = False
+    wants: Position | None = None
+    met: Position = START
+    used: int = 0
+    used_in: Position = START
+    batch_s: float = 0.0
+    plateau_steps: int = 0
+    learning_rates: tuple[float, ...] = ()

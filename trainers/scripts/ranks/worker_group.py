@@ -1,0 +1,44 @@
+"""The processes of one worker. They average their gradients with DDP, so all of them must make the same steps."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from typing import TypeVar, cast
+
+from torch.distributed import ProcessGroup
+
+from gosgd.gossip.devices.plain_broadcast import broadcast_plain
+
+Value = TypeVar("Value")
+
+
+class WorkerGroup:
+    """This process among those of its worker.
+
+    Attributes:
+        process_group: of torch, with a backend for the CPU. It is None for a single process, and before the first DDP.
+    """
+
+    def __init__(self, index: int = 0, size: int = 1) -> None:
+        self.index = index
+        self.size = size
+        self.process_group: ProcessGroup | None = None
+        self._is_alone = False
+
+    def agree(self, decide: Callable[[], Value]) -> Value:
+        """Return in all processes what `decide` returns in the first. The value must suit `broadcast_plain`."""
+        if self.process_group is None or self._is_alone:
+            return decide()
+        with self.alone():
+            value = decide() if self.index == 0 else None
+        return cast(Value, broadcast_plain(value, self.process_group))
+
+    @contextlib.contextmanager
+    def alone(self) -> Iterator[None]:
+        """In the block, this process runs code that the others do not."""
+        before, self._is_alone = self._is_alone, True
+        try:
+            yield
+        finally:
+            self._is_alone = before

@@ -1,0 +1,441 @@
+"""One process of a script: its place among the ranks, its models, and the training that is in progress.
+
+The replaced functions of torch and of other libraries report to the `ScriptProcess`. Without one they do what they did.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import itertools
+import os
+import pickle
+import sys
+import threading
+import weakref
+from collections.abc import Iterator, Mapping
+from types import FrameType
+from typing import Any, NamedTuple
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+
+from gosgd.configs.support.errors import UserError
+from gosgd.gossip import build
+from gosgd.gossip.job import Job
+from gosgd.gossip.methods import Exchange
+from gosgd.gossip.methods.replicated_exchange import ReplicatedExchange
+from gosgd.trainers.scripts.attached_training import AttachedTraining
+from gosgd.trainers.scripts.config import Steps
+from gosgd.trainers.scripts.ddp_training import Beginning, DDPTraining, Driver, place_of
+from gosgd.trainers.scripts.ranks.collectives import Call, Collectives, Parts, Waiting
+from gosgd.trainers.scripts.ranks.ranks import Ranks
+from gosgd.trainers.scripts.ranks.status import Position
+from gosgd.trainers.scripts.same_samples import SameSamplesCheck
+from gosgd.trainers.scripts.steps.loader_pass import LoaderPass
+from gosgd.trainers.scripts.steps.loop_source import stack
+from gosgd.trainers.scripts.steps.step_mode import StepMode
+from gosgd.trainers.scripts.training import Progress
+
+TRAINING_DIRECTORIES = 100_000
+"""First number for the job directories of trainings. Shards and tensors that are added later have lower ones."""
+
+_current: ScriptProcess | None = None
+
+
+def current_process() -> ScriptProcess | None:
+    """Return the process of the script that is running here, or None; also in a loader process."""
+    return _current
+
+
+def in_main_thread() -> ScriptProcess | None:
+    """Return `current_process` in the thread that trains, and None in threads that load data or write files."""
+    return _current if _current is not None and threading.get_ident() == _current.thread else None
+
+
+def _forget_process() -> None:
+    global _current
+    _current = None
+
+
+class Choices(NamedTuple):
+    """How a script trains.
+
+    Attributes:
+        exchange: `method` and its options.
+    """
+
+    steps: Steps = "auto"
+    exchange: Mapping[str, Any] = {}
+
+
+class _Model(NamedTuple):
+    """A module that DDP has wrapped, and the parameters that it would have averaged."""
+
+    module: weakref.ref[nn.Module]
+    trained: frozenset[str]
+
+
+class ScriptProcess:
+    """Turns what a script does with torch into the events of its trainings.
+
+    Args:
+        job: that of the first training.
+
+    Attributes:
+        choices: for the next training.
+        replaces_ddp: whether models in DDP train with gossip.
+        training: the newest one. It may be over.
+        driver: the trainer that is running its loop.
+        is_busy: whether gosgd itself uses the model, or the script is inside a forward pass or an update.
+        captured: receives the passes over loaders that a library begins, while it is not None.
+    """
+
+    def __init__(self, job: Job, ranks: Ranks, choices: Choices, replaces_ddp: bool) -> None:
+        global _current
+        self.job = job
+        self.ranks = ranks
+        self.choices = choices
+        self.replaces_ddp = replaces_ddp
+        self.training: DDPTraining | AttachedTraining | None = None
+        self.driver: Driver | None = None
+        self.is_busy = False
+        self.is_in_backward = False
+        self.captured: list[LoaderPass] | None = None
+        self.thread = threading.get_ident()
+        self.same_samples = SameSamplesCheck(job.directory)
+        self._collectives = Collectives(ranks)
+        self._models: list[_Model] = []
+        self._new_models: list[_Model] = []
+        self._trained: weakref.WeakSet[nn.Module] = weakref.WeakSet()
+        self._forwarded: nn.Module | None = None
+        self._unwrapped: nn.Module | None = None
+        self._last_pass: LoaderPass | None = None
+        self._updating: list[Optimizer] = []
+        self._has_closure = False
+        self._hooks: list[Any] = []
+        self._own_checkpoint: Position | None = None
+        self._is_building = False
+        ranks.while_waiting = self._while_waiting
+        _current = self
+        os.register_at_fork(after_in_child=_forget_process)
+
+    def close(self) -> None:
+        """Leave the other ranks, and let torch work as without gosgd."""
+        self._unhook_models()
+        self.ranks.close()
+        _forget_process()
+
+    @property
+    def active(self) -> DDPTraining | AttachedTraining | None:
+        """The training that is in progress."""
+        return None if self.training is None or self.training.is_over else self.training
+
+    @property
+    def ddp_training(self) -> DDPTraining | None:
+        """The training that is in progress, unless the script has built its exchange."""
+        training = self.training
+        return training if isinstance(training, DDPTraining) and not training.is_over else None
+
+    @property
+    def next_number(self) -> int:
+        """The number of the next training."""
+        return 1 if self.training is None else self.training.number + 1
+
+    def _while_waiting(self) -> None:
+        if (training := self.active) is not None:
+            training.while_waiting()
+
+    @contextlib.contextmanager
+    def _busy(self) -> Iterator[None]:
+        was_busy, self.is_busy = self.is_busy, True
+        try:
+            yield
+        finally:
+            self.is_busy = was_busy
+
+    # ---- what a launcher adds
+
+    def job_of_next_training(self) -> Job:
+        """Return the job for the exchange of the next training. It removes its directory at its end."""
+        job, index = self.job, TRAINING_DIRECTORIES + self.next_number
+        hosts = job.hosts and dataclasses.replace(job.hosts, prefix=f"{job.hosts.prefix}/{index}")
+        return dataclasses.replace(job, directory=job.directory.of_shard(index), hosts=hosts)
+
+    def resumed_progress(self) -> Progress | None:
+        """Return where an earlier job has left the next training, if this one continues it."""
+        return None
+
+    def note(self, **figures: Any) -> None:
+        """Add figures to the next line of this worker's metrics."""
+
+    def note_plan(self, steps: int = 0, samples_per_step: int = 0) -> None:
+        """Tell the launcher the steps of the job and the samples in a local step, as far as they are known."""
+
+    def note_evaluation(self, step: int, figures: Mapping[str, float], is_final: bool) -> None:
+        """Record an evaluation of the consensus model."""
+
+    # ---- trainings
+
+    def add_model(self, module: nn.Module) -> None:
+        """Exchange a module in the next training."""
+        trained = frozenset(name for name, parameter in module.named_parameters() if parameter.requires_grad)
+        self._new_models = [one for one in self._new_models if one.module() not in (None, module)]
+        self._new_models.append(_Model(weakref.ref(module), trained))
+        self._trained.discard(module)
+
+    def drive(self, driver: Driver | None) -> None:
+        """Let a trainer count the steps of the present epoch, or with None the script's own loop again."""
+        self.driver = driver
+        if (training := self.ddp_training) is not None:
+            training.driver = driver
+
+    def train_without_ddp(self, module: nn.Module) -> None:
+        """Count every backward pass until the end of the next training as one through a module in DDP."""
+        if self._unwrapped is not module:
+            self._unwrapped = module
+            self.add_model(module)
+
+    def begin_training(self, module: nn.Module, steps: int = 0) -> DDPTraining:
+        """Return the training of a module. If it has none, end the present one and begin another.
+
+        Args:
+            steps: that the weights contain, if a trainer has resumed.
+        """
+        if (training := self.ddp_training) is not None and module in self._trained:
+            return training
+        if isinstance(self.active, AttachedTraining):
+            raise UserError("the script trains a model in DDP inside the block of gosgd.attach; use only one of them")
+        if not any(one.module() is module for one in (*self._models, *self._new_models)):
+            self.add_model(module)  # a trainer has kept its DDP from an earlier training under torchrun
+        is_new = any(one.module() is module for one in self._new_models)
+        # An older model that is trained again may take turns with the present ones.
+        models = self._new_models if is_new else [*self._trained_models(), *self._earlier(module)]
+        unwrapped = self._unwrapped
+        self.end_training()
+        self._unwrapped = unwrapped if unwrapped is module else None
+        self._models = [*(one for one in self._models if one not in models and one.module() is not None), *models]
+        self._new_models = [] if is_new else self._new_models
+        modules = [found for one in models if (found := one.module()) is not None]
+        with self._busy():
+            resumed = self.resumed_progress()
+            beginning = Beginning(resumed, self._own_checkpoint if self.ranks.own.generation else None)
+            number, exchange = self.next_number, self._build_exchange(models)
+            mode = StepMode(self.ranks, number, self.choices.steps)
+            self.training = training = DDPTraining(
+                self.ranks, number, nn.ModuleList(modules), exchange, mode, beginning
+            )
+            training.driver = self.driver
+            training.begin(steps)
+        self._trained = weakref.WeakSet(modules)
+        self._own_checkpoint = None
+        return training
+
+    def _trained_models(self) -> list[_Model]:
+        return [one for one in self._models if one.module() in self._trained and self.ddp_training is not None]
+
+    def _earlier(self, module: nn.Module) -> list[_Model]:
+        return [one for one in self._models if one.module() is module][-1:]
+
+    def _build_exchange(self, models: list[_Model]) -> Exchange | ReplicatedExchange:
+        """Build the exchange of all parameters that DDP has known. A GAN freezes some of them in turns."""
+        modules = [(module, one.trained) for one in models if (module := one.module()) is not None]
+        frozen = [
+            parameter
+            for module, trained in modules
+            for name, parameter in module.named_parameters()
+            if name in trained and not parameter.requires_grad
+        ]
+        options = dict(self.choices.exchange)
+        method = options.pop("method", "gosgd")
+        if method == "gosgd":
+            options.setdefault("rho", "auto")
+        self._is_building = True
+        try:
+            for parameter in frozen:
+                parameter.requires_grad_(True)
+            job, group = self.job_of_next_training(), self.ranks.group.process_group
+            exchange: Exchange | ReplicatedExchange = build(
+                method, [module for module, _ in modules], job=job, process_group=group, **options
+            )
+            return exchange
+        finally:
+            self._is_building = False
+            for parameter in frozen:
+                parameter.requires_grad_(False)
+
+    def end_training(self) -> None:
+        """End the present training of models in DDP, if there is one."""
+        if (training := self.ddp_training) is not None:
+            self._unhook_models()
+            with self._busy():
+                training.end()
+            self._unwrapped = None
+
+    def meet(self, step: int | None, steps_left: int) -> None:
+        """Give the model the consensus at an event of a trainer, or with None at the end of its epoch."""
+        training = self.ddp_training
+        assert training is not None
+        with self._busy():
+            if step is None:
+                training.end_epoch(steps_left)
+            else:
+                training.meet(step, steps_left)
+
+    # ---- forward and backward passes
+
+    def before_forward(self, module: nn.Module, inputs: Any, frame: FrameType) -> None:
+        """Take note of a forward pass through a module in DDP."""
+        if not torch.is_grad_enabled():
+            self.before_use(module, frame, evaluates=True)
+            return
+        self._forwarded = module
+        if self.training is None and module.training and not self.ranks.own.generation and not self.ranks.is_guest:
+            self.same_samples.compare(inputs)
+        if (training := self.ddp_training) is not None:
+            training.before_forward(frame)
+
+    def after_backward(self, frame: FrameType) -> None:
+        """Count an iteration, if the backward pass has gone through DDP."""
+        module, self._forwarded = self._unwrapped if self._forwarded is None else self._forwarded, None
+        if module is None:
+            return
+        training = self.begin_training(module, 0 if self.driver is None else self.driver.shown)
+        with self._busy():
+            training.after_backward(frame, self._last_pass)
+        if not self._hooks and self.driver is None:
+            self._hooks = [one.register_forward_pre_hook(_before_forward_of_module) for one in self._trained]
+
+    def before_use(self, module: nn.Module | None, frame: FrameType, evaluates: bool = False) -> None:
+        """Take note that the script evaluates, saves or loads a module, or with None any object."""
+        training = self.ddp_training
+        if training is not None and not self.is_busy and (module is None or module in self._trained):
+            with self._busy():
+                training.before_use(frame, evaluates)
+            self._unhook_between_epochs()
+
+    def _unhook_between_epochs(self) -> None:
+        """Leave no hook in a model that the script may now save, copy or export."""
+        if (training := self.active) is not None and training.meeting.in_model:
+            self._unhook_models()
+
+    def _unhook_models(self) -> None:
+        while self._hooks:
+            self._hooks.pop().remove()
+
+    # ---- updates
+
+    def before_update(self, optimizer: Optimizer, has_closure: bool) -> None:
+        """Take note of the beginning of `optimizer.step()`."""
+        self._updating.append(optimizer)
+        if len(self._updating) == 1:  # it may call the step of its base class, or of another optimizer
+            self._has_closure = has_closure
+            if (training := self.active) is not None and training.trains_with(optimizer):
+                training.before_update(optimizer)
+
+    def after_update(self, optimizer: Optimizer, frame: FrameType) -> None:
+        """Take note of the end of `optimizer.step()`."""
+        if optimizer in self._updating:  # a step that has raised an error has left its entry
+            del self._updating[len(self._updating) - self._updating[::-1].index(optimizer) - 1 :]
+        training = self.ddp_training
+        if not self._updating and training is not None and training.trains_with(optimizer):
+            with self._busy():
+                training.after_update(optimizer, frame)
+            self._unhook_between_epochs()
+
+    # ---- loaders
+
+    def hand_over(self, loader_pass: LoaderPass, frame: FrameType) -> None:
+        """Take note that a loop gets a batch."""
+        if not loader_pass.handed_over and self.driver is None:
+            loader_pass.callers = [(one, one.f_lineno) for one in stack(frame)]
+        loader_pass.handed_over += 1
+        self._last_pass = loader_pass
+        self._updating.clear()
+        if (training := self.active) is not None:
+            training.hand_over(loader_pass)
+
+    def finish_pass(self, loader_pass: LoaderPass) -> None:
+        """Take note that a loop has got all batches."""
+        if self.driver is None:
+            loader_pass.abandon()
+        if (training := self.active) is not None:
+            with self._busy():
+                training.finish_pass(loader_pass)
+            self._unhook_between_epochs()
+
+    def read_through(self, batches: Iterator[Any], is_own: bool) -> Iterator[Any]:
+        """Yield the batches of a library that reads ahead, and take note of when the loop gets them.
+
+        Args:
+            is_own: whether each batch is one of a `DataLoader` of this rank.
+        """
+        captured: list[LoaderPass] = []
+        self.captured = captured
+        try:
+            first = list(itertools.islice(batches, 1))
+        finally:
+            self.captured = None
+        loader_pass = captured[0] if is_own and len(captured) == 1 else LoaderPass((), None)
+        loader_pass.is_wrapped = True
+        try:
+            for batch in itertools.chain((first.pop() for _ in range(len(first))), batches):
+                self.hand_over(loader_pass, sys._getframe())
+                yield batch
+            self.finish_pass(loader_pass)
+        finally:
+            loader_pass.abandon()
+
+    @property
+    def is_at_last_batch(self) -> bool:
+        """Whether a trainer has got its last batch of this epoch."""
+        training = self.active
+        return training is not None and training.current is not None and training.current.is_complete
+
+    # ---- checkpoints of the script
+
+    def after_save(self, file: os.stat_result) -> None:
+        """Remember the position at which `torch.save` has written a file."""
+        if self.active is not None and not self.ranks.repeats:
+            self.ranks.board.put(_file_record(file), pickle.dumps(self.ranks.own.position))
+
+    def after_load(self, file: os.stat_result) -> None:
+        """Take note that `torch.load` has read a file."""
+        if self.active is None and (record := self.ranks.board.get(_file_record(file))):
+            position: Position = pickle.loads(record)
+            self._own_checkpoint = position if position.training == self.next_number else None
+
+    # ---- collective operations
+
+    def gather(self, call: Call, frame: FrameType) -> Parts:
+        """Return the parts of all ranks in a collective operation.
+
+        Raises:
+            UserError: the operation is not possible with gossip.
+        """
+        training = self.active
+        if training is None:
+            return self._collectives.gather(call, Waiting.RESTARTS)
+        if self._updating and not self._has_closure and training.trains_with(self._updating[0]):
+            raise UserError(
+                f"the optimizer {type(self._updating[0]).__name__} calls torch.distributed.{call.name} in its step, so"
+                " it needs the same gradients on all ranks; use an optimizer that works in a single process"
+            )
+        is_number = call.name == "all_gather" and call.tensors[0].numel() == 1
+        with self._busy():
+            waiting = training.waiting_for(call, is_bookkeeping=is_number or call.name == "barrier")
+        self._unhook_between_epochs()
+        if waiting is Waiting.NOBODY:
+            return self._collectives.newest(call, place_of(frame))
+        return self._collectives.gather(call, waiting)
+
+
+def _file_record(file: os.stat_result) -> str:
+    return f"saved-{file.st_ino}-{file.st_size}-{file.st_mtime_ns}"  # it stays the same if the file is renamed
+
+
+def _before_forward_of_module(module: nn.Module, inputs: Any) -> None:
+    """Notice an evaluation that does not go through DDP. A copy of the module has this hook too, without effect."""
+    if not torch.compiler.is_compiling() and not torch.is_grad_enabled() and (process := in_main_thread()):
+        process.before_use(module, sys._getframe(), evaluates=True)

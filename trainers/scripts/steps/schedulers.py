@@ -1,0 +1,58 @@
+"""Ties the schedulers that a loop steps after each update to the progress of the job."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+
+@dataclass
+class _Tied:
+    """A scheduler in the present epoch.
+
+    Attributes:
+        step: its own method.
+        made: calls of this method.
+        calls: calls by the script, of which `burst` have come since the batch `batch`.
+        per_step: calls by the script for one update. Accelerate makes one for each rank.
+    """
+
+    step: Callable[[], Any]
+    made: int = 0
+    calls: int = 0
+    batch: int = 0
+    burst: int = 0
+    per_step: int = 1
+
+
+class TiedSchedulers:
+    """The schedulers that a script steps during one epoch."""
+
+    def __init__(self) -> None:
+        self._tied: dict[int, _Tied] = {}
+
+    def call(self, scheduler: object, step: Callable[[], Any], batch: int, steps: int | None) -> None:
+        """Do what the script's call of `scheduler.step()` would do with DDP.
+
+        Args:
+            batch: number of this rank's present batch.
+            steps: that the job has made in this epoch, or None if the steps are equal.
+        """
+        tied = self._tied.setdefault(id(scheduler), _Tied(step))
+        tied.calls += 1
+        tied.burst = tied.burst + 1 if tied.batch == batch else 1
+        tied.batch = batch
+        tied.per_step = max(tied.per_step, tied.burst)
+        _advance(tied, tied.calls if steps is None else steps * tied.per_step)
+
+    def move_to(self, steps: int) -> None:
+        """Step all schedulers until they are where they would be after a number of steps in this epoch."""
+        for tied in self._tied.values():
+            _advance(tied, steps * tied.per_step)
+
+
+def _advance(tied: _Tied, calls: int) -> None:
+    while tied.made < calls:
+        tied.made += 1
+        tied.step()
