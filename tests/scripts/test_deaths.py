@@ -1,0 +1,71 @@
+"""An unchanged script survives the death of any rank under `gosgd run`, and unsupported scripts are refused."""
+
+import re
+
+import pytest
+from cases.shared.problem import BATCH
+from script_cases import BY_SPEED, CASES
+from script_runs import LOSS_TOLERANCE, RANKS, files, held_out_loss
+
+NAMES = ["loop_epochs", "loop_fixed_range", "accelerate_epochs", "trainer_epochs", "lightning_epochs"]
+PLACES = {"inside_epoch": "2:3", "before_save": "end"}
+FEW_ROWS = 4 * BATCH
+"""Rows of an epoch that may be lost or repeated: those of an unfinished update, and those read in advance."""
+
+
+@pytest.mark.parametrize("place", PLACES)
+@pytest.mark.parametrize("rank", RANKS, ids="rank{}".format)
+@pytest.mark.parametrize("name", NAMES)
+def test_the_job_survives_a_death(name, rank, place, run, with_ddp):
+    case, ddp = CASES[name], with_ddp(name)
+    run.under_gosgd(case.script, DEATH=f"{rank}:{PLACES[place]}")
+
+    with run.output_on_failure():
+        assert (run.notes_folder / "died").exists(), "the rank has not reached the place of its death"
+        assert not run.notes("timeout"), "a rank has waited in vain at the place of the death"
+        for model in case.models:
+            expected = held_out_loss(ddp.work / model)
+            assert held_out_loss(run.work / model) == pytest.approx(expected, abs=LOSS_TOLERANCE), f"loss of {model}"
+        check_samples(case, run, ddp)
+        check_earlier_files(case, run)
+
+
+@pytest.mark.parametrize(
+    ("script", "name"),
+    [
+        ("refused_wrapper", "FSDP|FullyShardedDataParallel"),
+        ("refused_in_place", "fully_shard"),
+        ("refused_own_processes", r"(mp|multiprocessing)\.spawn"),
+    ],
+    ids=["FSDP", "fully_shard", "spawn"],
+)
+def test_an_unsupported_script_is_refused_by_name_before_any_step(script, name, run):
+    run.under_gosgd(script, code=2)
+
+    with run.output_on_failure():
+        assert not run.notes("batch")
+        # The indented lines of a traceback quote the script, and so contain the name in any case.
+        messages = [line for line in run.output.splitlines() if not line.startswith("  ")]
+        assert any(re.search(name, line) for line in messages), f"no message names {name}"
+
+
+def check_samples(case, run, ddp):
+    found, expected = run.samples(), ddp.samples()
+    assert list(found) == list(expected), "the epochs differ"
+    for epoch in expected:
+        assert (expected[epoch] - found[epoch]).total() <= FEW_ROWS, f"rows that epoch {epoch} lacks"
+        if case.steps == BY_SPEED:  # with equal steps, a restarted script reads all its earlier batches again
+            assert (found[epoch] - expected[epoch]).total() <= FEW_ROWS, f"rows that epoch {epoch} repeats"
+
+
+def check_earlier_files(case, run):
+    before = run.notes_folder / "before_death"
+    checkpoints = sorted(files(before) - {case.best})
+    assert len(checkpoints) >= 2, "checkpoints from before the death"
+    for name in checkpoints:
+        is_unchanged = (run.work / name).read_bytes() == (before / name).read_bytes()
+        assert is_unchanged, f"{name} was overwritten after the death"
+
+    models = [name for name in checkpoints if re.search(r"(\d\.pt|\.ckpt|\.safetensors)$", name)]
+    best_before = min(held_out_loss(before / name) for name in models)
+    assert held_out_loss(run.work / case.best) <= best_before + 1e-6, f"{case.best} is worse than an earlier checkpoint"
