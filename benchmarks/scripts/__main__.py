@@ -1,4 +1,4 @@
-"""Scripts under `gosgd run` beside DDP: time, loss and samples with unequal workers, and the cost of a killed worker.
+"""Unchanged scripts under `gosgd run` beside torchrun: unequal workers, killed workers, and the cost of a step.
 
 python -m benchmarks.scripts --json benchmarks/results/scripts.json
 """
@@ -9,9 +9,11 @@ import argparse
 import itertools
 import json
 import os
+import statistics
 import subprocess
 import sys
 import tempfile
+from collections import Counter
 from pathlib import Path
 from typing import Any
 
@@ -19,34 +21,40 @@ import torch
 from torch.utils.data import default_collate
 
 from benchmarks.common import command_line, report
-from benchmarks.scripts import training
+from benchmarks.scripts import overhead, training
 
 Figures = dict[str, Any]
 
+EPOCHS = 4
+TORCHRUN = ["torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2"]
+GOSGD_RUN = ["gosgd", "run", "--workers", "2"]
 
-def run_job(kind: str, step_s: list[float], samples: int, ddp: bool = False, kill: int | None = None) -> Figures:
-    """Train for one epoch, and return the figures of the job. Times begin at its first step."""
+
+def _run(launcher: list[str], script: list[str], folder: Path) -> None:
+    command = [sys.executable, "-m", *launcher, *script]
+    environment = os.environ | {"OMP_NUM_THREADS": "1"}
+    done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True)
+    if done.returncode:
+        raise RuntimeError(f"{' '.join(command)} has failed:\n{done.stderr}")
+
+
+def run_job(kind: str, given: argparse.Namespace, ddp: bool = False, kill: int | None = None) -> Figures:
+    """Train with one of two workers five times slower, and return the figures. Times begin at the first step."""
+    steps = given.steps if kind == "loop" else given.steps_with_imports
+    samples = 2 * (steps // EPOCHS) * training.BATCH
     with tempfile.TemporaryDirectory() as name:
-        folder = Path(name)
-        script = [training.__file__, kind, name, "--samples", str(samples), "--step-s", *map(str, step_s)]
-        script += ["--ddp"] if ddp else []
-        script += [] if kill is None else ["--kill", str(kill)]
-        if ddp:
-            launcher = ["torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node"]
-        else:
-            launcher = ["gosgd", "run", "--workers"]
-        command = [sys.executable, "-m", *launcher, str(len(step_s)), *script]
-        environment = os.environ | {"OMP_NUM_THREADS": "1"}
-        done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True)
-        if done.returncode:
-            raise RuntimeError(f"{' '.join(command)} has failed:\n{done.stderr}")
-        return _figures(folder, samples, kill)
+        script = [training.__file__, kind, name, "--samples", str(samples), "--epochs", str(EPOCHS)]
+        script += ["--step-s", str(given.step_s), str(5 * given.step_s)]
+        # The workers die at about a third of the job.
+        script += [] if kill is None else ["--kill", str(kill), "--kill-at", str(steps // (9 if kill else 2))]
+        _run(TORCHRUN if ddp else GOSGD_RUN, script, Path(name))
+        return _figures(Path(name), samples)
 
 
-def _figures(folder: Path, samples: int, killed: int | None) -> Figures:
+def _figures(folder: Path, samples: int) -> Figures:
     files = sorted(folder.glob("steps-*.jsonl"))
     steps = {path.stem: [json.loads(line) for line in path.read_text().splitlines()] for path in files}
-    survivors = [lines for name, lines in steps.items() if not name.startswith(f"steps-{killed}-")]
+    uses = Counter(one for lines in steps.values() for line in lines for one in line["samples"])
     result = json.loads((folder / "result.json").read_text())
     saved = torch.load(folder / "model.pt")
     model = training.Classifier().eval()
@@ -56,57 +64,71 @@ def _figures(folder: Path, samples: int, killed: int | None) -> Figures:
         "seconds": result["ended"] - min(lines[0]["time"] for lines in steps.values()),
         "loss": model(**default_collate(training.samples(20_000, seed=2)))["loss"].item(),
         "last_rate": result["last_rate"],
-        "samples_used": len({one for lines in steps.values() for line in lines for one in line["samples"]}) / samples,
-        "longest_step_s": max(b["time"] - a["time"] for lines in survivors for a, b in itertools.pairwise(lines[1:])),
+        "samples_used": sum(min(count, EPOCHS) for count in uses.values()) / (EPOCHS * samples),
         "processes": len(steps),
         "all_have_saved_model": all(torch.equal(other[name], saved[name]) for other in others for name in saved),
     }
 
 
-def unequal_workers(kind: str, given: argparse.Namespace) -> Figures:
-    """Compare DDP and gossip with one of two workers five times slower."""
-    step_s = [given.step_s, 5 * given.step_s]
-    samples = 2 * given.steps * training.BATCH
-    return {"ddp": run_job(kind, step_s, samples, ddp=True), "gossip": run_job(kind, step_s, samples)}
+def compare(kind: str, given: argparse.Namespace) -> Figures:
+    """Run a script with DDP, with gossip, and with gossip while the fast or the slow worker is killed."""
+    jobs = {"ddp": run_job(kind, given, ddp=True), "gossip": run_job(kind, given)}
+    return jobs | {name: run_job(kind, given, kill=rank) for rank, name in enumerate(("fast killed", "slow killed"))}
 
 
-def killed_workers(kind: str, given: argparse.Namespace) -> Figures:
-    """Run two equal workers without a fault, and with each of them killed at its tenth step."""
-    steps = given.steps if kind == "loop" else given.steps_with_imports
-    step_s = [given.step_s] * 2
-    return {str(kill): run_job(kind, step_s, 2 * steps * training.BATCH, kill=kill) for kill in (None, 0, 1)}
+def step_ms(kind: str, width: int, steps: int) -> float:
+    """Return the median processor time of a step of overhead.py."""
+    with tempfile.TemporaryDirectory() as name:
+        script = [overhead.__file__, kind, name, "--width", str(width), "--steps", str(steps)]
+        _run([*GOSGD_RUN, "--exchange", f"rho={overhead.RHO}"], script, Path(name))
+        times = [json.loads(path.read_text())[10:] for path in Path(name).glob("times-*.json")]
+    return 1000 * statistics.median(b - a for one in times for a, b in itertools.pairwise(one))
 
 
-def _print(results: dict[str, Figures]) -> None:
-    rows = [("script", "time / DDP", "loss", "loss of DDP", "samples used", "last rate / first")]
-    faults = [("script", "killed", "longest step, s", "without a kill", "returned", "all have the saved model")]
-    for kind, result in results.items():
-        ddp, gossip = result["unequal"]["ddp"], result["unequal"]["gossip"]
-        figures = (gossip["seconds"] / ddp["seconds"], gossip["loss"], ddp["loss"], gossip["samples_used"])
-        time, loss, other_loss, used = (f"{figure:.3f}" for figure in figures)
-        rows.append((kind, time, loss, other_loss, used, f"{gossip['last_rate']:.3f}"))
-        undisturbed = f"{result['killed']['None']['longest_step_s']:.3f}"
-        for rank in "01":
-            job = result["killed"][rank]
-            longest, returned = f"{job['longest_step_s']:.3f}", str(job["processes"] == 3)
-            faults.append((kind, rank, longest, undisturbed, returned, str(job["all_have_saved_model"])))
-    print(report.table(rows[0], rows[1:]), report.table(faults[0], faults[1:]), sep="\n\n")
+def cost_of_a_step(width: int, given: argparse.Namespace) -> Figures:
+    """Run the loop with `attach` and unchanged, in turns."""
+    turns = [{kind: step_ms(kind, width, given.steps) for kind in ("attach", "unchanged")} for _ in range(given.turns)]
+    return {
+        "attach_ms": statistics.median(turn["attach"] for turn in turns),
+        "added_ms": statistics.median(turn["unchanged"] - turn["attach"] for turn in turns),
+        "ratios": sorted(turn["unchanged"] / turn["attach"] for turn in turns),
+    }
+
+
+def _print(results: Figures) -> None:
+    rows = [
+        (
+            kind,
+            name,
+            *(f"{one:.3f}" for one in (job["seconds"] / jobs["ddp"]["seconds"], job["loss"], job["samples_used"])),
+            f"{job['last_rate']:.3f}",
+            str(job["all_have_saved_model"]),
+        )
+        for kind, jobs in results["scripts"].items()
+        for name, job in jobs.items()
+    ]
+    heads = ("script", "job", "time / DDP", "loss", "samples used", "last rate / first", "all have the saved model")
+    costs = [
+        (width, f"{cost['attach_ms']:.2f}", f"{cost['added_ms']:.2f}", " ".join(f"{one:.3f}" for one in cost["ratios"]))
+        for width, cost in results["steps"].items()
+    ]
+    print(report.table(heads, rows), report.table(("width", "attach, ms", "added, ms", "ratios"), costs), sep="\n\n")
 
 
 def main(arguments: list[str] | None = None) -> None:
     """Run the benchmark."""
     command = command_line.parser("scripts", __doc__)
-    scripts = command_line.some_of(training.LOOPS)
+    scripts, steps = command_line.some_of(training.LOOPS), command_line.whole(12)
     command.add_argument("--scripts", type=scripts, default=",".join(training.LOOPS), help="forms of the script")
     command.add_argument("--step-s", type=command_line.above_zero, default=0.05, help="step time of a fast worker")
-    command.add_argument("--steps", type=command_line.whole(12), default=100, help="steps of the job")
-    command.add_argument(
-        "--steps-with-imports", type=command_line.whole(12), default=200, help="the same if a restart imports a trainer"
-    )
-    given, machine = command_line.begin(command, arguments, scripts="loop", steps=20, step_s=0.01)
+    command.add_argument("--steps", type=steps, default=200, help="steps of the job")
+    command.add_argument("--steps-with-imports", type=steps, default=400, help="the same if a restart has imports")
+    command.add_argument("--turns", type=command_line.whole(0), default=5, help="pairs of runs for the cost of a step")
+    command.add_argument("--widths", type=command_line.whole(1), nargs="+", default=[16, 2304], help="of its model")
+    given, machine = command_line.begin(command, arguments, scripts="loop", steps=20, step_s=0.01, turns=1, widths=[16])
     results = {
-        kind: {"unequal": unequal_workers(kind, given), "killed": killed_workers(kind, given)}
-        for kind in given.scripts.split(",")
+        "scripts": {kind: compare(kind, given) for kind in given.scripts.split(",")},
+        "steps": {str(width): cost_of_a_step(width, given) for width in given.widths if given.turns},
     }
     _print(results)
     report.finish(given, machine, results)

@@ -1,4 +1,4 @@
-"""A user's script in three forms: an own loop, transformers' Trainer, and Lightning. It runs with DDP or with gossip.
+"""A user's script for DDP in four forms: an own loop, Accelerate, transformers' Trainer, and Lightning.
 
 Each step sleeps, so that few processors can stand for unequal GPUs. Every process writes its steps to a file.
 """
@@ -6,7 +6,6 @@ Each step sleeps, so that few processors can stand for unequal GPUs. Every proce
 from __future__ import annotations
 
 import argparse
-import contextlib
 import json
 import os
 import signal
@@ -18,8 +17,6 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, DistributedSampler
-
-import gosgd
 
 FEATURES, CLASSES, BATCH, RATE = 20, 4, 16, 0.01
 RANK = int(os.environ.get("RANK", "0"))
@@ -66,34 +63,43 @@ def _schedule(optimizer: torch.optim.Optimizer, steps: float) -> torch.optim.lr_
 
 def own_loop(model: Classifier, data: Any, given: argparse.Namespace) -> tuple[float, bool]:
     """Train, and return the last learning rate and whether this process saves."""
+    dist.init_process_group("gloo")
+    trained = nn.parallel.DistributedDataParallel(model)
     optimizer = torch.optim.AdamW(model.parameters(), RATE, weight_decay=0.0)
-    with contextlib.ExitStack() as stack:
-        trained: nn.Module = model
-        if given.ddp:
-            dist.init_process_group("gloo")
-            trained = nn.parallel.DistributedDataParallel(model)
-            sampler: Any = DistributedSampler(data)
-            loader = DataLoader(data, BATCH, sampler=sampler)
-        else:
-            exchange = stack.enter_context(gosgd.attach(model, optimizer, rho="auto"))
-            sampler = gosgd.JobSampler(data, exchange, BATCH)
-            loader = DataLoader(data, batch_sampler=sampler)
-        for epoch in range(given.epochs):
-            sampler.set_epoch(epoch)
-            for batch in loader:
-                optimizer.zero_grad()
-                trained(**batch)["loss"].backward()
-                optimizer.step()
-                step = model.steps if given.ddp else exchange.job_step
-                optimizer.param_groups[0]["lr"] = RATE * max(0.0, 1 - step / (given.epochs * len(loader)))
-    return optimizer.param_groups[0]["lr"], RANK == 0 if given.ddp else exchange.holds_consensus
+    sampler: DistributedSampler[Any] = DistributedSampler(data)
+    loader = DataLoader(data, BATCH, sampler=sampler)
+    scheduler = _schedule(optimizer, given.epochs * len(loader))
+    for epoch in range(given.epochs):
+        sampler.set_epoch(epoch)
+        for batch in loader:
+            optimizer.zero_grad()
+            trained(**batch)["loss"].backward()
+            optimizer.step()
+            scheduler.step()
+    return optimizer.param_groups[0]["lr"], RANK == 0
+
+
+def with_accelerate(model: Classifier, data: Any, given: argparse.Namespace) -> tuple[float, bool]:
+    """Train, and return the last learning rate and whether this process saves."""
+    from accelerate import Accelerator
+
+    accelerator = Accelerator(cpu=True)
+    optimizer = torch.optim.AdamW(model.parameters(), RATE, weight_decay=0.0)
+    loader = DataLoader(data, BATCH, shuffle=True)
+    scheduler = _schedule(optimizer, given.epochs * len(loader))
+    trained, optimizer, loader, scheduler = accelerator.prepare(model, optimizer, loader, scheduler)
+    for _ in range(given.epochs):
+        for batch in loader:
+            optimizer.zero_grad()
+            accelerator.backward(trained(**batch)["loss"])
+            optimizer.step()
+            scheduler.step()
+    return optimizer.param_groups[0]["lr"], accelerator.is_main_process
 
 
 def with_transformers(model: Classifier, data: Any, given: argparse.Namespace) -> tuple[float, bool]:
     """Train, and return the last learning rate and whether this process saves."""
     from transformers import Trainer, TrainingArguments
-
-    from gosgd.trainers.integrations.transformers import GossipCallback
 
     arguments = TrainingArguments(
         str(given.folder / "out"),
@@ -105,8 +111,7 @@ def with_transformers(model: Classifier, data: Any, given: argparse.Namespace) -
         disable_tqdm=True,
         ddp_find_unused_parameters=False,
     )
-    callbacks: list[Any] = [] if given.ddp else [GossipCallback(rho="auto")]
-    trainer: Any = Trainer(model, arguments, train_dataset=data, callbacks=callbacks)
+    trainer: Any = Trainer(model, arguments, train_dataset=data)
     trainer.train()
     return trainer.optimizer.param_groups[0]["lr"], trainer.is_world_process_zero()
 
@@ -114,8 +119,6 @@ def with_transformers(model: Classifier, data: Any, given: argparse.Namespace) -
 def with_lightning(model: Classifier, data: Any, given: argparse.Namespace) -> tuple[float, bool]:
     """Train, and return the last learning rate and whether this process saves."""
     from lightning.pytorch import LightningModule, Trainer
-
-    from gosgd.trainers.integrations.lightning import GossipCallback
 
     class Module(LightningModule):
         def __init__(self) -> None:
@@ -138,13 +141,17 @@ def with_lightning(model: Classifier, data: Any, given: argparse.Namespace) -> t
         default_root_dir=given.folder,
         logger=False,
         enable_progress_bar=False,
-        callbacks=[] if given.ddp else [GossipCallback(rho="auto")],
     )
     trainer.fit(Module(), DataLoader(data, BATCH, shuffle=True))
     return trainer.optimizers[0].param_groups[0]["lr"], trainer.is_global_zero
 
 
-LOOPS = {"loop": own_loop, "transformers": with_transformers, "lightning": with_lightning}
+LOOPS = {
+    "loop": own_loop,
+    "accelerate": with_accelerate,
+    "transformers": with_transformers,
+    "lightning": with_lightning,
+}
 
 
 def main() -> None:
@@ -152,7 +159,6 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("kind", choices=LOOPS)
     parser.add_argument("folder", type=Path)
-    parser.add_argument("--ddp", action="store_true")
     parser.add_argument("--step-s", type=float, nargs="+", required=True)
     parser.add_argument("--samples", type=int, required=True)
     parser.add_argument("--epochs", type=int, default=1)
