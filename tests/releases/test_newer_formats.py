@@ -120,7 +120,7 @@ def test_a_recorder_does_not_overwrite_a_newer_trace():
     run = copy_of("3d812c8/downpour")
     newer_trace(run)
     before = contents(run)
-    with pytest.raises(UserError, match="format version 17, expected at most 3"):
+    with pytest.raises(UserError, match="format version 17, expected at most 4"):
         Recorder(run / "trace", Member(1, 0), False, {}, None)
     assert contents(run) == before
 
