@@ -82,7 +82,7 @@ def step_ms(kind: str, width: int, steps: int) -> float:
         script = [overhead.__file__, kind, name, "--width", str(width), "--steps", str(steps)]
         _run([*GOSGD_RUN, "--exchange", f"rho={overhead.RHO}"], script, Path(name))
         times = [json.loads(path.read_text())[10:] for path in Path(name).glob("times-*.json")]
-    return 1000 * statistics.median(b - a for one in times for a, b in itertools.pairwise(one))
+    return 1000 * float(statistics.median(b - a for one in times for a, b in itertools.pairwise(one)))
 
 
 def cost_of_a_step(width: int, given: argparse.Namespace) -> Figures:

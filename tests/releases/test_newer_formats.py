@@ -62,7 +62,7 @@ def newer_directory(run):
     path.write_text(json.dumps(json_of(path) | {"format_version": 17}))
     with (run / "config.resolved.yaml").open("a") as file:
         file.write("key_of_the_future: 1\n")
-    return path, 3
+    return path, 4
 
 
 RESUME = ["train", "run/config.resolved.yaml", "train.steps=20", "--resume", "auto"]
@@ -120,7 +120,7 @@ def test_a_recorder_does_not_overwrite_a_newer_trace():
     run = copy_of("3d812c8/downpour")
     newer_trace(run)
     before = contents(run)
-    with pytest.raises(UserError, match="format version 17, expected at most 4"):
+    with pytest.raises(UserError, match="format version 17, expected at most 3"):
         Recorder(run / "trace", Member(1, 0), False, {}, None)
     assert contents(run) == before
 

@@ -4,7 +4,7 @@ import re
 
 import pytest
 from cases.shared.problem import BATCH
-from script_cases import BY_SPEED, CASES
+from script_cases import CASES
 from script_runs import LOSS_TOLERANCE, RANKS, files, held_out_loss
 
 NAMES = ["loop_epochs", "loop_fixed_range", "accelerate_epochs", "trainer_epochs", "lightning_epochs"]
@@ -26,7 +26,7 @@ def test_the_job_survives_a_death(name, rank, place, run, with_ddp):
         for model in case.models:
             expected = held_out_loss(ddp.work / model)
             assert held_out_loss(run.work / model) == pytest.approx(expected, abs=LOSS_TOLERANCE), f"loss of {model}"
-        check_samples(case, run, ddp)
+        check_samples(run, ddp)
         check_earlier_files(case, run)
 
 
@@ -49,13 +49,12 @@ def test_an_unsupported_script_is_refused_by_name_before_any_step(script, name, 
         assert any(re.search(name, line) for line in messages), f"no message names {name}"
 
 
-def check_samples(case, run, ddp):
+def check_samples(run, ddp):
     found, expected = run.samples(), ddp.samples()
     assert list(found) == list(expected), "the epochs differ"
     for epoch in expected:
         assert (expected[epoch] - found[epoch]).total() <= FEW_ROWS, f"rows that epoch {epoch} lacks"
-        if case.steps == BY_SPEED:  # with equal steps, a restarted script reads all its earlier batches again
-            assert (found[epoch] - expected[epoch]).total() <= FEW_ROWS, f"rows that epoch {epoch} repeats"
+        assert (found[epoch] - expected[epoch]).total() <= FEW_ROWS, f"rows that epoch {epoch} repeats"
 
 
 def check_earlier_files(case, run):

@@ -75,13 +75,14 @@ def test_a_harmless_loop_has_no_obstacle(tmp_path, source):
         ("batches = itertools.islice(loader, 5)\nfor x in batches:\n    backward()", "does not end with its loader"),
         ("for x in prefetched(loader):\n    backward()", "pass through prefetched at train.py:"),
         ("for x in loader:\n    backward()\n    if args.short:\n        break", "can end the loop"),
+        ("for i, x in enumerate(loader):\n    backward()\n    if i > 9:\n        break", "steps ends the loop"),
         ("for x in loader:\n    group['lr'] = 0.1\n    backward()", "sets the learning rate by hand"),
         ("for i, x in enumerate(loader):\n    loss = x * min(1, i / 9)\n    backward(loss)", "depends on a counter"),
         ("for x in loader:\n    backward()\n    step += 1\n    if step % 9 == 0:\n        report()", "decides at"),
         ("while step < 1:\n    for x in loader:\n        backward()\n        step = step + 1", "decides at"),
         ("size = len(loader)\nfor x in loader:\n    backward()\n    total += x\ntotal /= size", "divides a sum"),
     ],
-    ids=["range", "islice", "generator", "break", "rate", "loss", "evaluation", "outer loop", "mean"],
+    ids=["range", "islice", "generator", "break", "counted break", "rate", "loss", "evaluation", "outer loop", "mean"],
 )
 def test_a_loop_that_relies_on_its_own_count_is_recognized(tmp_path, source, fact):
     assert fact in obstacle_of(tmp_path, source).fact

@@ -22,7 +22,8 @@ from gosgd.trainers.scripts.torch_patches import refuse_sharding
 
 _WITHOUT_END = 2**62
 _STEP_HOOKS = ("on_step_begin", "on_pre_optimizer_step", "on_optimizer_step", "on_substep_end", "on_step_end")
-_TIMINGS = ("runtime", "per_second", "preparation_time")
+_HISTORY = ("log_history", "best_metric", "best_global_step")
+_NOT_OF_MODEL = ("runtime", "per_second", "preparation_time", "num_tokens")
 
 
 @functools.cache
@@ -231,15 +232,16 @@ class _EpochOfTrainer(TrainerSteps):
             original(model, trial)
             return
         state, folder = self._trainer.state, Path(self._trainer._get_output_dir(trial=trial))
+        if (path := folder / f"checkpoint-{state.global_step}" / "trainer_state.json").exists():
+            saved = json.loads(path.read_text())
+            vars(state).update({name: saved[name] for name in _HISTORY})
         if (best := folder / f"checkpoint-{state.best_global_step}").exists():
             state.best_model_checkpoint = str(best)
-        if (saved := folder / f"checkpoint-{state.global_step}" / "trainer_state.json").exists():
-            state.log_history = json.loads(saved.read_text())["log_history"]
 
     def _note_logs(self, original: Any, args: Any, state: Any, control: Any, logs: Any, **options: Any) -> Any:
         """Copy the losses to the run directory."""
         if self._process.ranks.repeats:  # the job has logged this step, and this process has skipped its batches
-            if "loss" in logs:
+            if "loss" in logs or not self._process.ranks.own.generation:  # a resumed job lacks the earlier weights
                 state.log_history.pop()
             return control
         if "loss" in logs:
@@ -247,7 +249,7 @@ class _EpochOfTrainer(TrainerSteps):
         figures = {
             name.removeprefix("eval_"): value
             for name, value in logs.items()
-            if name.startswith("eval_") and isinstance(value, int | float) and not name.endswith(_TIMINGS)
+            if name.startswith("eval_") and isinstance(value, int | float) and not name.endswith(_NOT_OF_MODEL)
         }
         if figures:
             is_final = state.global_step >= state.max_steps and not args.load_best_model_at_end

@@ -258,6 +258,15 @@ class DDPTraining(Training):
             self._drop_gradients()
         if not self.mode.by_speed:
             self.while_waiting()
+        elif ranks.repeats and self.driver is None and ranks.own.earlier[:2] == ranks.own.position[:2]:
+            self._stop_repeating()
+
+    def _stop_repeating(self) -> None:
+        """Count the further batches of the epoch in which the predecessor has died as new; it has not used them."""
+        own = self.ranks.own
+        if own.earlier.step != END:
+            own.earlier = own.position
+            self.ranks.announce()
 
     def _drop_gradients(self) -> None:
         """Make the next update small, because its batch has been used or its weights have been replaced."""

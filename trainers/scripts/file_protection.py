@@ -1,7 +1,7 @@
 """Keeps a restarted script from overwriting or removing the files of the job while it repeats what it has done.
 
 Such a script writes its checkpoints of earlier epochs again, with a new optimizer, and may clear its output folder at
-the start. It can still create files and append to them. Writers in other languages are not seen, except those of torch
+the start. It can still create files. Writers in other languages are not seen, except those of torch
 and safetensors.
 """
 
@@ -29,9 +29,12 @@ class FileProtection:
 
     Args:
         exempt: folders of gosgd itself.
+        may_append: tells whether to keep what the script appends. Rows of earlier epochs would be there twice, but
+            what it notes about its own start is new.
     """
 
-    def __init__(self, exempt: tuple[str, ...]) -> None:
+    def __init__(self, exempt: tuple[str, ...], may_append: Callable[[], bool]) -> None:
+        self._may_append = may_append
         self._exempt = exempt
         self._created: set[str] = set()
         self._discarding: list[tuple[weakref.ref[Any], str]] = []
@@ -89,7 +92,8 @@ class FileProtection:
         return stat.S_ISREG(status.st_mode) or stat.S_ISDIR(status.st_mode)
 
     def _open(self, original: Function, file: Any, mode: str = "r", *arguments: Any, **options: Any) -> Any:
-        if not ({"w", "x"} & set(mode)) or options.get("opener") or not self._is_protected(file):
+        changes = "w" in mode or "x" in mode or ("a" in mode and not self._may_append())
+        if not changes or options.get("opener") or not self._is_protected(file):
             return original(file, mode, *arguments, **options)
         opened = original(os.devnull, mode.replace("x", "w"), *arguments, **options)
         self._discarding.append((weakref.ref(opened), os.path.abspath(file)))

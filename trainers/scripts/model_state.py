@@ -45,7 +45,7 @@ class ModelState:
 
     def averages(self) -> dict[str, Tensor]:
         """Return the tensors of the moving averages. Several of one module could not be told apart on other ranks."""
-        tensors = {}
+        tensors: dict[str, Tensor] = {}
         for number, copies in enumerate(self._copies):
             changed = [copy for copy, first in copies if _checksums(copy.parameters()) != first]
             if len(changed) == 1:

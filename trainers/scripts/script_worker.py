@@ -90,10 +90,13 @@ class ScriptWorker(ScriptProcess, Listener):
     def _update_protection(self) -> None:
         if self.ranks.repeats and self._protection is None:
             own = (self.job.directory.path.parent, self._directory.path.absolute())
-            self._protection = FileProtection(tuple(f"{path}/" for path in own))
+            self._protection = FileProtection(tuple(f"{path}/" for path in own), self._is_before_training)
         elif not self.ranks.repeats and self._protection is not None:
             self._protection.end()
             self._protection = None
+
+    def _is_before_training(self) -> bool:
+        return self.training is None
 
     # ---- the beginning of a training
 

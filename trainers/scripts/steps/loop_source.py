@@ -86,26 +86,27 @@ def loop_obstacle(found: Loop) -> Obstacle | None:
     code = frame.f_code
     names = {**frame.f_globals, **frame.f_locals}
     counters = _with_derived(_counters(loop), function)
-    switched_off = {inner for node in _walk(loop) if _is_switched_off(node, names) for inner in node.body}  # type: ignore[attr-defined]
+    conditions = [node for node in _walk(loop) if isinstance(node, ast.If)]
+    for condition in conditions:
+        if _reads(condition.test, counters) and isinstance(condition.body[-1], ast.Break):
+            fact = f"a counter of steps ends the loop at {_place(code, condition.lineno)}"
+            return Obstacle(fact, "let the loop end with its loader", is_certain=True)
+    switched_off = {inner for one in conditions if _is_switched_off(one.test, names) for inner in one.body}
     for node in _walk(loop):
-        if (
-            isinstance(node, ast.Break)
-            and node not in switched_off
-            and _loops_around(function, node.lineno)[-1] is loop
-        ):
-            return Obstacle(f"{_place(code, node.lineno)} can end the loop", "let the loop end with its loader")
+        is_break = isinstance(node, ast.Break) and node not in switched_off
+        if is_break and _loops_around(function, line := _line(node))[-1] is loop:
+            return Obstacle(f"{_place(code, line)} can end the loop", "let the loop end with its loader")
         if any(_text(target).endswith("['lr']") for target in _targets(node)):
-            return by_hand(_place(code, node.lineno))  # type: ignore[attr-defined]
+            return by_hand(_place(code, _line(node)))
         if isinstance(node, ast.Call) and _text(node.func).endswith("backward") and _reads(node, counters):
             return Obstacle(f"the loss at {_place(code, node.lineno)} depends on a counter of steps", "use the epoch")
     return _decision_by_counter(function, counters, names, code) or _mean_by_length(function, loop, code)
 
 
-def _is_switched_off(node: ast.AST, names: Mapping[str, Any]) -> bool:
-    """Return whether a statement is like `if args.dry_run:` with an option that is off."""
-    if not isinstance(node, ast.If) or not isinstance(node.test, ast.Attribute):
-        return False
-    return isinstance(_value(node.test.value, names), Namespace) and _value(node.test, names) is False
+def _is_switched_off(test: ast.expr, names: Mapping[str, Any]) -> bool:
+    """Return whether a condition is an option of the command line that is off, such as `args.dry_run`."""
+    is_option = isinstance(test, ast.Attribute) and isinstance(_value(test.value, names), Namespace)
+    return is_option and _value(test, names) is False
 
 
 def by_hand(where: str) -> Obstacle:
@@ -316,6 +317,10 @@ def _loops_around(function: ast.AST, line: int) -> list[ast.For | ast.While]:
     """Return the loops whose bodies contain a line, outermost first."""
     loops = [node for node in _walk(function) if isinstance(node, ast.For | ast.While)]
     return [loop for loop in loops if loop.body[0].lineno <= line <= (loop.body[-1].end_lineno or line)]
+
+
+def _line(node: ast.AST) -> int:
+    return int(getattr(node, "lineno", 0))
 
 
 def _text(node: ast.AST | None) -> str:

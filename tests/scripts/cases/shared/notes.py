@@ -1,7 +1,7 @@
 """Records what a script observes, and delays or kills its process where a test asks for it.
 
 Environment variables:
-    NOTES: folder of the records. They are only appended, because a restarted script cannot overwrite files.
+    NOTES: folder of the records. Those of a restarted script are discarded while it repeats its epochs.
     LEAD: `EPOCH:COUNT`. Rank 1 stays in its first batch of this epoch until rank 0 has begun COUNT batches of it.
     DEATH: `RANK:EPOCH:BATCH` or `RANK:end`. This rank is killed once, in that batch or before the final save.
 """
