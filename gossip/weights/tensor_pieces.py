@@ -39,7 +39,10 @@ def as_integers(tensor: Tensor) -> Tensor:
 
 def checksum(tensor: Tensor) -> Tensor:
     """Return the sum of `as_integers`, which is exact in any order. Fingerprints in checkpoints depend on its value."""
-    return torch.stack([as_integers(piece).sum(dtype=torch.int64) for piece in pieces(tensor)]).sum()
+    total = torch.zeros((), dtype=torch.int64, device=tensor.device)
+    for piece in pieces(tensor):  # a list of small sums would keep the allocator from reusing the memory between them
+        total += as_integers(piece).sum(dtype=torch.int64)
+    return total
 
 
 def largest_magnitude(tensor: Tensor) -> Tensor:
