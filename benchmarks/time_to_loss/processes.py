@@ -1,4 +1,4 @@
-"""Runs one trial in processes of its own: a runner, which also evaluates, and its four workers."""
+"""Runs a trial in real time and in processes of its own: a runner, which also kills, and its workers."""
 
 from __future__ import annotations
 
@@ -10,35 +10,37 @@ import secrets
 import signal
 import socket
 import tempfile
+import time
+from collections.abc import Callable
 from contextlib import ExitStack
-from multiprocessing.connection import wait
+from functools import partial
 from multiprocessing.process import BaseProcess
 from pathlib import Path
 
 import torch
+import torch.distributed as dist
 
 from benchmarks.common import network_namespaces, report
-from benchmarks.time_to_loss import language_model, snapshots, worker
-from benchmarks.time_to_loss.engines import OWN_ADDRESS
-from benchmarks.time_to_loss.killed_workers import train_with_kills
-from benchmarks.time_to_loss.trial import LINK_STEPS, SCENARIOS, WORKERS, Outcome, Trial
+from benchmarks.time_to_loss import own_methods, real_ddp, streaming_diloco
+from benchmarks.time_to_loss.language_model import link_bytes_per_s
+from benchmarks.time_to_loss.stopwatch import Stopwatch
+from benchmarks.time_to_loss.trial import EVENT_STEPS, OWN_ENGINES, REAL_SLOWDOWN, RESTART_STEPS, Outcome, Trial
+from gosgd.gossip.job import JOB, Job
 from gosgd.gossip.membership import job_directory
+from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.store.signed_records import SECRET
 from gosgd.launch.process_setup import PR_SET_PDEATHSIG, prctl
 
-QUEUE_MS = 50.0
-"""Longest wait of a packet for the slow link; a packet that would wait longer is dropped."""
+_FAST_MBITS_PER_S = 1000.0
+_QUEUE_STEPS = 3
+"""Longest wait of a packet for the link. A shorter queue would hold only a few packets, and drop the bursts."""
+_POLL_S = 0.05
 _OUTCOME = "outcome.json"
 _LOG = "output.log"
 
 # Runners are forks of a server that has imported these modules, as far as they are installed.
 _RUNNERS = multiprocessing.get_context("forkserver")
-_IMPORTS = [__name__, "torch._dynamo", "torchft.local_sgd", "gosgd.launch.workers.yaml_worker"]
-
-
-def link_mbits_per_s(parameters: int, step_ms: float) -> float:
-    """Return the bandwidth of the slow link in each direction."""
-    return 32 * parameters / (LINK_STEPS * step_ms / 1e3) / 1e6
+_IMPORTS = [__name__, "torch._dynamo", "torchft"]
 
 
 class Runners:
@@ -67,7 +69,7 @@ class Runners:
             self._running.remove(runner)
             if runner.exitcode:
                 raise RuntimeError(f"{trial} has failed:\n{(folder / _LOG).read_text()}")
-            return Outcome.from_fields(json.loads((folder / _OUTCOME).read_text()))
+            return Outcome(**json.loads((folder / _OUTCOME).read_text()))
 
     def stop(self) -> None:
         """End the present trials, and all that start later."""
@@ -83,77 +85,97 @@ def _run(trial: Trial, folder: Path) -> None:
         os.dup2(log.fileno(), 2)
     os.environ["OMP_NUM_THREADS"] = "1"
     torch.set_num_threads(1)
-    report.run(lambda: _train_and_evaluate(trial, folder))
-
-
-def _train_and_evaluate(trial: Trial, folder: Path) -> None:
-    kills = 0
-    if SCENARIOS[trial.scenario].kills:
-        kills = train_with_kills(trial, folder)
-    else:
-        _train(trial, folder)
-    outcome = snapshots.evaluate(trial, folder, kills)
-    (folder / _OUTCOME).write_text(json.dumps(dataclasses.asdict(outcome)))
+    report.run(lambda: _train(trial, folder))
 
 
 def _train(trial: Trial, folder: Path) -> None:
-    """Create the hosts of the scenario, and run the workers on them."""
-    hosts = SCENARIOS[trial.scenario].hosts
+    """Create the hosts of the scenario, and run the workers on them until one has written the outcome."""
     with ExitStack() as stack:
-        namespaces: list[str | None] = [None]
-        addresses = ["127.0.0.1"]
-        environment = {"GLOO_SOCKET_IFNAME": "lo"}
-        if hosts > 1:
-            network = stack.enter_context(network_namespaces.network(hosts))
-            bandwidth = link_mbits_per_s(language_model.count_parameters(trial.task), trial.step_ms)
-            for host in range(hosts):
-                network.limit(host, bandwidth, QUEUE_MS)
-            namespaces = list(network.names)
-            addresses = network.addresses
-            environment = {"GLOO_SOCKET_IFNAME": "eth0", "UCX_TLS": "tcp", "UCX_NET_DEVICES": "eth0"}
-        environment |= {"MASTER_ADDR": addresses[0], "MASTER_PORT": str(_free_port()), "WORLD_SIZE": str(WORKERS)}
-        environment[SECRET] = secrets.token_hex(32)
-        memories = [stack.enter_context(tempfile.TemporaryDirectory(dir=job_directory.root())) for _ in range(hosts)]
+        port = _free_port()
+        os.environ |= {"MASTER_PORT": str(port), "WORLD_SIZE": str(trial.workers), SECRET: secrets.token_hex(32)}
+        if trial.conditions.link:
+            network = stack.enter_context(network_namespaces.network(trial.workers))
+            os.environ |= {"MASTER_ADDR": network.addresses[0], "GLOO_SOCKET_IFNAME": "eth0"}
+            os.environ |= {"UCX_TLS": "tcp", "UCX_NET_DEVICES": "eth0"}
+            memories = [
+                stack.enter_context(tempfile.TemporaryDirectory(dir=job_directory.root())) for _ in network.names
+            ]
+            hosts = list(zip(network.names, memories, strict=True))
+            stopwatch = Stopwatch(trial.workers, partial(_slow_down, trial, network))
+        else:
+            directory = JobDirectory.create(trial.workers, trial.workers)
+            stack.callback(directory.remove)
+            os.environ |= {"MASTER_ADDR": real_ddp.LOOPBACK, "GLOO_SOCKET_IFNAME": "lo", JOB: str(directory.path)}
+            hosts = []
+            stopwatch = Stopwatch(trial.workers)
 
-        workers: list[BaseProcess] = []
-        stack.callback(_kill, workers)
-        for rank in range(WORKERS):
-            host, local_rank = divmod(rank, WORKERS // hosts)
-            place = {"RANK": str(rank), "LOCAL_RANK": str(local_rank)}
-            place |= {OWN_ADDRESS: addresses[host], job_directory.SHM_DIR: memories[host]}
-            arguments = (trial, folder, namespaces[host], environment | place)
-            process = multiprocessing.get_context("fork").Process(target=_work, args=arguments)
-            process.start()
-            workers.append(process)
-        _wait_for(workers)
+        def start(rank: int, restarts: int) -> BaseProcess:
+            return _fork(stack, partial(_work, trial, folder, stopwatch, rank, restarts, hosts))
+
+        if trial.engine == "torchft":
+            _fork(stack, partial(real_ddp.serve_lighthouse, trial, port))
+        _supervise(trial, stopwatch, start, folder / _OUTCOME)
 
 
 def _free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
+    with socket.create_server((real_ddp.LOOPBACK, 0)) as probe:
         return int(probe.getsockname()[1])
 
 
-def _work(trial: Trial, folder: Path, namespace: str | None, environment: dict[str, str]) -> None:
-    prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
-    if namespace is not None:
-        network_namespaces.move_to(namespace)
-    os.environ |= environment
-    worker.train(trial, folder)
+def _slow_down(trial: Trial, network: network_namespaces.Network, rank: int, on: bool) -> None:
+    mbits_per_s = 8 * link_bytes_per_s(trial) / 1e6 if on else _FAST_MBITS_PER_S
+    network.limit(rank, mbits_per_s, queue_ms=1e3 * _QUEUE_STEPS * trial.step_s)
 
 
-def _wait_for(workers: list[BaseProcess]) -> None:
-    """Wait until all workers have ended, or until the first one fails."""
-    running = {process.sentinel: process for process in workers}
-    while running:
-        for sentinel in wait(list(running)):
-            assert isinstance(sentinel, int)
-            process = running.pop(sentinel)
-            process.join()
+def _fork(stack: ExitStack, function: Callable[[], None]) -> BaseProcess:
+    def run() -> None:
+        prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+        function()
+
+    process = multiprocessing.get_context("fork").Process(target=run)
+    process.start()
+    stack.callback(process.join)
+    stack.callback(process.kill)
+    return process
+
+
+def _supervise(trial: Trial, stopwatch: Stopwatch, start: Callable[[int, int], BaseProcess], outcome: Path) -> None:
+    """Start the workers, kill and restart them in turn if the scenario says so, and wait for the outcome."""
+    workers = [start(rank, 0) for rank in range(trial.workers)]
+    kills = 0
+    while any(process.is_alive() for process in workers) and not outcome.exists():
+        for rank, process in enumerate(workers):
             if process.exitcode:
-                raise SystemExit(f"worker {workers.index(process)} has ended with code {process.exitcode}")
+                raise SystemExit(f"worker {rank} has ended with code {process.exitcode}")
+        is_due = stopwatch.elapsed() >= (kills + 1) * EVENT_STEPS * trial.step_s
+        if trial.conditions.kills and is_due and not stopwatch.stopped:
+            restarts, rank = divmod(kills, trial.workers)
+            workers[rank].kill()
+            kills += 1
+            time.sleep(RESTART_STEPS * trial.step_s)
+            workers[rank] = start(rank, restarts + 1)
+        time.sleep(_POLL_S)
+    if not outcome.exists():
+        raise SystemExit("no worker has ended with the final model")
 
 
-def _kill(workers: list[BaseProcess]) -> None:
-    for process in workers:
-        process.kill()
-        process.join()
+def _work(
+    trial: Trial, folder: Path, stopwatch: Stopwatch, rank: int, restarts: int, hosts: list[tuple[str, str]]
+) -> None:
+    """Train as one worker. `hosts` has the network namespace and the shared memory of each rank, if they differ."""
+    os.environ |= {"RANK": str(rank), "LOCAL_RANK": str(0 if hosts else rank)}
+    if hosts:
+        namespace, os.environ[job_directory.SHM_DIR] = hosts[rank]
+        network_namespaces.move_to(namespace)
+    if trial.engine in OWN_ENGINES:
+        outcome = own_methods.train(trial, Job.from_environment(), stopwatch, restarts)
+    elif trial.engine == "torchft":
+        outcome = real_ddp.train_torchft(trial, stopwatch, rank, restarts, int(os.environ["MASTER_PORT"]))
+    else:
+        dist.init_process_group("gloo")
+        outcome = (streaming_diloco.train if trial.engine == "diloco" else real_ddp.train_ddp)(trial, stopwatch)
+    if outcome is not None:
+        outcome = dataclasses.replace(outcome, seconds=outcome.seconds / REAL_SLOWDOWN)
+        unfinished = folder / f"{rank}.partial"
+        unfinished.write_text(json.dumps(dataclasses.asdict(outcome)))
+        unfinished.replace(folder / _OUTCOME)

@@ -1,152 +1,138 @@
-"""The tables of the results, for the terminal and for docs/time_to_loss.md."""
+"""The tables of the results, for the terminal, for docs/time_to_loss.md and for the README."""
 
 from __future__ import annotations
 
-import statistics
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
 from benchmarks.common import report
-from benchmarks.time_to_loss.results import Row
-from benchmarks.time_to_loss.trial import ENGINES, SCENARIOS
+from benchmarks.time_to_loss.search import Row
+from benchmarks.time_to_loss.trial import ENGINES, OWN_ENGINES, SCENARIOS
 
-PAGE = Path(__file__).parents[2] / "docs" / "time_to_loss.md"
+_ROOT = Path(__file__).parents[2]
+PAGES = [_ROOT / "docs" / "time_to_loss.md", _ROOT / "README.md"]
+OPTIMIZERS = {"muon": "Muon", "adamw": "AdamW"}
 Table = tuple[list[str], list[list[str]]]
-_ADVANTAGES = {
-    "unequal": "; the others do not divide the batch by speed",
-    "slow_link": "; gosgd sends {bits} bits per weight, the others 32",
-}
-"""What favours gosgd in a scenario. The README says it in the same row as the times."""
-_BITS = {"int8": 8, "bfloat16": 16, "float16": 16, "float32": 32}
 
 
-def label(row: Row) -> str:
-    """Return the name of a row's engine, with the rate of gosgd."""
-    name = ENGINES[row["engine"]]
-    rho = row["options"].get("rho")
-    if rho is None:
-        return name
-    return f"{name}, rho auto" if rho == "auto" else f"{name}, rho {rho:g}"
+def select(rows: Iterable[Row], **values: Any) -> list[Row]:
+    """Return the rows that have these values."""
+    return [row for row in rows if all(row[key] == value for key, value in values.items())]
 
 
-def _mean(row: Row, figure: str) -> float:
-    return statistics.fmean(run[figure] for run in row["runs"])
+def _distinct(rows: Iterable[Row], *keys: str) -> list[dict[str, Any]]:
+    combinations = dict.fromkeys(tuple(row[key] for key in keys) for row in rows)
+    return [dict(zip(keys, values, strict=True)) for values in combinations]
 
 
-def _has_reached(row: Row) -> bool:
-    return all(run["reached"] for run in row["runs"])
+def seconds(row: Row) -> str:
+    """Format the time to the target, or its lower bound."""
+    return f"{'' if row['reached'] else '> '}{row['seconds']:.0f}"
 
 
-def _seconds(row: Row) -> str:
-    mean = _mean(row, "seconds")
-    if not _has_reached(row):
-        missed = [run for run in row["runs"] if not run["reached"]]
-        worst = max(missed, key=lambda run: run["loss"] - run["target"])
-        return f"> {mean:.1f} (not reached in {len(missed)}; loss {worst['loss']:.3f} for {worst['target']:.3f})"
-    if len(row["runs"]) == 1:
-        return f"{mean:.1f}"
-    return f"{mean:.1f} ± {statistics.stdev(run['seconds'] for run in row['runs']):.1f}"
+def ratio(row: Row, baseline: Row) -> str:
+    """Format the time of a row divided by that of a baseline, or a bound of it."""
+    if not row["reached"] and not baseline["reached"]:
+        return "not known"
+    bound = "> " if not row["reached"] else "< " if not baseline["reached"] else ""
+    return f"{bound}{row['seconds'] / baseline['seconds']:.2f}"
 
 
-def ratio(row: Row, baseline: Row | None) -> str:
-    """Format the time of a row divided by that of a baseline, over the seeds that both have."""
-    if baseline is None:
-        return ""
-    others = {run["seed"]: run for run in baseline["runs"]}
-    pairs = [(run, others[run["seed"]]) for run in row["runs"] if run["seed"] in others]
-    reached = all(run["reached"] for run, _ in pairs)
-    baseline_reached = all(other["reached"] for _, other in pairs)
-    if not pairs or not (reached or baseline_reached):
-        return ""
-    bound = "> " if not reached else "< " if not baseline_reached else ""
-    return f"{bound}{sum(run['seconds'] for run, _ in pairs) / sum(other['seconds'] for _, other in pairs):.2f}"
-
-
-def _fastest(rows: Sequence[Row]) -> Row | None:
-    return min(rows, key=lambda row: _mean(row, "seconds"), default=None)
-
-
-def times(rows: Sequence[Row], scenario: str) -> Table:
-    """Return the times in a scenario. With kills they are compared with those of undisturbed workers."""
-    own = [row for row in rows if row["scenario"] == scenario]
-    header = ["engine", "seeds", "seconds"]
-    lines = [[label(row), str(len(row["runs"])), _seconds(row)] for row in own]
-    if SCENARIOS[scenario].kills:
-        header += ["relative to no kills"]
-        undisturbed = {label(row): row for row in rows if row["scenario"] == "equal"}
-        for row, line in zip(own, lines, strict=True):
-            line.append(ratio(row, undisturbed.get(label(row))))
-        return header, lines
-    header += ["relative to DDP", "relative to the best other engine"]
-    ddp = _fastest([row for row in own if row["engine"] == "ddp"])
-    best_other = _fastest([row for row in own if row["engine"] != "gosgd"])
-    for row, line in zip(own, lines, strict=True):
-        line += [ratio(row, ddp), ratio(row, best_other) if row["engine"] == "gosgd" else ""]
-    return header, lines
+def _fastest(rows: Iterable[Row]) -> Row | None:
+    return min(rows, key=lambda row: (not row["reached"], row["seconds"]), default=None)
 
 
 def headline(rows: Sequence[Row]) -> Table:
-    """Return the table of the README: the seconds of each engine in each scenario, for gosgd with `rho: auto`."""
-    names = [f"{ENGINES['gosgd']}, rho auto", *(name for engine, name in ENGINES.items() if engine != "gosgd")]
-    wire_dtype = next((row["options"]["wire_dtype"] for row in rows if "wire_dtype" in row["options"]), "float32")
+    """Return gosgd beside the strongest rival in each scenario, with Muon."""
+    own = select(rows, table="times", optimizer="muon")
     lines = []
-    for key, scenario in SCENARIOS.items():
-        seconds = {label(row): _seconds(row) for row in rows if row["scenario"] == key}
-        title = scenario.title + _ADVANTAGES.get(key, "").format(bits=_BITS[wire_dtype])
-        lines.append([title, *(seconds.get(name, "not run") for name in names)])
-    return ["four workers", *names], lines
+    for scenario in _distinct(own, "scenario"):
+        present = select(own, **scenario)
+        ours = _fastest(row for row in present if row["engine"] in OWN_ENGINES)
+        rival = _fastest(row for row in present if row["engine"] not in OWN_ENGINES)
+        if ours and rival:
+            cells = [f"{seconds(row)} s, {ENGINES[row['engine']]}" for row in (ours, rival)]
+            plain = next((f"{seconds(row)} s" for row in select(present, engine="ddp")), "not run")
+            lines.append([SCENARIOS[scenario["scenario"]].title, *cells, ratio(ours, rival), plain])
+    return ["four workers", "gosgd", "strongest rival", "ratio", "plain DDP"], lines
 
 
-def settings(rows: Sequence[Row]) -> Table:
-    """Return the settings that the search has chosen, and how well the padding has held."""
-    header = ["scenario", "engine", "learning rate", "options", "steps of the schedules", "overruns", "stretch"]
+def times(rows: Sequence[Row]) -> Table:
+    """Return the seconds of every engine, with its best setting and the runs from which they follow."""
+    lines = []
+    for row in select(rows, table="times"):
+        names = [SCENARIOS[row["scenario"]].title, OPTIMIZERS[row["optimizer"]], ENGINES[row["engine"]]]
+        runs = ", ".join(f"{loss:.3f} after {steps:,}" for steps, _, loss in row["runs"][0])
+        lines.append([*names, seconds(row), _setting(row), runs])
+    return ["scenario", "optimizer", "engine", "seconds", "best setting", "loss after steps"], lines
+
+
+def _setting(row: Row) -> str:
+    return ", ".join(f"{name} {value}" for name, value in {"lr": row["lr"], **row["options"]}.items())
+
+
+def gaps(rows: Sequence[Row], parameters: dict[str, int]) -> Table:
+    """Return the loss above DDP's after the same number of samples."""
+    own = select(rows, table="gaps")
+    engines = [one["engine"] for one in _distinct(own, "engine")]
+    lines = []
+    for line in _distinct(own, "large", "scenario", "optimizer", "workers"):
+        found = {row["engine"]: row for row in select(own, **line)}
+        target = next(iter(found.values()))["target"]
+        cells = [f"{found[name]['loss'] - target:+.3f}" if name in found else "not run" for name in engines]
+        size = f"{parameters['large' if line['large'] else 'small'] / 1e6:.1f}M"
+        link = str(SCENARIOS[line["scenario"]].link or "one host")
+        lines.append([size, link, OPTIMIZERS[line["optimizer"]], str(line["workers"]), f"{target:.3f}", *cells])
+    header = ["parameters", "copies per step", "optimizer", "workers", "loss of DDP"]
+    return [*header, *(ENGINES[name] for name in engines)], lines
+
+
+def confirmations(rows: Sequence[Row]) -> Table:
+    """Return the runs in real time beside the same runs in simulated time."""
     lines = []
     for row in rows:
-        options = [f"{name} {value}" for name, value in row["options"].items() if name != "rho"]
-        if row["options"].get("rho") == "auto":
-            options.append(f"chose rho {_mean(row, 'rho'):.2f}")
-        steps = ", ".join(str(run["steps"]) for run in row["runs"])
-        padding = [f"{100 * _mean(row, 'overruns'):.1f} %", f"{_mean(row, 'stretch'):.3f}"]
-        lines.append([row["scenario"], label(row), f"{row['lr']:g}", ", ".join(options), steps, *padding])
-    return header, lines
-
-
-def show(rows: Sequence[Row]) -> None:
-    """Print all tables."""
-    for name, scenario in SCENARIOS.items():
-        header, lines = times(rows, name)
-        if lines:
-            print(f"\n{scenario.title}\n{report.table(header, lines)}")
-    print(f"\n{report.table(*settings(rows))}")
+        if "real" in row:
+            runs = row["simulated"], row["real"]
+            cells = [*(f"{run['seconds']:.0f}" for run in runs), *(f"{run['loss']:.3f}" for run in runs)]
+            lines.append([SCENARIOS[row["scenario"]].title, ENGINES[row["engine"]], *cells])
+    return ["scenario", "engine", "seconds, simulated", "real", "loss, simulated", "real"], lines
 
 
 def _setup(document: dict[str, Any]) -> Table:
     given = document["settings"]
     results = document["results"]
-    targets = {run["seed"]: run["target"] for row in results["rows"] for run in row["runs"]}
+    targets = [
+        f"{row['target']:.3f} with {OPTIMIZERS[row['optimizer']]} at a learning rate of {row['lr']:g}"
+        for row in select(results["rows"], table="target", large=False)
+    ]
     lines = [
-        ["text", results["text"] or "Python's standard library"],
-        ["model", f"{given['layers']} layers, width {given['width']}, {results['parameters']:,} parameters"],
-        ["batch of a worker", f"{given['batch']} sequences of {given['context']} bytes"],
-        ["optimizer", f"{given['optimizer']}, {given['warmup']} steps of warm-up"],
-        ["padded step", f"{given['step_ms']:g} ms"],
-        ["slow link", f"{results['link_mbits_per_s']:.1f} Mbit/s"],
-        ["steps of DDP", str(given["steps"])],
-        ["target of each seed", ", ".join(f"{target:.3f}" for target in targets.values()) + " nats per byte"],
+        ["text", given["text"] or "the source files of Python's standard library, as bytes"],
+        [
+            "model",
+            f"GPT with {given['layers']} layers, width {given['width']}, {results['parameters']['small']:,} parameters",
+        ],
+        ["step of all workers", f"{4 * given['batch']} sequences of {given['context']} bytes, {given['step_ms']:g} ms"],
+        ["steps of DDP", f"{given['steps']:,}, of which {given['warmup']} are the warm-up"],
+        ["target in nats per byte", "; ".join(targets)],
         ["held-out bytes", f"{given['test_tokens']:,}"],
-        ["periods tried", given["periods"].replace(",", ", ")],
-        ["machine", report.describe(document["machine"])],
+        ["seeds", given["seeds"]],
+        [
+            "machine",
+            f"{document['machine']['cpu']}, {document['machine']['cpus']} CPUs, torch {document['machine']['torch']}",
+        ],
     ]
     return ["setting", "value"], lines
 
 
+def all_tables(results: dict[str, Any]) -> dict[str, Table]:
+    """Return the tables of the results by name."""
+    rows = results["rows"]
+    made = {table.__name__: table(rows) for table in (headline, times, confirmations)}
+    return made | {"gaps": gaps(rows, results["parameters"])}
+
+
 def filled(page: str, document: dict[str, Any]) -> str:
-    """Return the page with the tables of a JSON file of this benchmark."""
-    rows = document["results"]["rows"]
-    made = {name: times(rows, name) for name in SCENARIOS}
-    made |= {"setup": _setup(document), "settings": settings(rows)}
-    parts = {name: report.grid(*table) for name, table in made.items()}
-    plot = document["settings"]["plot"]
-    parts["plot"] = f"![Held-out loss over time in each scenario](../benchmarks/results/{plot})" if plot else ""
-    return report.filled(page, parts.__getitem__)
+    """Return a page with the tables of a JSON file of this benchmark."""
+    made = all_tables(document["results"]) | {"setup": _setup(document)}
+    return report.filled(page, lambda name: report.grid(*made[name]))

@@ -3,60 +3,84 @@
 from __future__ import annotations
 
 import dataclasses
-import itertools
 import json
-import math
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-WORKERS = 4
-LINK_STEPS = 5
-"""Steps in which the slow link carries one copy of the float32 weights."""
-KILLS = 9
+EVENT_STEPS = 100
+"""Time between two changes of the speeds, or between two kills, in steps of a fast worker."""
+RESTART_STEPS = 20
+"""Time from a kill until the worker is back, in steps."""
+REAL_SLOWDOWN = 2.5
+"""Runs in real time have longer steps and slower links by this factor, so that workers need not compete for the
+processor. Their seconds are divided by it."""
 
-ENGINES = {
+OWN_ENGINES = {"gosgd": "gossip", "async_diloco": "async_diloco"}
+RIVALS = {
     "ddp": "DDP",
-    "averager": "PeriodicModelAverager",
-    "diloco": "torchft DiLoCo",
-    "gosgd": "gosgd",
+    "balanced": "DDP, batch divided by the first speeds",
+    "rebalanced": "DDP, batch divided anew after each step",
+    "powersgd": "DDP with accumulation and PowerSGD",
+    "diloco": "streaming DiLoCo in 8 bits (our implementation)",
+    "torchft": "torchft",
 }
+ENGINES = OWN_ENGINES | RIVALS
 
 
 class Scenario(NamedTuple):
     """The conditions of a run.
 
     Attributes:
-        slowness: step time of each worker, in multiples of the shortest.
-        hosts: 2 if the workers are on the two sides of the slow link.
-        kills: whether a worker is killed after every tenth of the run.
+        slowness: step times of the workers in multiples of the shortest, repeated if there are more workers.
+        rotates: whether each worker takes the next one's step time after every `EVENT_STEPS`.
+        link: float32 copies of the weights that each worker can send during a step; None on one host.
+        kills: whether the next worker is killed after every `EVENT_STEPS`.
     """
 
     title: str
-    slowness: tuple[int, ...] = (1,) * WORKERS
-    hosts: int = 1
+    slowness: tuple[int, ...] = (1,)
+    rotates: bool = False
+    link: float | None = None
     kills: bool = False
+
+    def step_time(self, rank: int, at: float) -> int:
+        """Return the duration of a worker's step that begins at a given time. Both are in steps of a fast worker."""
+        turns = int(at // EVENT_STEPS) if self.rotates else 0
+        return self.slowness[(rank + turns) % len(self.slowness)]
 
 
 SCENARIOS = {
+    "equal": Scenario("equal workers"),
     "unequal": Scenario("step times 1, 1, 2, 5", slowness=(1, 1, 2, 5)),
-    "slow_link": Scenario("two hosts, slow link", hosts=2),
-    "equal": Scenario("equal workers, one host"),
-    "killed": Scenario("a kill every tenth of the run", kills=True),
+    "changing": Scenario("step times 1, 1, 2, 5, changing", slowness=(1, 1, 2, 5), rotates=True),
+    "slow_link": Scenario("link of 0.03 copies per step", link=0.03),
+    "slower_link": Scenario("link of 0.01 copies per step", link=0.01),
+    "slowest_link": Scenario("link of 0.003 copies per step", link=0.003),
+    "killed": Scenario(f"a kill every {EVENT_STEPS} steps", kills=True),
 }
 
 
 @dataclass(frozen=True)
 class Task:
-    """The text, the model and the optimizer, which are the same for all engines."""
+    """What is the same for all engines.
+
+    Attributes:
+        sequences: in a step of all workers together.
+        step_ms: time that the GPU of a fast worker needs for a step.
+    """
 
     text: str | None
-    optimizer: str
     layers: int
     width: int
     context: int
-    batch: int
+    sequences: int
     warmup: int
     test_tokens: int
+    step_ms: float
+
+    def larger(self) -> Task:
+        """Return the task with about nine times the parameters."""
+        return dataclasses.replace(self, width=2 * self.width, layers=5 * self.layers // 2)
 
 
 @dataclass(frozen=True)
@@ -65,18 +89,35 @@ class Trial:
 
     Attributes:
         options: of the engine, such as `period` or `rho`.
-        steps: length of the schedule, in steps of each worker if all are equally fast.
-        step_ms: duration to which the steps of the fastest worker are padded; 0 for a run whose time is not used.
+        steps: length of the schedule, in batches of `task.sequences`.
+        real: whether the workers are processes that run in real time.
     """
 
     task: Task
+    scenario: str
+    optimizer: str
     engine: str
-    options: dict[str, Any]
     lr: float
+    options: dict[str, Any]
     steps: int
+    workers: int = 4
     seed: int = 0
-    scenario: str = "equal"
-    step_ms: float = 0.0
+    real: bool = False
+
+    @property
+    def conditions(self) -> Scenario:
+        """The scenario."""
+        return SCENARIOS[self.scenario]
+
+    @property
+    def step_s(self) -> float:
+        """Duration of a fast worker's step."""
+        return self.task.step_ms / 1e3 * (REAL_SLOWDOWN if self.real else 1)
+
+    @property
+    def batch(self) -> int:
+        """Sequences in a step of one worker, if all have the same number."""
+        return self.task.sequences // self.workers
 
     def but(self, **changes: Any) -> Trial:
         """Return a copy with other values."""
@@ -87,23 +128,14 @@ class Trial:
         return json.dumps(dataclasses.asdict(self), sort_keys=True)
 
     @classmethod
-    def from_json(cls, text: str) -> Trial:
-        """Read the result of `to_json`."""
-        fields = json.loads(text)
+    def from_fields(cls, fields: dict[str, Any]) -> Trial:
+        """Read the result of `dataclasses.asdict`."""
         return cls(**fields | {"task": Task(**fields["task"])})
 
     def __str__(self) -> str:
-        conditions = self.scenario if self.step_ms else "unpadded"
         options = "".join(f" {name}={value}" for name, value in self.options.items())
-        return f"{conditions}: {self.engine}{options} lr={self.lr:g} steps={self.steps} seed={self.seed}"
-
-
-class Point(NamedTuple):
-    """The held-out loss of the consensus model, at a fraction of the schedule and a time since the first step."""
-
-    progress: float
-    seconds: float
-    loss: float
+        job = f"{'real ' * self.real}{self.scenario}, {self.workers} workers, width {self.task.width}, {self.optimizer}"
+        return f"{job}: {self.engine}{options} lr={self.lr:g} steps={self.steps} seed={self.seed}"
 
 
 @dataclass(frozen=True)
@@ -111,37 +143,11 @@ class Outcome:
     """What a run has measured.
 
     Attributes:
-        overruns: fraction of the steps whose computation took longer than their padded duration.
-        stretch: time of all steps without communication, divided by their padded duration.
-        rho: mean rate of the gossip workers, or None for other engines.
-        kills: number of workers that were killed.
+        loss: held-out loss of the final model; infinite if the run has diverged.
+        seconds: from the first step to the end of the last one.
+        figures: others that the engine has, such as the rate that it has chosen.
     """
 
-    curve: list[Point]
-    overruns: float
-    stretch: float
-    rho: float | None
-    kills: int
-
-    @classmethod
-    def from_fields(cls, fields: dict[str, Any]) -> Outcome:
-        """Read the result of `dataclasses.asdict`."""
-        return cls(**fields | {"curve": [Point(*point) for point in fields["curve"]]})
-
-    @property
-    def loss(self) -> float:
-        """The final loss, which is infinite if the run has diverged."""
-        final = self.curve[-1].loss
-        return final if math.isfinite(final) else math.inf
-
-    def reaches(self, target: float) -> Point | None:
-        """Return where the linearly interpolated curve first has the target loss, or None if it never has."""
-        if self.curve[0].loss <= target:
-            return self.curve[0]
-        for before, after in itertools.pairwise(self.curve):
-            if after.loss <= target:
-                share = (before.loss - target) / (before.loss - after.loss)
-                progress = before.progress + share * (after.progress - before.progress)
-                seconds = before.seconds + share * (after.seconds - before.seconds)
-                return Point(progress, seconds, target)
-        return None
+    loss: float
+    seconds: float
+    figures: dict[str, float] = field(default_factory=dict)

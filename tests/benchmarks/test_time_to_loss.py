@@ -1,117 +1,168 @@
-"""The benchmark of the time to DDP's loss runs at a small size, and computes its figures correctly."""
+"""The benchmark of the time to DDP's loss runs at a small size, and its rivals and figures are right."""
 
 import json
 import math
-from types import SimpleNamespace
 
 import pytest
 import torch
 from support.hosts import why_no_network
 from torch.nn.utils import parameters_to_vector
 
-from benchmarks.common import report
 from benchmarks.time_to_loss import __main__ as benchmark
-from benchmarks.time_to_loss import language_model, snapshots, tables
-from benchmarks.time_to_loss.padding import Padding
+from benchmarks.time_to_loss import comparisons, own_methods, simulated_ddp, streaming_diloco, tables
+from benchmarks.time_to_loss.language_model import Replica, count_parameters
 from benchmarks.time_to_loss.search import Search
-from benchmarks.time_to_loss.trial import KILLS, Outcome, Point, Task, Trial
+from benchmarks.time_to_loss.trial import Outcome, Task, Trial
+
+COMPARISONS = """
+- {table: target, optimizer: adamw, engines: {ddp: [{lr: 0.004}]}}
+- table: times
+  optimizer: adamw
+  scenario: changing
+  engines: {rebalanced: [], gosgd: [{lr: 0.004, rho: auto}]}
+  real: [rebalanced]
+- table: times
+  optimizer: adamw
+  scenario: slow_link
+  engines:
+    powersgd: [{lr: 0.004, rank: 1, accumulation: 2}]
+    diloco: [{lr: 0.004, period: 4, fragments: 2, outer_lr: 0.8, outer_momentum: 0.5}]
+    async_diloco: [{lr: 0.004}]
+  real: [diloco, async_diloco]
+- {table: target, optimizer: adamw, large: true, engines: {ddp: [{lr: 0.004}]}}
+- {table: gaps, optimizer: adamw, large: true, workers: 2, engines: {gosgd: [{lr: 0.004, rho: auto}]}}
+"""
 
 
-def quick(folder, *arguments):
-    files = ["--results", str(folder / "runs.jsonl"), "--json", str(folder / "out.json")]
-    benchmark.main(["--quick", *files, *arguments])
+@pytest.fixture
+def trial(tmp_path):
+    (tmp_path / "text").write_text("to be or not to be, that is the question " * 100)
+    task = Task(str(tmp_path / "text"), 1, 16, context=4, sequences=32, warmup=2, test_tokens=64, step_ms=1000.0)
+    return Trial(task, "equal", "adamw", "ddp", lr=0.01, options={}, steps=1000)
+
+
+def quick(trial, folder, *arguments):
+    (folder / "comparisons.yaml").write_text(COMPARISONS)
+    files = {"results": "runs.jsonl", "json": "out.json", "comparisons": "comparisons.yaml"}
+    words = [f"--{option}={folder / name}" for option, name in files.items()]
+    benchmark.main(["--quick", "--text", trial.task.text, *words, *arguments])
     return json.loads((folder / "out.json").read_text())
 
 
-@pytest.mark.slow
-def test_engines_train_and_a_second_start_uses_the_saved_runs(tmp_path, capsys):
-    selection = ["--scenarios", "equal", "--engines", "ddp,gosgd"]
-    document = quick(tmp_path, *selection)
-    ddp, gossip = document["results"]["rows"]
-    assert (ddp["engine"], gossip["engine"]) == ("ddp", "gosgd")
-    assert ddp["runs"][0]["reached"], "a padded run of DDP has the losses of the unpadded one"
-    assert gossip["runs"][0]["loss"] < gossip["runs"][0]["curve"][0][2]
-    assert "| gosgd, rho 1 | 1 |" in tables.filled(tables.PAGE.read_text(), document)
+def test_engines_train_and_a_second_start_uses_the_saved_runs(trial, tmp_path):
+    document = quick(trial, tmp_path, "--phase", "tune")
+    rows = document["results"]["rows"]
+    assert [row["engine"] for row in rows] == [
+        "ddp",
+        "rebalanced",
+        "gosgd",
+        "powersgd",
+        "diloco",
+        "async_diloco",
+        "gosgd",
+    ]
+    assert all(row["tried"][0]["loss"] < math.log(256) - 0.1 for row in rows)
+    assert "| step times 1, 1, 2, 5, changing | AdamW | gossip |" in tables.filled(
+        tables.PAGES[0].read_text(), document
+    )
 
     saved = (tmp_path / "runs.jsonl").read_text()
-    quick(tmp_path, *selection, "--plot", str(tmp_path / "a.png"))
+    assert quick(trial, tmp_path, "--phase", "report", "--plot", str(tmp_path / "a.png"))["results"]["rows"] == rows
     assert (tmp_path / "runs.jsonl").read_text() == saved
-    assert "relative to DDP" in capsys.readouterr().out
     assert (tmp_path / "a.png").stat().st_size > 0
 
 
 @pytest.mark.slow
 @pytest.mark.skipif(bool(why_no_network()), reason=why_no_network())
-def test_every_scenario_runs(tmp_path):
-    rows = quick(tmp_path, "--engines", "ddp,averager,gosgd")["results"]["rows"]
-    assert [row["scenario"] for row in rows] == 3 * ["unequal"] + 3 * ["slow_link"] + 3 * ["equal"] + ["killed"]
-    assert 0 < rows[-1]["runs"][0]["kills"] <= KILLS
+def test_real_processes_have_the_losses_of_the_simulation(trial, tmp_path):
+    rows = {row["engine"]: row for row in quick(trial, tmp_path)["results"]["rows"]}
+    for engine, tolerance in [("rebalanced", 1e-3), ("diloco", 0.1), ("async_diloco", 0.2)]:
+        assert rows[engine]["real"]["loss"] == pytest.approx(rows[engine]["simulated"]["loss"], abs=tolerance)
 
 
-def test_the_consensus_is_weighted_by_mass(tmp_path):
-    (tmp_path / "text").write_text("to be or not to be " * 50)
-    task = Task(str(tmp_path / "text"), "adamw", layers=1, width=8, context=4, batch=8, warmup=0, test_tokens=32)
-    model = language_model.build_model(task, seed=0)
-    inputs, targets = next(language_model.load_data(task).test_batches())
-    expected = language_model.loss_of(model, inputs, targets).item()
-    weights = parameters_to_vector(model.parameters()).detach()
-    noise = torch.randn_like(weights)
-    padding = Padding(0.0)
-    padding.finish_update()
-    for rank, (mass, offset) in enumerate([(3, noise), (1, -3 * noise)]):
-        torch.nn.utils.vector_to_parameters(weights + offset, model.parameters())
-        recorder = snapshots.Recorder(tmp_path, rank, model, padding, progress=0.0)
-        while recorder.is_due(1.0):
-            recorder.save(mass, rho=None)
-    outcome = snapshots.evaluate(Trial(task, "gosgd", {}, lr=0.1, steps=1), tmp_path, kills=0)
-    assert outcome.loss == pytest.approx(expected, abs=1e-4)
+@pytest.mark.parametrize(
+    ("scenario", "engine", "seconds"),
+    [
+        ("equal", "ddp", 1000),
+        ("unequal", "ddp", 5000),
+        ("slow_link", "ddp", 25300),  # 1.5 copies in 16 bits take 25 steps, of which 2/3 overlap the backward pass
+        ("unequal", "balanced", 1500),  # 12, 12, 6 and 2 sequences instead of 8 each
+        ("changing", "balanced", 3330),  # 100 s each with steps of 1.5, 3.75, 7.5 and 7.5 s
+        ("changing", "rebalanced", 1560),  # one step of 7.5 s after each change
+    ],
+)
+def test_ddp_waits_for_the_link_and_for_the_worker_with_the_longest_share(trial, scenario, engine, seconds):
+    assert simulated_ddp.duration(trial.but(scenario=scenario, engine=engine)) == pytest.approx(seconds, rel=0.03)
 
 
-def test_the_time_is_that_of_the_first_crossing_of_the_interpolated_curve():
-    curve = [Point(0.25, 10, 3.0), Point(0.5, 20, 2.0), Point(0.75, 30, 2.6), Point(1.0, 40, 1.9)]
-    outcome = Outcome(curve, overruns=0, stretch=1, rho=None, kills=0)
-    assert outcome.reaches(2.5) == Point(0.375, 15, 2.5)
-    assert outcome.reaches(1.8) is None
+def test_streaming_diloco_makes_the_outer_steps_of_torchs_nesterov_momentum(trial):
+    trial = trial.but(options={"period": 2, "fragments": 2, "outer_lr": 0.7, "outer_momentum": 0.9})
+    replica = Replica(trial)
+    fragments = streaming_diloco.Fragments(trial, replica)
+    expected = torch.nn.Parameter(fragments.weights.clone())
+    outer = torch.optim.SGD([expected], lr=0.7, momentum=0.9, nesterov=True)
+    for _ in range(3):
+        expected.grad = torch.randn_like(expected)
+        outer.step()
+        fragments.weights -= expected.grad
+        for _ in range(2):
+            fragments.finish(fragments.begin())
+    torch.testing.assert_close(parameters_to_vector(replica.model.parameters()), expected)
+
+
+def test_streaming_diloco_rounds_to_8_bits_and_waits_only_for_a_link_that_is_too_slow(trial):
+    values = torch.randn(4096)
+    rows = streaming_diloco.pack(values, workers=4)
+    assert rows.nbytes / values.nbytes == pytest.approx(0.254, abs=0.001)
+    assert (streaming_diloco.unpack(rows) - values).abs().max() <= values.abs().max() / 254 * 1.001
+
+    options = {"period": 1, "fragments": 1, "outer_lr": 1.0, "outer_momentum": 0.0}
+    eager = trial.but(scenario="slow_link", steps=6, options=options)
+    padded = 1024 * math.ceil(count_parameters(trial.task) / 1024) / count_parameters(trial.task)
+    assert streaming_diloco.simulate(eager).seconds == pytest.approx(5 * 1.5 * 0.254 * padded / 0.03, rel=0.01)
+    assert streaming_diloco.simulate(eager.but(options=options | {"period": 13})).seconds == 6
+
+
+@pytest.mark.slow
+def test_a_killed_gossip_worker_is_missing_until_its_restart(trial):
+    outcome = own_methods.simulate(trial.but(scenario="killed", engine="gosgd", options={"rho": 0.1}, steps=125))
+    assert outcome.seconds == pytest.approx(125 + 20 / 4, abs=2.5)
 
 
 def falling_loss(trial):
     """A run is best at a learning rate of 0.004, and gossip needs 1 + 1 / rho times the steps of DDP."""
     worth = trial.steps / (1 + 1 / trial.options.get("rho", math.inf))
-    final = 4 - 0.3 * math.log(worth) + 0.01 * math.log(trial.lr / 0.004) ** 2
-    curve = [Point(mark, mark * trial.steps, final + 1 - mark) for mark in snapshots.MARKS]
-    return Outcome(curve, overruns=0, stretch=1, rho=None, kills=0)
+    return Outcome(1 + 4 * worth**-0.2 + 0.01 * math.log(trial.lr / 0.004) ** 2, seconds=trial.steps)
 
 
-def test_the_search_finds_the_learning_rate_and_a_schedule_that_just_suffices():
-    plan = benchmark._plan(benchmark._parser().parse_args(["--steps", "100", "--rates", "0.1,1,2"]))
-    search = Search(plan, SimpleNamespace(outcome=falling_loss))
-    result = search.gossip(1.0, "equal", seed=1)
-    assert result.trial.lr == 0.004
-    assert result.reached and result.seconds == pytest.approx(200, rel=0.06)
-    hopeless = search.gossip(0.1, "equal", seed=0)
-    assert hopeless.reached is None and hopeless.trial.steps == 400
-    assert search.best_fixed_rate("equal") == 2
+@pytest.mark.parametrize(("rho", "seconds", "reached"), [(1.0, 2000, True), (50.0, 1020, True), (0.1, 4000, False)])
+def test_the_search_finds_the_learning_rate_and_the_length_that_just_suffices(trial, rho, seconds, reached):
+    def comparison(table, engine, **options):
+        settings = [{"lr": lr, **options} for lr in (0.002, 0.004, 0.008)]
+        return comparisons.Comparison(table=table, optimizer="adamw", engines={engine: settings})
+
+    listed = [comparison("target", "ddp"), comparison("times", "gosgd", rho=rho)]
+    search = Search(falling_loss, listed, trial.task, steps=1000, longest=4.0, attempts=3, gosgd_options={})
+    row = search.row(listed[1], "gosgd", seeds=[0])
+    assert (row["lr"], row["reached"]) == (0.004, reached)
+    assert row["seconds"] == pytest.approx(seconds, rel=0.01)
 
 
-def test_a_diverged_run_is_worse_than_every_other():
-    assert Outcome([Point(1.0, 1, math.nan)], overruns=0, stretch=1, rho=None, kills=0).loss == math.inf
-
-
-def test_ratios_pair_the_seeds_and_are_bounds_if_the_target_was_missed():
-    ddp = {"runs": [{"seed": 0, "seconds": 10, "reached": True}, {"seed": 1, "seconds": 30, "reached": True}]}
-    missed = {"runs": [{"seed": 0, "seconds": 20, "reached": False}]}
-    assert tables.ratio(missed, ddp) == "> 2.00"
-    assert tables.ratio(ddp, missed) == "< 0.50"
+def test_a_ratio_is_a_bound_if_the_target_was_missed():
+    reached, missed = {"seconds": 10, "reached": True}, {"seconds": 20, "reached": False}
+    assert tables.ratio(missed, reached) == "> 2.00"
+    assert tables.ratio(reached, missed) == "< 0.50"
 
 
 @pytest.mark.parametrize(
     ("words", "why"),
     [
-        ("--rates fast", "got 'fast', expected a number"),
         ("--text none", "found no file or folder none"),
         ("--page", "got --page without --json"),
         ("--phase report", "found no measured run"),
-        ("--engines gosgd --scenarios equal --rates 100", "rho"),
+        ("--comparisons none.yaml", "got none.yaml, expected a YAML file"),
+        ('--engines gosgd --scenarios equal --gosgd-options {"rho":100}', "rho"),
+        ("--phase report --engines averager --rates 1", "--wire-dtype: ignored, because"),
     ],
 )
 def test_a_mistake_is_told_before_any_run(words, why, tmp_path, monkeypatch, capsys):
@@ -122,8 +173,7 @@ def test_a_mistake_is_told_before_any_run(words, why, tmp_path, monkeypatch, cap
     assert why in capsys.readouterr().err
 
 
-def test_the_page_and_the_readme_show_the_kept_figures():
-    root = tables.PAGE.parent.parent
-    document = json.loads((root / "benchmarks/results/time_to_loss.json").read_text())
-    assert tables.filled(tables.PAGE.read_text(), document) == tables.PAGE.read_text()
-    assert report.grid(*tables.headline(document["results"]["rows"])) in (root / "README.md").read_text()
+@pytest.mark.parametrize("page", tables.PAGES, ids=lambda page: page.name)
+def test_the_pages_show_the_kept_figures(page):
+    document = json.loads((comparisons.DEFAULT_FILE.parents[1] / "results/time_to_loss.json").read_text())
+    assert tables.filled(page.read_text(), document) == page.read_text()

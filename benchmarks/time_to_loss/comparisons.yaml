@@ -1,0 +1,130 @@
+# The engines that are compared, and the settings that are tried for each. comparisons.py explains the keys.
+
+- table: target
+  optimizer: muon
+  engines:
+    ddp: [{lr: 0.004}, {lr: 0.008}, {lr: 0.016}, {lr: 0.032}]
+- table: target
+  optimizer: adamw
+  engines:
+    ddp: [{lr: 0.002}, {lr: 0.004}, {lr: 0.008}]
+
+# The time to DDP's loss with Muon
+
+- table: times
+  optimizer: muon
+  scenario: equal
+  engines:
+    gosgd: &gossip [{lr: 0.016, rho: auto}]
+    ddp: []
+- table: times
+  optimizer: muon
+  scenario: unequal
+  engines: {gosgd: *gossip, ddp: [], balanced: []}
+  real: [gosgd]
+- table: times
+  optimizer: muon
+  scenario: changing
+  engines: {gosgd: *gossip, ddp: [], balanced: [], rebalanced: []}
+  real: [gosgd]
+- table: times
+  optimizer: muon
+  scenario: slow_link
+  engines:
+    async_diloco:
+      - {lr: 0.016, bits: 2, outer_lr: 0.8, outer_momentum: 0.5}
+      - {lr: 0.016, bits: 2, outer_lr: 1.0, outer_momentum: 0.0, length: 1.4}
+      - {lr: 0.016, outer_lr: 1.25, outer_momentum: 0.2, error_feedback: 0.5}
+    # 13 steps is the shortest period that the link carries.
+    diloco:
+      - {lr: 0.016, period: 13, fragments: 13, outer_lr: 0.8, outer_momentum: 0.5}
+      - {lr: 0.016, period: 13, fragments: 13, outer_lr: 0.8, outer_momentum: 0.5, length: 1.35}
+      - {lr: 0.016, period: 13, fragments: 13, outer_lr: 1.0, outer_momentum: 0.25}
+      - {lr: 0.008, period: 13, fragments: 13, outer_lr: 0.8, outer_momentum: 0.5}
+    powersgd:
+      - {lr: 0.016, rank: 1, accumulation: 2}
+      - {lr: 0.008, rank: 4, accumulation: 4}
+      - {lr: 0.016, rank: 4, accumulation: 4}
+      - {lr: 0.032, rank: 16, accumulation: 8, length: 2}
+    ddp: []
+  real: [async_diloco, diloco]
+- table: times
+  optimizer: muon
+  scenario: slowest_link
+  engines:
+    async_diloco: [{lr: 0.016, outer_lr: 0.8, outer_momentum: 0.5, length: 3.5}]
+    diloco: [{lr: 0.016, period: 128, fragments: 32, outer_lr: 0.8, outer_momentum: 0.5, length: 4}]
+    powersgd: [{lr: 0.032, rank: 4, accumulation: 16, length: 1.5}]
+- table: times
+  optimizer: muon
+  scenario: killed
+  engines:
+    gosgd: *gossip
+    torchft: [{lr: 0.016, time_limit_steps: 2}]
+  real: [gosgd, torchft]
+
+# The loss after DDP's steps. Gossip at a rho of 0.034 sends a little more than async_diloco on the link of 0.01.
+
+- {table: gaps, optimizer: muon, scenario: equal, engines: {gosgd: *gossip}}
+- {table: gaps, optimizer: adamw, scenario: equal, engines: {gosgd: [{lr: 0.004, rho: auto}]}}
+- table: gaps
+  optimizer: muon
+  scenario: slower_link
+  workers: 2
+  engines:
+    gosgd: &gossip_on_link [{lr: 0.016, rho: 0.034, wire_dtype: int8, blocks: 8}]
+    async_diloco:
+      - {lr: 0.016, bits: 2}
+      - {lr: 0.016, bits: 2, outer_lr: 0.8, outer_momentum: 0.5}
+      - {lr: 0.016, bits: 2, outer_lr: 1.0, outer_momentum: 0.5, error_feedback: 0.5}
+- table: gaps
+  optimizer: muon
+  scenario: slower_link
+  engines:
+    gosgd:
+      - {lr: 0.016, rho: 0.034, wire_dtype: int8, blocks: 8}
+      - {lr: 0.016, rho: auto, wire_dtype: int8, blocks: 8}
+      - {lr: 0.008, rho: auto, wire_dtype: int8, blocks: 8}
+    async_diloco:
+      - {lr: 0.016, outer_lr: 1.0, outer_momentum: 0.0}
+      - {lr: 0.016, outer_lr: 0.8, outer_momentum: 0.5}
+      - {lr: 0.016, outer_lr: 1.0, outer_momentum: 0.5, error_feedback: 0.5}
+- table: gaps
+  optimizer: muon
+  scenario: slower_link
+  workers: 8
+  engines: {gosgd: *gossip_on_link, async_diloco: [{lr: 0.016}]}
+- table: gaps
+  optimizer: adamw
+  scenario: slower_link
+  workers: 2
+  engines:
+    gosgd: &gossip_with_adamw [{lr: 0.004, rho: 0.034, wire_dtype: int8, blocks: 8}]
+    async_diloco: [{lr: 0.004, bits: 2}]
+- table: gaps
+  optimizer: adamw
+  scenario: slower_link
+  engines: {gosgd: *gossip_with_adamw, async_diloco: [{lr: 0.004, outer_lr: 1.0, outer_momentum: 0.0}]}
+- table: gaps
+  optimizer: adamw
+  scenario: slower_link
+  workers: 8
+  engines: {gosgd: *gossip_with_adamw, async_diloco: [{lr: 0.004}]}
+- table: gaps
+  optimizer: muon
+  scenario: slowest_link
+  engines:
+    async_diloco: [{lr: 0.016, outer_lr: 0.8, outer_momentum: 0.5}]
+    diloco: [{lr: 0.016, period: 128, fragments: 32, outer_lr: 0.8, outer_momentum: 0.5}]
+  real: [async_diloco]
+
+# The same with a million parameters
+
+- {table: target, optimizer: muon, large: true, engines: {ddp: [{lr: 0.008}]}}
+- table: gaps
+  optimizer: muon
+  scenario: slower_link
+  large: true
+  engines:
+    gosgd: [{lr: 0.008, rho: 0.034, wire_dtype: int8, blocks: 8}]
+    async_diloco: [{lr: 0.008}]
