@@ -7,6 +7,7 @@ On every page, the text between one of these comments and the next `<!-- end -->
 
 <!-- options: exchange gosgd -->          section and name
 <!-- matrix: gosgd rho=0.1 -->            method and its options, for four workers
+<!-- advice: rules -->                    the advice of `gosgd explain`
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from gosgd.gossip.communication_matrices import first_exchange
 from gosgd.gossip.methods import METHODS
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.launch.cli.explain import format_matrix
+from gosgd.launch.tools.advice import RULES
 from gosgd.regularizers import REGULARIZERS
 from gosgd.trainers.config import Run, RunOptions, Train
 from gosgd.trainers.data import DATA
@@ -75,7 +77,7 @@ options define the keys. To change only the receivers of messages, a function su
 one](contributing.md). Its options define the keys.""",
 }
 """Description of user-defined components by section."""
-_BLOCK = re.compile(r"(<!-- (options|matrix): ([^\n]*?) -->\n).*?(<!-- end -->)", re.DOTALL)
+_BLOCK = re.compile(r"(<!-- (options|matrix|advice): ([^\n]*?) -->\n).*?(<!-- end -->)", re.DOTALL)
 _INTRODUCTION = """\
 # Configuration
 
@@ -118,6 +120,9 @@ def current() -> Iterator[tuple[Path, str]]:
 
 
 def _generated(kind: str, words: str) -> str:
+    if kind == "advice":
+        rows = "".join(f"| {rule.situation} | {rule.choice} |\n" for rule in RULES)
+        return f"\n| you have | choose |\n| --- | --- |\n{rows}\n"
     if kind == "options":
         section, name = words.split()
         return f"\n{table(keys(REGISTRIES[section].config(name)))}\n\n"

@@ -1,21 +1,24 @@
-"""`gosgd explain`: show what a job's exchange does and costs.
+"""`gosgd explain`: show what a job's exchange does and costs, and which method suits a link.
 
 examples:
   gosgd explain digits
   gosgd explain job.yaml exchange.rho=0.02 --workers 64
+  gosgd explain gpt --workers 8 --hosts 2 --bandwidth 100Mbit/s --step-time 0.5s
 """
 
 from __future__ import annotations
 
 import json
 import math
-from argparse import ArgumentParser, Namespace
+import re
+from argparse import ArgumentParser, ArgumentTypeError, Namespace
 from typing import TYPE_CHECKING, Any
 
 from gosgd.configs.support.byte_sizes import size as format_size
 from gosgd.configs.support.errors import UserError
-from gosgd.launch.argument_parser import add_config
+from gosgd.launch.argument_parser import add_config, duration
 from gosgd.launch.errors import DONE
+from gosgd.launch.tools.advice import Cluster, advice_for
 
 if TYPE_CHECKING:
     from gosgd.gossip.methods.method_config import MethodConfig
@@ -25,11 +28,32 @@ if TYPE_CHECKING:
 _WHOLE = 9
 """Size up to which all rows of a matrix are printed."""
 _CORNER = 4
+_BANDWIDTH = re.compile(r"(\d+\.?\d*|\.\d+) ?([kMG]?)(bit|bit/s|bps|B/s)")
+_PREFIXES = {"": 1.0, "k": 1e3, "M": 1e6, "G": 1e9}
+_STEP_S = 1.0
+
+
+def _bandwidth(text: str) -> float:
+    """Bytes per second of a bandwidth such as `100Mbit/s` or `12.5MB/s`."""
+    match = _BANDWIDTH.fullmatch(text)
+    if match is None or not float(match[1]):
+        raise ArgumentTypeError(f"got {text!r}, expected a bandwidth above 0 such as 100Mbit/s, 1Gbit/s or 12.5MB/s")
+    return float(match[1]) * _PREFIXES[match[2]] / (1 if match[3] == "B/s" else 8)
 
 
 def add_arguments(parser: ArgumentParser) -> None:
     add_config(parser)
     parser.add_argument("--workers", type=int, metavar="N", help="worker processes (default: run.workers)")
+    parser.add_argument(
+        "--bandwidth", type=_bandwidth, metavar="RATE", help="what a host can send, such as 100Mbit/s; advises a method"
+    )
+    parser.add_argument(
+        "--step-time",
+        type=duration,
+        metavar="TIME",
+        help=f"duration of a step, for --bandwidth (default: {_STEP_S:g}s)",
+    )
+    parser.add_argument("--hosts", type=int, metavar="N", help="for --bandwidth (default: one for each worker)")
     parser.add_argument("--json", action="store_true", help="print the figures as JSON")
 
 
@@ -46,11 +70,13 @@ def run(given: Namespace) -> int:
     loaded = read(given.config, given.overrides, given.workers)
     job = loaded.config
     count = job.run.workers
+    _check_link(given, count)
     _, exchange = exchange_options(loaded)
     with locate_errors(loaded, "exchange"):
         schedule = exchange.exchanges(count)
     event, matrix = first_exchange(schedule, count)
     flat, memory, unknown = _weights(job, exchange)
+    link = None if given.bandwidth is None else _link(given, job, memory.get("weights"), unknown)
     rows = [_row(named(exchange), exchange, count, flat)]
     rows += [_row(name, other, count, flat) for name, other in alternatives(exchange, count)]
     figures: dict[str, Any] = {
@@ -66,9 +92,33 @@ def run(given: Namespace) -> int:
         "spectral_gap_step": spectral_gap(expected_matrix(schedule, count)),
         "this": rows[0],
         "others": rows[1:],
+        "link": link,
     }
     print(json.dumps(figures, indent=2) if given.json else describe(figures, unknown))
     return DONE
+
+
+def _check_link(given: Namespace, workers: int) -> None:
+    if given.bandwidth is None and (given.hosts, given.step_time) != (None, None):
+        raise UserError(
+            "got --hosts or --step-time without --bandwidth, expected it too, such as --bandwidth 100Mbit/s"
+        )
+    if given.step_time == 0:
+        raise UserError("got --step-time 0, expected a time above 0 such as 0.5s")
+    if given.hosts is not None and not 1 <= given.hosts <= workers:
+        raise UserError(f"got --hosts {given.hosts}, expected 1 to {workers}, the number of workers; see --workers")
+
+
+def _link(given: Namespace, job: Run, weight_bytes: int | None, unknown: str) -> dict[str, Any]:
+    """What the link carries, and the advice for it."""
+    if weight_bytes is None:
+        raise UserError(f"--bandwidth needs the size of the weights, which is unknown: {unknown}")
+    hosts = given.hosts or job.run.workers
+    step_s = given.step_time or _STEP_S
+    gpus = math.ceil(job.run.workers / hosts) * job.train.processes
+    cluster = Cluster(hosts, gpus, given.bandwidth * step_s / weight_bytes)
+    advice = [{"situation": rule.situation, "choice": rule.choice} for rule in advice_for(cluster)]
+    return {"bytes_per_s": given.bandwidth, "step_s": step_s, **cluster._asdict(), "advice": advice}
 
 
 def _weights(job: Run, exchange: MethodConfig) -> tuple[FlatParameters | None, dict[str, int], str]:
@@ -121,8 +171,22 @@ def describe(figures: dict[str, Any], unknown: str) -> str:
         "",
         "Consensus error: long-run mean of sum_m ||w_m - mean||^2 for workers of equal speed and messages merged at",
         "once; D elements, s^2 the variance of one local update of a coordinate. Simulated where no formula is known.",
+        *_link_lines(figures["link"]),
     ]
     return "\n".join(lines)
+
+
+def _link_lines(link: dict[str, Any] | None) -> list[str]:
+    if link is None:
+        return []
+    lines = [
+        "",
+        f"hosts: {link['hosts']}, GPUs of each: {link['gpus']}; {format_size(link['bytes_per_s'])}/s carry"
+        f" {link['copies_per_step']:.3g} copies of the weights in a step of {link['step_s']:g} s (--step-time)",
+    ]
+    for rule in link["advice"]:
+        lines += [f"with {rule['situation']}, choose", f"  {rule['choice']}"]
+    return lines
 
 
 def _memory_lines(memory: dict[str, int], processes: int) -> list[str]:

@@ -1,6 +1,7 @@
 """`gosgd explain`: matrix, spectral gap, costs and expected error without starting a job."""
 
 import json
+import re
 
 import numpy as np
 import pytest
@@ -14,6 +15,7 @@ from gosgd.launch.cli.main import main
 from gosgd.launch.programs import memory_check
 from gosgd.launch.programs.load_config import exchanged_weights
 from gosgd.launch.programs.yaml_plan import make_plan
+from gosgd.launch.tools import advice
 from gosgd.trainers import data
 from gosgd.trainers.config import Run
 
@@ -207,3 +209,52 @@ def test_workers_to_which_torchrun_shows_one_gpu_each_are_not_taken_to_share_it(
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
     make_plan(load("small.yaml", [], Run), "never")
+
+
+@pytest.mark.parametrize(
+    ("copies", "words", "choices"),
+    [
+        (2.1, "--workers 2", ["fully_sync", "gosgd, rho: auto}"]),
+        (0.01, "--workers 2 --hosts 1", ["fully_sync", "gosgd, rho: auto}"]),
+        (1.9, "--workers 2", ["async_diloco"]),
+        (0.01, "--workers 9", ["wire_dtype: int8"]),
+        (0.01, "--workers 4 --hosts 2", ["async_diloco", "train.replicate"]),
+        (0.01, "--workers 2 train.replicate=2", ["async_diloco", "train.replicate"]),
+    ],
+)
+def test_the_advice_follows_the_link_and_the_hosts(copies, words, choices, job, capsys, roughly):
+    weights = explained(capsys, "exchange={method: none}", "--workers", "1")["vector_bytes"]
+    link = ["--bandwidth", f"{8 * copies * weights / 0.5 / 1e3:.3f}kbit/s", "--step-time", "0.5s"]
+    found = explained(capsys, "exchange={method: none}", *words.split(), *link)["link"]
+    assert found["copies_per_step"] == pytest.approx(copies, rel=1e-3)
+    assert all(choice in rule["choice"] for choice, rule in zip(choices, found["advice"], strict=True))
+
+
+def test_the_advice_is_printed_with_its_assumptions(job, capsys, roughly):
+    assert main(["explain", "small.yaml", "--workers", "2", "--bandwidth", "1kB/s"]) == 0
+    *_, assumptions, _, choice = capsys.readouterr().out.splitlines()
+    assert assumptions.startswith("hosts: 2, GPUs of each: 1; 1 kB/s carry") and "a step of 1 s" in assumptions
+    assert choice == "  `exchange: {method: async_diloco}`"
+
+
+@pytest.mark.parametrize("rule", advice.RULES, ids=lambda rule: rule.situation)
+def test_the_advised_settings_are_valid(rule, job):
+    settings = re.findall(r"`([\w.]+): (.+?)`", rule.choice)
+    assert settings
+    for key, value in settings:
+        assert main(["validate", "small.yaml", f"{key}={value.replace('N', '2')}"]) == 0
+
+
+@pytest.mark.parametrize(
+    ("words", "why"),
+    [
+        ("--bandwidth 100", "got '100', expected a bandwidth above 0 such as 100Mbit/s"),
+        ("--bandwidth 0Mbit/s", "expected a bandwidth above 0"),
+        ("--hosts 2", "without --bandwidth"),
+        ("--bandwidth 1Gbit/s --step-time 0", "got --step-time 0"),
+        ("--bandwidth 1Gbit/s --workers 2 --hosts 3", "got --hosts 3, expected 1 to 2"),
+    ],
+)
+def test_a_mistake_in_the_link_is_told(words, why, job, capsys):
+    assert main(["explain", "small.yaml", *words.split()]) == 2
+    assert why in capsys.readouterr().err

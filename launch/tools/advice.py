@@ -1,0 +1,72 @@
+"""Which method suits which GPUs and link. `gosgd explain` and docs/choosing_a_method.md both show these rules."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+FAST_LINK = 2
+"""Copies of the weights per step. An all-reduce sends up to two, and most of it overlaps the backward pass."""
+MOST_DILOCO_HOSTS = 8
+"""`async_diloco` sends every packet to all other hosts, so its bytes grow with their number."""
+
+
+class Cluster(NamedTuple):
+    """The hosts of a job.
+
+    Attributes:
+        gpus: of each host.
+        copies_per_step: copies of the weights that a host can send during a step.
+    """
+
+    hosts: int
+    gpus: int
+    copies_per_step: float
+
+    @property
+    def has_slow_link(self) -> bool:
+        """Whether DDP would wait for the link."""
+        return self.hosts > 1 and self.copies_per_step < FAST_LINK
+
+
+class Rule(NamedTuple):
+    """One piece of advice. `situation` and `choice` are Markdown."""
+
+    situation: str
+    choice: str
+    applies: Callable[[Cluster], bool]
+
+
+RULES = [
+    Rule(
+        "a fast link or one host; equal GPUs that seldom fail",
+        "DDP: `exchange: {method: fully_sync}`",
+        lambda cluster: not cluster.has_slow_link,
+    ),
+    Rule(
+        "a fast link or one host; GPUs that differ in speed, fail, join or leave",
+        "gossip: `exchange: {method: gosgd, rho: auto}`",
+        lambda cluster: not cluster.has_slow_link,
+    ),
+    Rule(
+        f"a link below {FAST_LINK} copies per step; up to {MOST_DILOCO_HOSTS} hosts",
+        "`exchange: {method: async_diloco}`",
+        lambda cluster: cluster.has_slow_link and cluster.hosts <= MOST_DILOCO_HOSTS,
+    ),
+    Rule(
+        f"a link below {FAST_LINK} copies per step; more than {MOST_DILOCO_HOSTS} hosts",
+        "gossip in 8 bits: `exchange: {method: gosgd, rho: auto, wire_dtype: int8}`",
+        lambda cluster: cluster.has_slow_link and cluster.hosts > MOST_DILOCO_HOSTS,
+    ),
+    Rule(
+        "several hosts with N equal GPUs each, unless you use DDP",
+        "also one worker for each host: `train.replicate: N` (`train.shard: N` for a large model), or"
+        " `gosgd run --group-size N`",
+        lambda cluster: cluster.hosts > 1 and cluster.gpus > 1,
+    ),
+]
+
+
+def advice_for(cluster: Cluster) -> list[Rule]:
+    """Return the rules that apply to a cluster."""
+    return [rule for rule in RULES if rule.applies(cluster)]
