@@ -14,19 +14,21 @@ from types import FrameType
 from typing import Any, NamedTuple, Protocol
 
 import torch
-from torch import Tensor, nn
+from torch import nn
 from torch.optim import Optimizer
 
 from gosgd.configs.support.errors import UserError
-from gosgd.gossip.membership.member import State
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.methods.replicated_exchange import ReplicatedExchange
-from gosgd.gossip.queue.joining_and_leaving import JobOverError
+from gosgd.trainers.scripts.call_places import RoutineUses, place_of
+from gosgd.trainers.scripts.exchange_membership import ExchangeMembership
+from gosgd.trainers.scripts.exchange_timing import ExchangeTiming
 from gosgd.trainers.scripts.ranks.collectives import Call, Waiting
-from gosgd.trainers.scripts.ranks.ranks import RESTART_S, Presence, Ranks
-from gosgd.trainers.scripts.ranks.status import END, Position, Status
+from gosgd.trainers.scripts.ranks.ranks import RESTART_S, Ranks
+from gosgd.trainers.scripts.ranks.status import END, Position
 from gosgd.trainers.scripts.steps import loop_source
 from gosgd.trainers.scripts.steps.loader_pass import LoaderPass
+from gosgd.trainers.scripts.steps.schedulers import RateWatch
 from gosgd.trainers.scripts.steps.shared_epoch import has_plain_indices, offer_share
 from gosgd.trainers.scripts.steps.step_mode import Obstacle, StepMode
 from gosgd.trainers.scripts.training import Progress, Training, collective_obstacle, is_small_reduction, parameters_of
@@ -89,34 +91,31 @@ class DDPTraining(Training):
         mode: StepMode,
         beginning: Beginning,
     ) -> None:
-        self._member = exchange.exchange if isinstance(exchange, ReplicatedExchange) else exchange
-        super().__init__(ranks, number, model, self._member, mode)
+        self._membership = ExchangeMembership(ranks, exchange)
+        super().__init__(ranks, number, model, self._membership.member, mode)
         self.exchange = exchange
-        self._parameters = {id(parameter) for parameter in model.parameters() if exchange.flat.exchanges(parameter)}
-        self._has_joined = False
-        self._has_left = False
         self.driver: Driver | None = None
+        self._parameters = {id(parameter) for parameter in model.parameters() if exchange.flat.exchanges(parameter)}
         self._beginning = beginning
         self._first_steps = 0
+        self._timing = ExchangeTiming(self._step)
+        self._rates = RateWatch()
+        self._uses = RoutineUses(_OBSERVED_UPDATES)
+        self._has_warned = False
+
+        self._has_epochs: bool | None = None
+        self._is_in_epoch = False
+        self._ends_with_loader = False
         self._last_loader: tuple[int, int | None] | None = None
         self._offered: Position | None = None
-        self._is_in_epoch = False
-        self._has_epochs: bool | None = None
-        self._ends_with_loader = False
+        self._is_last_iteration: Callable[[], bool] | None = None
+
         self._backward_passes = 0
         self._updates = 0
         self._has_update_since_backward = False
         self._accumulation = 1
-        self._steps_after_update = False
-        self._owes_step = False
-        self._first_place: int | None = None
-        self._rates: dict[int, list[Any]] = {}
-        self._seen_uses: dict[int, tuple[int, bool]] = {}
-        self._seen_collectives: set[int] = set()
-        self._is_last_iteration: Callable[[], bool] | None = None
         self._evaluates_alone = False
-        self._has_warned = False
-        exchange.defer_start()
+        self._seen_collectives: set[int] = set()
 
     def begin(self, steps: int) -> None:
         """Join the exchange with weights that contain some steps, unless this process has to catch up first."""
@@ -128,30 +127,19 @@ class DDPTraining(Training):
         elif mode.asked == "equal":
             mode.meet_obstacle(Obstacle("you have asked for them", "", is_certain=True))
         if not ranks.own.generation and not ranks.is_guest:
-            self._join()
-
-    # ---- joining and leaving the exchange
-
-    def _join(self) -> None:
-        ranks = self.ranks
-
-        def is_too_late() -> bool:
-            ranks.while_waiting()
-            with ranks.group.alone():
-                return not self._has_joined and bool(ranks.own.generation or ranks.is_guest) and self._is_behind()
-
-        try:
-            self.exchange.start(self._first_steps, is_too_late)
-        except JobOverError:
-            return
-        member = self._member
-        self._has_joined = ranks.group.agree(lambda: member is not None and member.status.state == State.ACTIVE)
-        if self._has_joined:
-            self._timed = None
-            ranks.own.has_weights = member is not None
-            # With equal steps it would stop the others at every collective operation until it has caught up.
-            ranks.own.in_step |= self.mode.by_speed or not self._seen_collectives
+            self._membership.join(steps, is_too_late=lambda: False)
             ranks.announce()
+
+    def end(self) -> None:
+        """End the exchange. The run directory gets the last consensus; the model stays as the script has left it."""
+        if self.current is not None and self.mode.by_speed:
+            self.end_epoch()
+        elif not self.meeting.in_model:
+            self._load_consensus()
+        self._membership.leave(self.meeting, self.end_position)
+        self.is_over = True
+
+    # ---- a restarted process
 
     def _is_behind(self) -> bool:
         """Return whether the job has no use for this rank's present batch."""
@@ -166,65 +154,41 @@ class DDPTraining(Training):
     def _catch_up(self) -> None:
         if self.mode.is_equal and self.ranks.is_guest:
             raise UserError("a worker cannot join a job with equal steps, because it would have no samples of its own")
-        if self.ranks.group.agree(self._has_ended_elsewhere):
-            self._abandon()
-        elif not self._has_left and not self.ranks.group.agree(self._is_behind):
-            self._join()
+        ranks, membership = self.ranks, self._membership
+        if ranks.group.agree(self._has_ended_elsewhere):
+            membership.abandon()
+        elif not membership.has_left and not ranks.group.agree(self._is_behind):
+            membership.join(self._first_steps, self._is_behind)
+        if membership.has_joined:
+            self._timed = None
+            self._drop_gradients()
+            # With equal steps it would stop the others at every collective operation until it has caught up.
+            ranks.own.in_step |= self.mode.by_speed or not self._seen_collectives
+            ranks.announce()
 
-    def _abandon(self) -> None:
-        self.exchange.abandon()
-        self._has_left = True
-        self.ranks.own.in_exchange = self.ranks.own.has_weights = False
-        self.ranks.announce()
+    def _stop_repeating(self) -> None:
+        """Count the further batches of the epoch in which the predecessor has died as new; it has not used them."""
+        own = self.ranks.own
+        if self.ranks.repeats and own.earlier[:2] == own.position[:2] and own.earlier.step != END:
+            own.earlier = own.position
+            self.ranks.announce()
 
-    def end(self) -> None:
-        """End the exchange. The run directory gets the last consensus; the model stays as the script has left it."""
-        ranks, exchange, meeting = self.ranks, self._member, self.meeting
-        if self.current is not None and self.mode.by_speed:
-            self.end_epoch()
-        elif not meeting.in_model:
-            self._load_consensus()
-        last_meeting = ranks.own.position
-        self.exchange.flat.forget_moved_model()
-        if not ranks.own.has_weights:
-            self._abandon()
-        ranks.move_to(self.end_position)
-
-        def is_late(rank: int, status: Status | None) -> bool:
-            if status is None or status.position >= self.end_position:
-                return False
-            is_alive = ranks.presence(rank, status) is not Presence.ABSENT and ranks.is_running(rank, status)
-            return (status.in_exchange and is_alive) or ranks.is_awaited(rank, status, 0.0)
-
-        if exchange is not None and ranks.own.in_exchange:
-            ranks.wait(lambda: not any(is_late(*other) for other in ranks.others().items()))
-            of_script = meeting.state.copy()
-            consensus = meeting.read(last_meeting) or of_script
-            meeting.state.write(consensus)
-            last = exchange.leave(RESTART_S)
-            meeting.state.write(consensus)
-            exchange.release(last)
-            meeting.state.write(of_script)
-        self._abandon()
-        self.exchange.holds_consensus = ranks.rank == 0
-        self.is_over = True
+    def _drop_gradients(self) -> None:
+        """Make the next update small, because its batch has been used or its weights have been replaced."""
+        for parameter in self.meeting.state.model.parameters():
+            if parameter.grad is not None:
+                parameter.grad.zero_()
 
     # ---- iterations
 
     def before_forward(self, frame: FrameType) -> None:
-        """Exchange if an iteration with several optimizers, or without any, begins anew."""
-        if self._steps_after_update:
-            return
-        place = place_of(frame)
-        self._first_place = self._first_place or place
-        if place == self._first_place and self._owes_step:
-            self._step()
+        """Take note of a forward pass with gradients."""
+        self._timing.before_forward(frame)
 
     def _step(self) -> None:
-        self._owes_step = False
         if self.meeting.in_model:
             self.meeting.restore()
-        if self._has_joined:
+        if self._membership.has_joined:
             self.exchange.step()
 
     def after_backward(self, frame: FrameType, loader_pass: LoaderPass | None) -> None:
@@ -250,30 +214,15 @@ class DDPTraining(Training):
         ranks.own.position = Position(self.number, self._epoch, step)
         if not self.mode.by_speed or self._backward_passes == 1 or ranks.own.earlier >= ranks.own.position:
             ranks.announce()  # otherwise the next batch does so
-        self._owes_step |= not self._optimizers  # the script may change the weights by hand
-        if not self._has_joined:
+        self._timing.after_backward()
+        if not self._membership.has_joined:
             self._catch_up()
-            self._drop_gradients()
         elif self.shared is not None and self.mode.by_speed and self.shared.is_over():
             self._drop_gradients()
         if not self.mode.by_speed:
             self.while_waiting()
-        elif ranks.repeats and self.driver is None and ranks.own.earlier[:2] == ranks.own.position[:2]:
+        elif self.driver is None:
             self._stop_repeating()
-
-    def _stop_repeating(self) -> None:
-        """Count the further batches of the epoch in which the predecessor has died as new; it has not used them."""
-        own = self.ranks.own
-        if own.earlier.step != END:
-            own.earlier = own.position
-            self.ranks.announce()
-
-    def _drop_gradients(self) -> None:
-        """Make the next update small, because its batch has been used or its weights have been replaced."""
-        if self._has_joined:
-            for parameter in self.meeting.state.model.parameters():
-                if parameter.grad is not None:
-                    parameter.grad.zero_()
 
     def _is_another_pass(self, loader_pass: LoaderPass | None) -> bool:
         current = self.current
@@ -287,7 +236,7 @@ class DDPTraining(Training):
         """Offer the batches of a pass that seems to begin the next epoch, since its first step may take long."""
         super().hand_over(loader_pass)
         is_next = self.mode.by_speed and not self._is_in_epoch and loader_pass.handed_over == 1
-        may_offer = self._has_joined and not self.ranks.is_guest and torch.is_grad_enabled()
+        may_offer = self._membership.has_joined and not self.ranks.is_guest and torch.is_grad_enabled()
         if is_next and may_offer and (loader_pass.samples, loader_pass.length) == self._last_loader:
             assert loader_pass.samples is not None
             epoch = Position(self.number, self._next_epoch(loader_pass), 0)
@@ -301,8 +250,9 @@ class DDPTraining(Training):
         if self._has_epochs is None:
             self._has_epochs = self._agree_on_epochs(loader_pass)
         self._is_in_epoch = True
-        self._backward_passes = 0
-        self._rates.clear()
+        saved = self._beginning.own_checkpoint
+        self._backward_passes = 0 if saved is None or self._has_epochs else saved.step
+        self._rates.forget()
         self._begin_epoch(self._next_epoch(loader_pass), loader_pass if self._has_epochs else None)
         if obstacle is not None:
             self._meet_obstacle(obstacle)
@@ -355,7 +305,6 @@ class DDPTraining(Training):
         given = (loader_pass.epoch() if loader_pass is not None and self._has_epochs else None) or 0
         saved = self._beginning.own_checkpoint
         if self._epoch < 0 and saved is not None and not given:  # it does not tell where it continues
-            self._backward_passes = 0 if self._has_epochs else saved.step
             return saved.epoch + (saved.step == END)
         return max(given, self._epoch + 1)
 
@@ -367,8 +316,7 @@ class DDPTraining(Training):
         return 1 if self.driver is None else max(1, self.driver.fewest_steps_left)
 
     def end_epoch(self, steps_left: int = 0) -> None:
-        if self._owes_step:
-            self._step()
+        self._timing.step_if_due()
         if not self._updates:
             self._meet_obstacle(Obstacle("the script uses no optimizer of torch", "use one", is_certain=True))
         super().end_epoch(steps_left)
@@ -378,23 +326,18 @@ class DDPTraining(Training):
 
     def before_update(self, optimizer: Optimizer) -> None:
         """Check whether the script has set the learning rate itself."""
-        known = self._rates.get(id(optimizer))
-        is_changed = known is not None and not all(map(_same_rate, known, _rates_of(optimizer)))
-        if is_changed and self.shared is not None and not self.meeting.in_model:
+        if self._rates.has_changed(optimizer) and self.shared is not None and not self.meeting.in_model:
             self._warn_unless_equal(loop_source.by_hand("the loop"), "its schedule follows the steps of each worker")
 
     def after_update(self, optimizer: Optimizer, frame: FrameType) -> None:
         """Exchange, unless other optimizers may still need the weights of their forward passes."""
         if optimizer not in self._optimizers:
             self._optimizers.append(optimizer)
-            if not self._has_left:
+            if not self._membership.has_left:
                 self.exchange.overlap(optimizer)
-            self._steps_after_update = self._parameters <= parameters_of(self._optimizers[0])
         if not self.mode.is_equal:
-            self._rates[id(optimizer)] = _rates_of(optimizer)
-        self._owes_step = True
-        if self._steps_after_update:
-            self._step()
+            self._rates.remember([optimizer])
+        self._timing.after_update(lambda: self._parameters <= parameters_of(optimizer))
         self.count_update(frame)
 
     def count_update(self, frame: FrameType) -> None:
@@ -407,20 +350,16 @@ class DDPTraining(Training):
             self._accumulation = 1 if self.current is None else self.current.handed_over
             if self.driver is None and not self._has_epochs:
                 self._is_last_iteration = loop_source.last_iteration(frame)
-        if not self.mode.is_chosen and self._observed_steps() >= _OBSERVED_UPDATES:
+        if not self.mode.is_chosen and self._has_observed_enough():
             self._choose_mode()
-        if self._is_last_iteration is not None and not self._owes_step and self._is_last_iteration():
+        if self._is_last_iteration is not None and not self._timing.is_due and self._is_last_iteration():
             self._load_consensus()
 
-    def _observed_steps(self) -> int:
-        """Return the updates so far, of which several with one batch count as one."""
-        if self.current is None or self._updates < _OBSERVED_UPDATES:
-            return self._updates
-        return 1 if self._epoch_is_first and self.current.handed_over == self._accumulation else self._updates
-
-    @property
-    def _epoch_is_first(self) -> bool:
-        return self.ranks.own.met.training != self.number
+    def _has_observed_enough(self) -> bool:
+        """Return whether the loop has made its first steps. Several updates with one batch are one step."""
+        is_first_epoch = self.ranks.own.met.training != self.number
+        is_first_step = is_first_epoch and self.current is not None and self.current.handed_over == self._accumulation
+        return self._updates >= _OBSERVED_UPDATES and not is_first_step
 
     def _choose_mode(self) -> None:
         self.mode.follow_equal()
@@ -433,12 +372,8 @@ class DDPTraining(Training):
         if not self.mode.is_chosen and (obstacle := shared.obstacle()) is not None:
             self._meet_obstacle(obstacle)
         if not self.mode.is_chosen:
-            why = (
-                "as asked"
-                if self.mode.asked == "by-speed"
-                else "because nothing was found that depends on their number"
-            )
-            self.mode.choose_by_speed(self._accumulation, why)
+            found = "because the script does not seem to rely on equal steps"
+            self.mode.choose_by_speed(self._accumulation, "as asked" if self.mode.asked == "by-speed" else found)
             shared.reserved = _OBSERVED_UPDATES * self._accumulation + self.current.is_wrapped
 
     def after_scheduler(self, scheduler: Any, has_arguments: bool) -> None:
@@ -447,7 +382,7 @@ class DDPTraining(Training):
         if has_arguments and self.shared is not None and not self.meeting.in_model:
             obstacle = Obstacle("the loop passes a value to scheduler.step", "call it without one, or after each epoch")
             self._warn_unless_equal(obstacle, "its schedule follows the steps of each worker")
-        self._rates = {id(optimizer): _rates_of(optimizer) for optimizer in self._optimizers}
+        self._rates.remember(self._optimizers)
 
     def _warn_unless_equal(self, obstacle: Obstacle, consequence: str) -> bool:
         is_equal = self._meet_obstacle(obstacle)
@@ -463,7 +398,7 @@ class DDPTraining(Training):
         self._notice_abandoned_pass()
         if self.meeting.in_model or self.driver is not None or not self._is_in_epoch:
             return
-        if self._is_routine(place_of(frame)):
+        if self._uses.is_routine(frame, self._updates if self._optimizers else self._backward_passes):
             return
         obstacle = Obstacle("the loop evaluates or saves between its steps", "do that after each epoch")
         if self._warn_unless_equal(obstacle, "it uses the weights of one worker"):
@@ -484,15 +419,6 @@ class DDPTraining(Training):
                 )
             self.end_epoch()
 
-    def _is_routine(self, place: int) -> bool:
-        """Return whether the script uses the model at this place in every iteration, as for a moving average."""
-        updates = self._updates if self._optimizers else self._backward_passes
-        seen, is_routine = self._seen_uses.get(place, (-END, False))
-        if seen != updates:
-            is_routine = updates - seen == 1 or updates <= _OBSERVED_UPDATES
-            self._seen_uses[place] = updates, is_routine
-        return is_routine
-
     def waiting_for(self, call: Call, is_bookkeeping: bool) -> Waiting:
         self._notice_abandoned_pass()
         if self.meeting.in_model or not self._is_in_epoch:
@@ -512,20 +438,3 @@ class DDPTraining(Training):
             self._load_consensus()
             return Waiting.RESTARTS
         return waiting
-
-
-def place_of(frame: FrameType) -> int:
-    """Return a number for the lines that have led to a frame, which is the same in all processes of the script."""
-    return hash(tuple(one.f_lineno for one in loop_source.stack(frame) if not _starts_script(one)))
-
-
-def _starts_script(frame: FrameType) -> bool:
-    return bool(frame.f_globals.get("__name__", "").startswith(("gosgd.", "runpy")))
-
-
-def _rates_of(optimizer: Optimizer) -> list[Any]:
-    return [group.get("lr") for group in optimizer.param_groups]
-
-
-def _same_rate(first: Any, second: Any) -> bool:
-    return first is second or (not isinstance(first, Tensor) and bool(first == second))

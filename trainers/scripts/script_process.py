@@ -27,8 +27,9 @@ from gosgd.gossip.job import Job
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.methods.replicated_exchange import ReplicatedExchange
 from gosgd.trainers.scripts.attached_training import AttachedTraining
+from gosgd.trainers.scripts.call_places import place_of
 from gosgd.trainers.scripts.config import Steps
-from gosgd.trainers.scripts.ddp_training import Beginning, DDPTraining, Driver, place_of
+from gosgd.trainers.scripts.ddp_training import Beginning, DDPTraining, Driver
 from gosgd.trainers.scripts.ranks.collectives import Call, Collectives, Parts, Waiting
 from gosgd.trainers.scripts.ranks.ranks import Ranks
 from gosgd.trainers.scripts.ranks.status import Position

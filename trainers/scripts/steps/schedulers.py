@@ -1,10 +1,13 @@
-"""Ties the schedulers that a loop steps after each update to the progress of the job."""
+"""Ties the schedulers that a loop steps after each update to the progress of the job, and finds other changes."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any
+
+from torch import Tensor
+from torch.optim import Optimizer
 
 
 @dataclass
@@ -56,3 +59,27 @@ def _advance(tied: _Tied, calls: int) -> None:
     while tied.made < calls:
         tied.made += 1
         tied.step()
+
+
+class RateWatch:
+    """Notices learning rates that the script has set itself, because they differ from those that were remembered."""
+
+    def __init__(self) -> None:
+        self._rates: dict[int, list[Any]] = {}
+
+    def remember(self, optimizers: Iterable[Optimizer]) -> None:
+        """Record the present learning rates."""
+        self._rates |= {id(optimizer): _rates_of(optimizer) for optimizer in optimizers}
+
+    def forget(self) -> None:
+        """Allow any change until the next `remember`."""
+        self._rates.clear()
+
+    def has_changed(self, optimizer: Optimizer) -> bool:
+        """Return whether a learning rate is another one now. Tensors are not read, which would wait for a GPU."""
+        pairs = zip(self._rates.get(id(optimizer), ()), _rates_of(optimizer), strict=False)
+        return any(old is not new and (isinstance(old, Tensor) or old != new) for old, new in pairs)
+
+
+def _rates_of(optimizer: Optimizer) -> list[Any]:
+    return [group.get("lr") for group in optimizer.param_groups]
