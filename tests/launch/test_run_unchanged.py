@@ -331,3 +331,16 @@ dist.barrier()
 sys.exit()
 """
     assert "has left its loop before the end of epoch 0" in run(job, "--steps", "by-speed", before=before)
+
+
+def test_a_script_that_resumes_after_its_last_epoch_saves_the_model_of_the_job(job):
+    before = """
+if Path("snapshot.pt").exists():
+    model.load_state_dict(torch.load("snapshot.pt"))
+    torch.save(model.module.weight.item(), "model.pt")
+    sys.exit()
+"""
+    after = "if rank == 0:\n    torch.save(model.state_dict(), 'snapshot.pt')\n    os.kill(os.getpid(), signal.SIGKILL)"
+    run(job, before=before, after=after)
+    check_saved_consensus(job, job)
+    assert json.loads((job / "runs/train/final/summary.json").read_text())["steps"] == 100

@@ -23,6 +23,10 @@ def check(model):
     with torch.no_grad():
         pass
 
+def decay(group, step):
+    if step > 500:
+        group["lr"] = 0.01
+
 def prefetched(batches):
     yield from batches
 
@@ -77,12 +81,25 @@ def test_a_harmless_loop_has_no_obstacle(tmp_path, source):
         ("for x in loader:\n    backward()\n    if args.short:\n        break", "can end the loop"),
         ("for i, x in enumerate(loader):\n    backward()\n    if i > 9:\n        break", "steps ends the loop"),
         ("for x in loader:\n    group['lr'] = 0.1\n    backward()", "sets the learning rate by hand"),
+        ("for x in loader:\n    decay(group, step)\n    backward()", "sets the learning rate by hand"),
         ("for i, x in enumerate(loader):\n    loss = x * min(1, i / 9)\n    backward(loss)", "depends on a counter"),
         ("for x in loader:\n    backward()\n    step += 1\n    if step % 9 == 0:\n        report()", "decides at"),
         ("while step < 1:\n    for x in loader:\n        backward()\n        step = step + 1", "decides at"),
         ("size = len(loader)\nfor x in loader:\n    backward()\n    total += x\ntotal /= size", "divides a sum"),
     ],
-    ids=["range", "islice", "generator", "break", "counted break", "rate", "loss", "evaluation", "outer loop", "mean"],
+    ids=[
+        "range",
+        "islice",
+        "generator",
+        "break",
+        "counted break",
+        "rate",
+        "helper",
+        "loss",
+        "evaluation",
+        "outer loop",
+        "mean",
+    ],
 )
 def test_a_loop_that_relies_on_its_own_count_is_recognized(tmp_path, source, fact):
     assert fact in obstacle_of(tmp_path, source).fact

@@ -33,7 +33,7 @@ from gosgd.trainers.scripts.consensus_meeting import met_record
 from gosgd.trainers.scripts.file_protection import FileProtection
 from gosgd.trainers.scripts.job_marks import JobMarks
 from gosgd.trainers.scripts.ranks.ranks import Ranks
-from gosgd.trainers.scripts.ranks.status import END, Position
+from gosgd.trainers.scripts.ranks.status import END, START, Position
 from gosgd.trainers.scripts.ranks.worker_group import WorkerGroup
 from gosgd.trainers.scripts.script_process import TRAINING_DIRECTORIES, Choices, ScriptProcess
 from gosgd.trainers.scripts.script_records import ScriptRecords
@@ -260,7 +260,7 @@ class ScriptWorker(ScriptProcess, Listener):
         assert self._started_at is not None
         assert self.training is not None
         self._interrupted = False
-        step_s = (time.monotonic() - self._started_at) / exchange.status.steps_made
+        step_s = (time.monotonic() - self._started_at) / max(1, exchange.status.steps_made)
         patience_s = min(self._run.run.grace_s / 2, max(_PATIENCE_S, _PATIENCE_STEPS * step_s))
         self._records.write_metrics()
         exchange.listener = Listener()
@@ -306,7 +306,7 @@ class ScriptWorker(ScriptProcess, Listener):
         ranks.move_to(Position(END))
         ranks.wait(lambda: all((status := ranks.status(rank)) and status.ended for rank in followers))
         self.marks.mark_completed(self.job.rank)
-        if self.training is None and self.ranks.rank == 0:
+        if self.training is None and ranks.rank == 0 and ranks.own.earlier == START:
             self.marks.keep_summary(self._records.summary_without_training())
         if (summary := self.marks.kept_summary()) is not None:
             self._records.write_summary(summary)

@@ -106,7 +106,9 @@ class Collectives:
             self._counts.clear()
         prefix = f"part-{self._position}-{_group_name(call.members)}-{self._counts[call.members]}"
         if ranks.own.generation and self._was_another_operation(call, prefix):
-            return self._only_own(call)  # a script that has found its own checkpoint may take another path
+            parts = self._only_own(call)  # a script that has found its own checkpoint may take another path
+            self._report_missing(call, parts)
+            return parts
         self._counts[call.members] += 1
         if not ranks.is_guest:
             self._contribute(call, f"{prefix}-{ranks.rank}", waiting)
@@ -182,7 +184,9 @@ class Collectives:
     def _report_missing(self, call: Call, parts: Parts) -> None:
         missing = tuple(rank for rank, part in zip(call.members, parts, strict=True) if part is None)
         is_news = missing and (*self._position[:2], *missing) not in self._reported
-        if not is_news or call.name == "barrier" or not self._ranks.own.in_step:
+        # A restarted script that finds nothing left to train stays at the start, and its results are final.
+        has_effect = self._ranks.own.in_step or self._position == START
+        if not is_news or call.name == "barrier" or not has_effect:
             return
         if call.source is not None and call.source not in missing:
             return

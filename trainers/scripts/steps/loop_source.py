@@ -96,11 +96,22 @@ def loop_obstacle(found: Loop) -> Obstacle | None:
         is_break = isinstance(node, ast.Break) and node not in switched_off
         if is_break and _loops_around(function, line := _line(node))[-1] is loop:
             return Obstacle(f"{_place(code, line)} can end the loop", "let the loop end with its loader")
-        if any(_text(target).endswith("['lr']") for target in _targets(node)):
+        if _sets_rate(node) or any(map(_sets_rate, _nodes_of_callee(node, names))):
             return by_hand(_place(code, _line(node)))
         if isinstance(node, ast.Call) and _text(node.func).endswith("backward") and _reads(node, counters):
             return Obstacle(f"the loss at {_place(code, node.lineno)} depends on a counter of steps", "use the epoch")
     return _decision_by_counter(function, counters, names, code) or _mean_by_length(function, loop, code)
+
+
+def _sets_rate(node: ast.AST) -> bool:
+    return any(_text(target).endswith("['lr']") for target in _targets(node))
+
+
+def _nodes_of_callee(node: ast.AST, names: Mapping[str, Any]) -> Iterator[ast.AST]:
+    """Yield the nodes of the user's function that a node calls, if it does."""
+    callee = _value(node.func, names) if isinstance(node, ast.Call) else None
+    if inspect.isfunction(callee) and not is_installed(callee.__code__) and (function := _function(callee.__code__)):
+        yield from _walk(function)
 
 
 def _is_switched_off(test: ast.expr, names: Mapping[str, Any]) -> bool:
