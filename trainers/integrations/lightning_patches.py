@@ -17,6 +17,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from gosgd.configs.support.patches import patched, when_imported, wrap
 from gosgd.trainers.integrations.trainer_steps import TrainerSteps, next_multiple, obstacle_in_hooks
 from gosgd.trainers.scripts.script_process import ScriptProcess, in_main_thread
+from gosgd.trainers.scripts.steps.loader_pass import length_of
 from gosgd.trainers.scripts.steps.step_mode import Obstacle
 from gosgd.trainers.scripts.torch_patches import refuse_sharding
 
@@ -148,6 +149,8 @@ class _Batches:
 
 
 class _EpochOfTrainer(TrainerSteps):
+    """One call of `_TrainingEpochLoop.run`."""
+
     def __init__(self, process: ScriptProcess, package: Any, loop: Any, fetcher: Any) -> None:
         self._trainer = trainer = loop.trainer
         self._loop = loop
@@ -165,6 +168,7 @@ class _EpochOfTrainer(TrainerSteps):
         self._earlier_batches = loop.batch_progress.total.completed - self._made
         self._is_at_event = False
         self._has_moved = False
+        self._validates = loop._should_check_val_fx
         self._obstacle = self._find_obstacle()
 
     def step(self) -> int:
@@ -174,47 +178,40 @@ class _EpochOfTrainer(TrainerSteps):
         return self._obstacle
 
     def _find_obstacle(self) -> Obstacle | None:
-        trainer, loader = self._trainer, self._trainer.train_dataloader
-        is_plain = isinstance(loader, DataLoader) and not isinstance(loader.dataset, IterableDataset)
-        is_whole = is_plain and self._batches == len(loader)
-        validates = trainer.enable_validation and trainer.val_check_batch != self._batches
-        by_time = trainer._val_check_time_interval or any(one._train_time_interval for one in self._checkpoints)
-        certain = (
-            (not self._is_automatic, "the module steps its optimizers itself", "use automatic optimization"),
-            (not is_plain, "the data is not one DataLoader with a length", "use one"),
-            (
-                type(self._fetcher).__name__ != "_PrefetchDataFetcher",
-                "the module reads its loader",
-                "let Lightning do so",
-            ),
-            (not is_whole, "the Trainer uses a part of its loader", "remove limit_train_batches"),
-            (self._made and not self._process.ranks.own.generation, "the Trainer resumes inside an epoch", ""),
-            (by_time, "the Trainer validates or saves at intervals of time", "give them in steps"),
-            (
-                validates and not by_time and (trainer.val_check_batch % self._accumulation or not self._is_by_epoch()),
-                "validations fall inside a step, or count batches across epochs",
-                "make val_check_interval a multiple of accumulate_grad_batches, and keep check_val_every_n_epoch",
-            ),
-            (
-                any(
-                    one.interval == "step" and (one.frequency > 1 or one.reduce_on_plateau) for one in self._schedules()
-                ),
-                "a scheduler does not step after every update",
-                "set its frequency to 1",
-            ),
-        )
-        for applies, fact, remedy in certain:
-            if applies:
-                return Obstacle(fact, remedy, is_certain=True)
+        trainer = self._trainer
+        if found := self._obstacle_in_data() or self._obstacle_in_intervals():
+            return Obstacle(*found, is_certain=True)
+        if not self._is_automatic:
+            return Obstacle("the module steps its optimizers itself", "use automatic optimization", is_certain=True)
         owners = (trainer.lightning_module, *trainer.callbacks)
         hooks = [getattr(owner, name) for owner in owners for name in _STEP_HOOKS if hasattr(owner, name)]
         return obstacle_in_hooks(hooks, {"global_step", "batch_idx", "batch_index"}, "lightning")
 
-    def _is_by_epoch(self) -> bool:
-        return self._trainer.check_val_every_n_epoch is not None
+    def _obstacle_in_data(self) -> tuple[str, str] | None:
+        loader = self._trainer.train_dataloader
+        if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
+            return "the data is not one DataLoader with a length", "use one"
+        if type(self._fetcher).__name__ != "_PrefetchDataFetcher":
+            return "the module reads its loader", "let training_step take a batch"
+        if self._batches != length_of(loader):
+            return "the Trainer uses a part of its loader", "remove limit_train_batches"
+        if self._made and not self._process.ranks.own.generation:
+            return "the Trainer resumes inside an epoch", ""
+        return None
 
-    def _schedules(self) -> list[Any]:
-        return list(self._trainer.lr_scheduler_configs)
+    def _obstacle_in_intervals(self) -> tuple[str, str] | None:
+        trainer = self._trainer
+        if trainer._val_check_time_interval or any(one._train_time_interval for one in self._checkpoints):
+            return "the Trainer validates or saves at intervals of time", "give them in steps"
+        if trainer.enable_validation and trainer.val_check_batch != self._batches:
+            if trainer.val_check_batch % self._accumulation:
+                return "validations fall inside a step", "make val_check_interval a multiple of the accumulation"
+            if trainer.check_val_every_n_epoch is None:
+                return "val_check_interval counts batches across epochs", "set check_val_every_n_epoch"
+        schedulers = [one for one in trainer.lr_scheduler_configs if one.interval == "step"]
+        if any(one.frequency > 1 or one.reduce_on_plateau for one in schedulers):
+            return "a scheduler does not simply step after every update", "set its frequency to 1"
+        return None
 
     def next_event(self, after: int) -> float:
         trainer = self._trainer
@@ -231,7 +228,6 @@ class _EpochOfTrainer(TrainerSteps):
         batch_size = getattr(trainer.train_dataloader, "batch_size", None) or 0
         if (math.isfinite(self._batches) and (trainer.max_epochs or 0) > 0) or trainer.max_steps > 0:
             self._process.note_plan(trainer.estimated_stepping_batches, batch_size * self._accumulation)
-        self._validates = loop._should_check_val_fx
         changes: dict[str, Any] = {
             "update_lr_schedulers": functools.partial(self._after_training_step, loop.update_lr_schedulers),
             "on_advance_end": functools.partial(self._end_step, loop.on_advance_end),
@@ -240,15 +236,13 @@ class _EpochOfTrainer(TrainerSteps):
             ),
             "_broadcast_sigterm_tensor": lambda: None,  # gosgd handles signals
         }
-        fetcher = self._fetcher
         if self.may_differ:
-            fetcher = _Batches(self._process, fetcher)
+            self._fetcher = _Batches(self._process, self._fetcher)
             changes["_num_ready_batches_reached"] = lambda: loop.batch_progress.is_last_batch
-        self._source = fetcher
         logs = trainer._logger_connector
         log_once = functools.partial(self._log_new_step, logs.update_train_step_metrics)
         with patched("lightning", loop, **changes), patched("lightning", logs, update_train_step_metrics=log_once):
-            yield fetcher
+            yield self._fetcher
 
     def _log_new_step(self, original: Any) -> None:
         if (self._has_moved or not self.by_speed) and not self._process.ranks.repeats:
@@ -266,7 +260,7 @@ class _EpochOfTrainer(TrainerSteps):
                 self.shown % (one._every_n_train_steps or math.inf) == 0 for one in self._checkpoints
             )
             ends_epoch = loop._is_training_done
-            if ends_epoch or saves or self._validates(self._source):
+            if ends_epoch or saves or self._validates(self._fetcher):
                 self._meet_at_batch(ends_epoch)
         elif not loop._should_accumulate():
             self.read_job(loop.batch_progress.is_last_batch)
