@@ -13,6 +13,7 @@ from gosgd.gossip.consensus.publishing import Publishing
 from gosgd.gossip.consensus.recent_consensus import PublicationSchedule, RecentConsensus
 from gosgd.gossip.health.weight_guard import WeightGuard
 from gosgd.gossip.job import Job
+from gosgd.gossip.lifecycle.listener import Listener
 from gosgd.gossip.membership.job_view import JobView
 from gosgd.gossip.membership.member import State
 from gosgd.gossip.membership.published_weights import Published
@@ -32,6 +33,7 @@ class ConsensusSource(Protocol):
     status: OwnStatus
     view: JobView
     publishing: Publishing
+    listener: Listener
     steps: int
     holds_consensus: bool
 
@@ -104,6 +106,10 @@ class ConsensusReader:
         """Give the model the consensus weights inside a block; see `Exchange.consensus_weights`."""
         if self.in_model:
             yield self._ranks
+            return
+        if not has_left and self._exchange.listener.has_lent_consensus():
+            self.averaged = False
+            yield [member.rank for member in self._exchange.view.contributors()]
             return
         flat = self._exchange.flat
         vector, self._ranks = self._final() if has_left else self._compute()

@@ -28,6 +28,14 @@ class Listener:
     def plans(self, total_steps: int) -> None:
         """Take note of the steps that all workers together will make."""
 
+    def has_lent_consensus(self) -> bool:
+        """Return whether the listener has given the model the consensus weights."""
+        return False
+
+    def leaves_evaluation_to_another(self) -> bool:
+        """Return whether another worker evaluates the present consensus, although it may no longer train."""
+        return False
+
     def leaves(self) -> None:
         """React to the end of this worker's steps, before it waits for those of the others."""
 

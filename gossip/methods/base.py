@@ -704,4 +704,4 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
 
     def evaluates(self) -> bool:
         """Return whether this worker evaluates the consensus model, because it is the first one that still trains."""
-        return self.view.evaluates(self.me)
+        return self.view.evaluates(self.me) and not self.listener.leaves_evaluation_to_another()

@@ -190,3 +190,42 @@ def test_a_missing_program_is_refused_before_anything_is_written(job, words, mes
         assert process.wait() == 2
         assert message in process.output(1)
     assert not (job / "runs").exists()
+
+
+EARLY_STOPPING = """
+import time
+
+import torch
+
+import gosgd
+
+data = torch.arange(400.0)[:, None] / 400
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.5, patience=0)
+with gosgd.attach(model, optimizer, rho=0.5) as exchange:
+    loader = torch.utils.data.DataLoader(data, batch_sampler=gosgd.JobSampler(data, exchange, 4))
+    for epoch in range(30):
+        for x in loader:
+            optimizer.zero_grad()
+            (model(x) - 3 * x).square().mean().backward()
+            optimizer.step()
+        print("worker", exchange.job.rank, "epoch", epoch, "rate", optimizer.param_groups[0]["lr"])
+        while exchange.job.rank == 1 and epoch == 2 and not exchange.view.is_ending():
+            time.sleep(0.005)  # until worker 0 has left
+        if exchange.evaluates():
+            print("evaluated by", exchange.job.rank)
+            plateau.step(1.0)
+            if epoch == 2:
+                break
+"""
+
+
+def test_the_worker_that_evaluates_sets_the_learning_rate_and_the_end_for_all(job):
+    (job / "train.py").write_text(EARLY_STOPPING)
+    with Command(job, ["run", "--workers", "2", "train.py"], environment()) as process:
+        out, error = process.communicate()
+    assert process.returncode == 0, error
+    assert (out.count("evaluated by 0"), out.count("evaluated by 1")) == (3, 0)
+    assert "worker 1 epoch 2 rate 0.05" in out
+    assert "epoch 3" not in out

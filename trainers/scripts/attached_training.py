@@ -41,6 +41,7 @@ class AttachedTraining(Training):
         self.exchange = exchange
         self._records = records
         self._on_end = on_end
+        self._plateau_epoch = -1
         self._first_step: int | None = None
         self._was_over = ranks.board.has(met_record(self.end_position))
         ranks.move_to(Position(number, -1, 0))
@@ -56,6 +57,23 @@ class AttachedTraining(Training):
     def plans(self, total_steps: int) -> None:
         if self._records is not None:
             self._records.plans(total_steps)
+
+    def has_lent_consensus(self) -> bool:
+        return self.meeting.in_model
+
+    def leaves_evaluation_to_another(self) -> bool:
+        """Return whether a lower rank has got this consensus, or will get it after its restart.
+
+        The script keeps its best result in that process, so another one would overwrite the best model.
+        """
+        ranks = self.ranks
+        return self.meeting.in_model and any(
+            status is not None
+            and rank < ranks.rank
+            and (status.host == ranks.own.host or not self.exchange.job.elastic)
+            and (status.met >= ranks.own.position or ranks.presence(rank, status) is not Presence.ABSENT)
+            for rank, status in ranks.others().items()
+        )
 
     def leaves(self) -> None:
         if self.meeting.in_model:
@@ -164,9 +182,9 @@ class AttachedTraining(Training):
     def after_scheduler(self, scheduler: Any, has_arguments: bool) -> None:
         """Pass on what `ReduceLROnPlateau` has decided, since only one worker of such a script evaluates."""
         if has_arguments and hasattr(scheduler, "num_bad_epochs"):
-            own = self.ranks.own
-            own.plateau_steps += 1
-            own.learning_rates = tuple(float(group["lr"]) for group in scheduler.optimizer.param_groups)
+            rates = tuple(float(group["lr"]) for group in scheduler.optimizer.param_groups)
+            self.ranks.own.plateau_rates = [*self.ranks.own.plateau_rates[-1:], (self._epoch, rates)]
+            self._plateau_epoch = self._epoch
             self.ranks.announce()
 
     def before_update(self, optimizer: Any) -> None:
@@ -177,14 +195,13 @@ class AttachedTraining(Training):
             self._optimizers.append(optimizer)
 
     def _follow_plateau(self) -> None:
-        own = self.ranks.own
-        for status in self.ranks.others().values():
-            if status is None or status.plateau_steps <= own.plateau_steps:
-                continue
-            fitting = [one for one in self._optimizers if len(one.param_groups) == len(status.learning_rates)]
-            if len(fitting) == 1:
-                own.plateau_steps, own.learning_rates = status.plateau_steps, status.learning_rates
-                for group, rate in zip(fitting[0].param_groups, own.learning_rates, strict=True):
+        """Take over the learning rates that another rank has chosen after an earlier epoch."""
+        decisions = [one for status in self.ranks.others().values() if status for one in status.plateau_rates]
+        for epoch, rates in sorted(decisions):
+            fitting = [one for one in self._optimizers if len(one.param_groups) == len(rates)]
+            if self._plateau_epoch < epoch < self._epoch and len(fitting) == 1:
+                self._plateau_epoch = epoch
+                for group, rate in zip(fitting[0].param_groups, rates, strict=True):
                     group["lr"] = rate
 
     def waiting_for(self, call: Call, is_bookkeeping: bool) -> Waiting:

@@ -164,6 +164,11 @@ class ScriptWorker(ScriptProcess, Listener):
                 raise UserError(
                     "got a second exchange while the first is open; pass all modules to one: attach([a, b])"
                 )
+            if isinstance(model, nn.parallel.DistributedDataParallel):
+                raise UserError(
+                    "got a call of gosgd.attach or gosgd.build with a model in DistributedDataParallel, expected only"
+                    " one of the two; gosgd run needs no attach for a model in DDP"
+                )
             if self.ranks.group.size > 1:
                 raise UserError("got --group-size for a script with its own exchange, expected one with DDP alone")
             self.end_training()

@@ -78,7 +78,7 @@ class Training(Listener):
         self._serve_at = 0.0
         ranks.own.in_exchange = member is not None
         ranks.own.batch_s = 0.0
-        ranks.own.plateau_steps = 0
+        ranks.own.plateau_rates = ()
 
     @property
     def end_position(self) -> Position:

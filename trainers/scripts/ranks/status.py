@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -43,7 +44,7 @@ class Status:
         met: the last position at which it has got the consensus.
         used: batches that this rank has used in the epoch `used_in`.
         batch_s: its time for a batch, or 0 if that is not known.
-        plateau_steps: calls of `ReduceLROnPlateau.step`, after the last of which it had `learning_rates`.
+        plateau_rates: the last two epochs after which it has stepped `ReduceLROnPlateau`, with the learning rates.
     """
 
     generation: int
@@ -60,5 +61,4 @@ class Status:
     used: int = 0
     used_in: Position = START
     batch_s: float = 0.0
-    plateau_steps: int = 0
-    learning_rates: tuple[float, ...] = ()
+    plateau_rates: Sequence[tuple[int, tuple[float, ...]]] = ()
