@@ -344,3 +344,17 @@ if Path("snapshot.pt").exists():
     run(job, before=before, after=after)
     check_saved_consensus(job, job)
     assert json.loads((job / "runs/train/final/summary.json").read_text())["steps"] == 100
+
+
+def test_a_model_that_is_added_to_a_running_training_is_exchanged(job):
+    after = """
+first = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+optimizer = torch.optim.SGD([*first.parameters(), *model.parameters()], 0.001)
+for rows in loader:
+    optimizer.zero_grad()
+    (model(first(rows[:, None] / 200)) - rank).square().mean().backward()
+    optimizer.step()
+note(added=first.module.weight.item())
+"""
+    run(job, after=after)
+    assert len({note["added"] for note in notes(job, "added")}) == 1

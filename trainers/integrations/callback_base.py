@@ -92,7 +92,7 @@ class IndependentTraining:
             model = model.module
         else:
             process.train_without_ddp(model)
-        self.exchange = process.begin_training(model, steps).exchange
+        self.exchange = process.begin_training([model], steps).exchange
 
     def join(
         self,

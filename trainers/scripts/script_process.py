@@ -12,8 +12,7 @@ import os
 import pickle
 import sys
 import threading
-import weakref
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from types import FrameType
 from typing import Any, NamedTuple
 
@@ -34,6 +33,7 @@ from gosgd.trainers.scripts.ranks.collectives import Call, Collectives, Parts, W
 from gosgd.trainers.scripts.ranks.ranks import Ranks
 from gosgd.trainers.scripts.ranks.status import Position
 from gosgd.trainers.scripts.same_samples import SameSamplesCheck
+from gosgd.trainers.scripts.script_models import ScriptModels
 from gosgd.trainers.scripts.steps.loader_pass import LoaderPass
 from gosgd.trainers.scripts.steps.loop_source import stack
 from gosgd.trainers.scripts.steps.step_mode import StepMode
@@ -71,13 +71,6 @@ class Choices(NamedTuple):
     exchange: Mapping[str, Any] = {}
 
 
-class _Model(NamedTuple):
-    """A module that DDP has wrapped, and the parameters that it would have averaged."""
-
-    module: weakref.ref[nn.Module]
-    trained: frozenset[str]
-
-
 class ScriptProcess:
     """Turns what a script does with torch into the events of its trainings.
 
@@ -89,7 +82,7 @@ class ScriptProcess:
         replaces_ddp: whether models in DDP train with gossip.
         training: the newest one. It may be over.
         driver: the trainer that is running its loop.
-        is_busy: whether gosgd itself uses the model, or the script is inside a forward pass or an update.
+        is_busy: whether gosgd itself uses the model, or the script is inside a forward or a backward pass.
         captured: receives the passes over loaders that a library begins, while it is not None.
     """
 
@@ -107,10 +100,8 @@ class ScriptProcess:
         self.thread = threading.get_ident()
         self.same_samples = SameSamplesCheck(job.directory)
         self._collectives = Collectives(ranks)
-        self._models: list[_Model] = []
-        self._new_models: list[_Model] = []
-        self._trained: weakref.WeakSet[nn.Module] = weakref.WeakSet()
-        self._forwarded: nn.Module | None = None
+        self.models = ScriptModels()
+        self._forwarded: list[nn.Module] = []
         self._unwrapped: nn.Module | None = None
         self._last_pass: LoaderPass | None = None
         self._updating: list[Optimizer] = []
@@ -181,10 +172,8 @@ class ScriptProcess:
 
     def add_model(self, module: nn.Module) -> None:
         """Exchange a module in the next training."""
-        trained = frozenset(name for name, parameter in module.named_parameters() if parameter.requires_grad)
-        self._new_models = [one for one in self._new_models if one.module() not in (None, module)]
-        self._new_models.append(_Model(weakref.ref(module), trained))
-        self._trained.discard(module)
+        self.models.add(module)
+        self._forwarded.clear()  # an evaluation of the earlier model may have had forward passes with gradients
 
     def drive(self, driver: Driver | None) -> None:
         """Let a trainer count the steps of the present epoch, or with None the script's own loop again."""
@@ -198,81 +187,56 @@ class ScriptProcess:
             self._unwrapped = module
             self.add_model(module)
 
-    def begin_training(self, module: nn.Module, steps: int = 0) -> DDPTraining:
-        """Return the training of a module. If it has none, end the present one and begin another.
+    def begin_training(self, used: Sequence[nn.Module], steps: int = 0) -> DDPTraining:
+        """Return the training of some modules. If one of them has none, end the present one and begin another.
 
         Args:
             steps: that the weights contain, if a trainer has resumed.
         """
-        if (training := self.ddp_training) is not None and module in self._trained:
+        if (training := self.ddp_training) is not None and all(module in self.models.in_training for module in used):
             return training
         if isinstance(self.active, AttachedTraining):
             raise UserError("the script trains a model in DDP inside the block of gosgd.attach; use only one of them")
-        if not any(one.module() is module for one in (*self._models, *self._new_models)):
-            self.add_model(module)  # a trainer has kept its DDP from an earlier training under torchrun
-        is_new = any(one.module() is module for one in self._new_models)
-        # An older model that is trained again may take turns with the present ones.
-        models = self._new_models if is_new else [*self._trained_models(), *self._earlier(module)]
-        unwrapped = self._unwrapped
-        self.end_training()
-        self._unwrapped = unwrapped if unwrapped is module else None
-        self._models = [*(one for one in self._models if one not in models and one.module() is not None), *models]
-        self._new_models = [] if is_new else self._new_models
-        modules = [found for one in models if (found := one.module()) is not None]
+        self._end_exchange()
+        modules = self.models.begin_training(used)
         with self._busy():
-            resumed = self.resumed_progress()
-            beginning = Beginning(resumed, self._own_checkpoint if self.ranks.own.generation else None)
-            number, exchange = self.next_number, self._build_exchange(models)
+            beginning = Beginning(self.resumed_progress(), self._own_checkpoint if self.ranks.own.generation else None)
+            number, exchange = self.next_number, self._build_exchange(modules)
             mode = StepMode(self.ranks, number, self.choices.steps)
-            self.training = training = DDPTraining(
-                self.ranks, number, nn.ModuleList(modules), exchange, mode, beginning
-            )
+            training = DDPTraining(self.ranks, number, nn.ModuleList(modules), exchange, mode, beginning)
+            self.training = training
             training.driver = self.driver
             training.begin(steps)
-        self._trained = weakref.WeakSet(modules)
         self._own_checkpoint = None
         return training
 
-    def _trained_models(self) -> list[_Model]:
-        return [one for one in self._models if one.module() in self._trained and self.ddp_training is not None]
-
-    def _earlier(self, module: nn.Module) -> list[_Model]:
-        return [one for one in self._models if one.module() is module][-1:]
-
-    def _build_exchange(self, models: list[_Model]) -> Exchange | ReplicatedExchange:
-        """Build the exchange of all parameters that DDP has known. A GAN freezes some of them in turns."""
-        modules = [(module, one.trained) for one in models if (module := one.module()) is not None]
-        frozen = [
-            parameter
-            for module, trained in modules
-            for name, parameter in module.named_parameters()
-            if name in trained and not parameter.requires_grad
-        ]
+    def _build_exchange(self, modules: list[nn.Module]) -> Exchange | ReplicatedExchange:
         options = dict(self.choices.exchange)
         method = options.pop("method", "gosgd")
         if method == "gosgd":
             options.setdefault("rho", "auto")
         self._is_building = True
         try:
-            for parameter in frozen:
-                parameter.requires_grad_(True)
-            job, group = self.job_of_next_training(), self.ranks.group.process_group
-            exchange: Exchange | ReplicatedExchange = build(
-                method, [module for module, _ in modules], job=job, process_group=group, **options
-            )
-            return exchange
+            with self.models.unfrozen():
+                job, group = self.job_of_next_training(), self.ranks.group.process_group
+                exchange: Exchange | ReplicatedExchange = build(
+                    method, modules, job=job, process_group=group, **options
+                )
         finally:
             self._is_building = False
-            for parameter in frozen:
-                parameter.requires_grad_(False)
+        return exchange
 
     def end_training(self) -> None:
         """End the present training of models in DDP, if there is one."""
+        self._end_exchange()
+        self.models.in_training.clear()
+        self._unwrapped = None
+
+    def _end_exchange(self) -> None:
         if (training := self.ddp_training) is not None:
             self._unhook_models()
             with self._busy():
                 training.end()
-            self._unwrapped = None
 
     def meet(self, step: int | None, steps_left: int) -> None:
         """Give the model the consensus at an event of a trainer, or with None at the end of its epoch."""
@@ -291,7 +255,8 @@ class ScriptProcess:
         if not torch.is_grad_enabled():
             self.before_use(module, frame, evaluates=True)
             return
-        self._forwarded = module
+        if module not in self._forwarded:
+            self._forwarded.append(module)
         if self.training is None and module.training and not self.ranks.own.generation and not self.ranks.is_guest:
             self.same_samples.compare(inputs)
         if (training := self.ddp_training) is not None:
@@ -299,19 +264,21 @@ class ScriptProcess:
 
     def after_backward(self, frame: FrameType) -> None:
         """Count an iteration, if the backward pass has gone through DDP."""
-        module, self._forwarded = self._unwrapped if self._forwarded is None else self._forwarded, None
-        if module is None:
+        used, self._forwarded = self._forwarded, []
+        if not used and self._unwrapped is not None:
+            used = [self._unwrapped]
+        if not used:
             return
-        training = self.begin_training(module, 0 if self.driver is None else self.driver.shown)
+        training = self.begin_training(used, 0 if self.driver is None else self.driver.shown)
         with self._busy():
             training.after_backward(frame, self._last_pass)
         if not self._hooks and self.driver is None:
-            self._hooks = [one.register_forward_pre_hook(_before_forward_of_module) for one in self._trained]
+            self._hooks = [one.register_forward_pre_hook(_before_forward_of_module) for one in self.models.in_training]
 
     def before_use(self, module: nn.Module | None, frame: FrameType, evaluates: bool = False) -> None:
         """Take note that the script evaluates, saves or loads a module, or with None any object."""
         training = self.ddp_training
-        if training is not None and not self.is_busy and (module is None or module in self._trained):
+        if training is not None and not self.is_busy and (module is None or module in self.models.in_training):
             with self._busy():
                 training.before_use(frame, evaluates)
             self._unhook_between_epochs()

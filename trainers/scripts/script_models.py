@@ -1,0 +1,57 @@
+"""The modules that a script has wrapped in DDP, and which of them belong to one training."""
+
+from __future__ import annotations
+
+import contextlib
+import weakref
+from collections.abc import Iterator, Sequence
+
+from torch import nn
+
+
+class ScriptModels:
+    """Keeps no module alive, so that the script can free the model of an earlier training."""
+
+    def __init__(self) -> None:
+        # In the order of their construction, which is the same on all ranks; with the names of trained parameters.
+        self._known: weakref.WeakKeyDictionary[nn.Module, frozenset[str]] = weakref.WeakKeyDictionary()
+        self._new: weakref.WeakSet[nn.Module] = weakref.WeakSet()
+        self.in_training: weakref.WeakSet[nn.Module] = weakref.WeakSet()
+
+    def add(self, module: nn.Module) -> None:
+        """Exchange a module in the next training."""
+        self._known.pop(module, None)
+        self._known[module] = frozenset(name for name, one in module.named_parameters() if one.requires_grad)
+        self._new.add(module)
+        self.in_training.discard(module)
+
+    def begin_training(self, used: Sequence[nn.Module]) -> list[nn.Module]:
+        """Choose the modules of a training, of which `used` are in its first backward pass.
+
+        New modules begin together. An older one that is used again may take turns with those that are in training.
+        """
+        for module in used:
+            if module not in self._known:  # a trainer has kept its DDP from an earlier training under torchrun
+                self.add(module)
+        new = [module for module in used if module in self._new]
+        chosen = {*used, *(self._new if new else ()), *(self.in_training if len(new) < len(used) else ())}
+        self._new -= chosen
+        self.in_training = weakref.WeakSet(chosen)
+        return [module for module in self._known if module in chosen]
+
+    @contextlib.contextmanager
+    def unfrozen(self) -> Iterator[None]:
+        """In the block, all parameters that DDP has known require gradients. A GAN freezes some of them in turns."""
+        frozen = [
+            parameter
+            for module in self.in_training
+            for name, parameter in module.named_parameters()
+            if name in self._known[module] and not parameter.requires_grad
+        ]
+        for parameter in frozen:
+            parameter.requires_grad_(True)
+        try:
+            yield
+        finally:
+            for parameter in frozen:
+                parameter.requires_grad_(False)
