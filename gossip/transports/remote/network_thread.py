@@ -168,6 +168,8 @@ class NetworkThread(threading.Thread):
             self._host.save_history()
         except Exception:
             _log.exception("worker %d: its last state did not reach the other hosts", self._me.rank)
+        for remote in self.members.values():
+            remote.connection.close()  # NIXL may crash if the handle of a read is left to the garbage collector
         self._agent.close()
 
     def _exchange(self, now: float) -> bool:
@@ -439,5 +441,3 @@ class NetworkThread(threading.Thread):
         ):
             self._receive(time.monotonic())
             time.sleep(_BUSY_S)
-        for remote in self.members.values():
-            remote.connection.close()
