@@ -9,6 +9,7 @@ from torch.distributed.run import parse_args as parse_torchrun
 
 from gosgd.launch.cli.main import main
 from gosgd.launch.cli.parser import parse
+from gosgd.launch.programs.script_plan import script_choices
 
 ARGUMENTS = ["--log", "a b", "it's", '"$HOME"', "$(HOME)", "$$", "`id`;", "", "--", "--nodes", "k=v", "é: #{{ x }}"]
 NODES = ["--nodes", "2", "--workers-per-node", "3"]
@@ -66,6 +67,17 @@ def test_slurm_starts_a_script_with_its_arguments_and_options(folder):
     assert {"#SBATCH --job-name=my_train", "#SBATCH --no-kill"} < {
         *(folder / "my run/slurm.sh").read_text().split("\n")
     }
+
+
+def test_slurm_passes_on_how_a_script_trains_and_starts_one_worker_for_each_group(folder):
+    options = ["--steps", "equal", "--group-size", "2", "--exchange", "method=async_diloco", "--exchange", "period=5"]
+    assert (
+        main(["launch", "slurm", "train.py", "--nodes", "2", "--gpus-per-node", "6", "--setup", "true", *options]) == 0
+    )
+    given = options_of_run(started_by(folder, "bash", "runs/train/slurm.sh"))
+    exchange = {"method": "async_diloco", "period": 5}
+    assert script_choices(given) == {"steps": "equal", "group_size": 2, "exchange": exchange}
+    assert "#SBATCH --gpus-per-node=6" in (folder / "runs/train/slurm.sh").read_text()
 
 
 def test_a_stateful_set_starts_a_module_with_its_arguments(folder):
