@@ -18,7 +18,7 @@ class Setting(BaseModel):
     """A learning rate. All further keys are options of the engine.
 
     Attributes:
-        length: of the first run, in multiples of DDP's steps.
+        length: of the run, in multiples of DDP's steps. A setting may be listed with several lengths.
     """
 
     model_config = ConfigDict(extra="allow")

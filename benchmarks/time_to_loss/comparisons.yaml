@@ -52,9 +52,15 @@
   optimizer: muon
   scenario: slowest_link
   engines:
-    async_diloco: [{lr: 0.016, outer_lr: 0.8, outer_momentum: 0.5, length: 3.5}]
-    diloco: [{lr: 0.016, period: 128, fragments: 32, outer_lr: 0.8, outer_momentum: 0.5, length: 4}]
+    async_diloco:
+      - {lr: 0.016, outer_lr: 0.8, outer_momentum: 0.5}
+      - {lr: 0.016, outer_lr: 0.8, outer_momentum: 0.5, length: 3.5}
+    diloco:
+      - {lr: 0.016, period: 128, fragments: 32, outer_lr: 0.8, outer_momentum: 0.5}
+      - {lr: 0.016, period: 128, fragments: 32, outer_lr: 0.8, outer_momentum: 0.5, length: 4}
     powersgd: [{lr: 0.032, rank: 4, accumulation: 16, length: 1.5}]
+    ddp: []
+  real: [async_diloco]
 - table: times
   optimizer: muon
   scenario: killed
@@ -116,7 +122,6 @@
   engines:
     async_diloco: [{lr: 0.016, outer_lr: 0.8, outer_momentum: 0.5}]
     diloco: [{lr: 0.016, period: 128, fragments: 32, outer_lr: 0.8, outer_momentum: 0.5}]
-  real: [async_diloco]
 
 # The same with a million parameters
 

@@ -91,12 +91,15 @@ class Search:
         ddp = self.target(comparison)
         return _slope(self.outcome(ddp), self.outcome(ddp.but(steps=round(_SECOND_LENGTH * ddp.steps))))
 
-    def time(self, trial: Trial, target: float, slope: float) -> Time:
+    def time(self, trial: Trial, lengths: Sequence[int], target: float, slope: float) -> Time:
         """Change the length of the schedule until a run ends close to the target, or two runs enclose it.
 
         Between and near these runs the loss is taken to be linear in the logarithm of the time.
+
+        Args:
+            lengths: steps of the first runs.
         """
-        runs: dict[int, Outcome] = {}
+        runs = {steps: self.outcome(trial.but(steps=steps)) for steps in lengths}
         unit = max(1, self.steps // 20)
         while True:
             runs[trial.steps] = self.outcome(trial)
@@ -129,7 +132,8 @@ class Search:
         if comparison.table != "times":
             return row | {"loss": fmean(self.outcome(best.but(seed=seed)).loss for seed in seeds)}
         slope = self._ddp_slope(comparison)
-        times = [self.time(best.but(seed=seed), target, slope) for seed, target in targets.items()]
+        lengths = [one.steps for one in self.candidates(comparison, engine) if one.but(steps=best.steps) == best]
+        times = [self.time(best.but(seed=seed), lengths, target, slope) for seed, target in targets.items()]
         row |= {"seconds": fmean(one.seconds for one in times), "reached": all(one.reached for one in times)}
         return row | {"runs": [one.runs for one in times]}
 
