@@ -203,7 +203,7 @@ def test_when_everybody_leaves_exactly_one_member_ends_with_everything():
         results = tuple(one.outcome for one in ends.values())
         if "gave up" not in results:
             assert sorted(results) == ["gone", "last"]
-            assert [one.mass for one in ends.values() if one.outcome == "last"] == [TOTAL]
+            assert [one.held for one in ends.values() if one.outcome == "last"] == [TOTAL]
         return results
 
     programs = {A: [meet, *leave(4)], B: [meet, push(0), *leave(4)]}
@@ -214,7 +214,7 @@ def test_both_blocks_of_the_weights_end_with_the_same_member():
     """With one slot, a member needs two attempts to hand them over; meanwhile the other begins to leave."""
 
     def end(ends, ledger):
-        assert [one.mass for one in ends.values() if one.outcome == "last"] in ([], [TOTAL])
+        assert [one.held for one in ends.values() if one.outcome == "last"] in ([], [TOTAL])
         return held_is_what_the_words_say(ends, ledger)
 
     report = explore({A: [meet, *leave(3)], B: [meet, *leave(3)]}, 2, end, crashes=0, blocks=2, slots=1)
