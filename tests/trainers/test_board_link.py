@@ -115,6 +115,16 @@ def in_order(board):
     return sorted(board.names(), key=board.time_of)
 
 
+def test_a_record_has_its_exact_time_as_soon_as_it_appears(tmp_path):
+    """A sender may list the board before the link hears of a change, and sorts what it finds by time."""
+    board, late = Board(tmp_path / "board"), []
+    board.on_change = lambda name, change: late.append(board.time_of(name) >= before)
+    for number in range(30):
+        before = time.time_ns()
+        (board.put if number % 3 else board.replace)(f"record-{number}", *[b"x"] * (number % 2))
+    assert late == [True] * 30
+
+
 def test_changes_reach_all_other_hosts_in_their_order(job):
     sender, *_ = job.start(0, job.a), job.start(1, job.b), job.start(2, job.b), job.start(3, job.c)
     sender.ask("change", ("put", "gone", b"x"), ("replace", "state", b"old"))

@@ -59,14 +59,12 @@ class Board:
         try:
             if self._is_too_large(parts):
                 self._put_on_disk(name, parts)
-            elif parts:
+            else:
                 draft = self._draft(parts)
                 try:
                     os.link(draft, self._prefix + name)
                 finally:
                     os.unlink(draft)
-            else:
-                os.close(os.open(self._prefix + name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
         except FileExistsError:
             return False
         self.on_change(name, Change.PUT)
@@ -130,11 +128,6 @@ class Board:
         """Return the names of all records."""
         return [name for name in os.listdir(self._prefix) if not name.startswith(".")]
 
-    def stamp(self, name: str) -> None:
-        """Set the modification time of a record to now. The kernel's own times are too coarse to order records."""
-        with contextlib.suppress(FileNotFoundError):
-            os.utime(self._prefix + name, ns=(time.time_ns(),) * 2)
-
     def time_of(self, name: str) -> int | None:
         """Return the modification time of a record in nanoseconds, or None if it does not exist."""
         try:
@@ -144,12 +137,11 @@ class Board:
 
     def copy_in(self, name: str, change: Change, pieces: Iterable[Data]) -> None:
         """Put or replace a record of another host, piece by piece. This does not call `on_change`."""
-        draft = f".{threading.get_native_id()}"
-        path = self._prefix + draft
+        path = f"{self._prefix}.{threading.get_native_id()}"
         try:
             with io.BufferedWriter(io.FileIO(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "w")) as file:
                 file.writelines(pieces)
-            self.stamp(draft)
+            _stamp(path)
             with contextlib.suppress(FileExistsError):
                 (os.link if change is Change.PUT else os.replace)(path, self._prefix + name)
         finally:
@@ -169,4 +161,10 @@ class Board:
             raise UserError(no_room(Path(path).parent, sum(memoryview(part).nbytes for part in parts))) from None
         finally:
             os.close(descriptor)
+        _stamp(path)
         return path
+
+
+def _stamp(draft: str) -> None:
+    """Set the modification time to now. The kernel's own times are too coarse to order records."""
+    os.utime(draft, ns=(time.time_ns(),) * 2)

@@ -111,11 +111,7 @@ class BoardLink:
         self._listener.close()
 
     def _changed(self, name: str, change: Change) -> None:
-        if change is Change.REMOVED:
-            time_ns: int | None = time.time_ns()
-        else:
-            self._board.stamp(name)
-            time_ns = self._board.time_of(name)
+        time_ns = time.time_ns() if change is Change.REMOVED else self._board.time_of(name)
         if time_ns is None:  # another process has removed it
             return
         with self._lock:
