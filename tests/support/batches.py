@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import multiprocessing
 from collections.abc import Iterable, Iterator
 
 import torch
@@ -30,3 +31,8 @@ def take(stream: Iterator[Batch], count: int) -> list[Batch]:
 def same(first: Iterable[Batch], second: Iterable[Batch]) -> bool:
     """Whether two lists of batches are bitwise equal."""
     return all(torch.equal(a, b) for one, two in zip(first, second, strict=True) for a, b in zip(one, two, strict=True))
+
+
+def loader_processes() -> list[multiprocessing.process.BaseProcess]:
+    """Return the living children of this process, except those that serve a fixture of the session."""
+    return [child for child in multiprocessing.active_children() if child.name != "remote object"]

@@ -141,7 +141,7 @@ def in_new_process(make: Callable[..., Any], *arguments: Any, **environment: str
     """Create an object in a new process; keywords are added to its environment."""
     near, far = CONTEXT.Pipe()
     everything = {**os.environ, **environment}
-    process = CONTEXT.Process(target=_serve, args=(far, make, arguments, everything), daemon=True)
+    process = CONTEXT.Process(target=_serve, name="remote object", args=(far, make, arguments, everything), daemon=True)
     process.start()
     far.close()
     return _started(Handle(near, process))

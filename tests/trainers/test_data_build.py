@@ -1,6 +1,5 @@
 """The digits data set, and `build` for all data sets."""
 
-import multiprocessing
 import sys
 
 import numpy as np
@@ -9,7 +8,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from pydantic import TypeAdapter, ValidationError
-from support.batches import same, sizes, take, whole
+from support.batches import loader_processes, same, sizes, take, whole
 
 from gosgd.trainers.data import DATA, build
 from gosgd.trainers.data.augmentation import Crops
@@ -139,11 +138,11 @@ def test_loader_processes_give_the_same_batches_and_end_with_the_stream():
     where = {"rank": 2, "world_size": 4, "seed": 9}
     stream = read.batches(**where)
     assert same(take(stream, 100), take(plain.batches(**where), 100))
-    assert len(multiprocessing.active_children()) == 2
+    assert len(loader_processes()) == 2
     stream.close()
-    assert not multiprocessing.active_children()
+    assert not loader_processes()
     assert same(read.train_eval_batches(), plain.train_eval_batches())
-    assert not multiprocessing.active_children()
+    assert not loader_processes()
 
 
 @pytest.mark.parametrize("loader_workers", [0, 2])

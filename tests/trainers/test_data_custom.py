@@ -5,7 +5,7 @@ import multiprocessing
 import pytest
 import torch
 from pydantic import TypeAdapter
-from support.batches import same, sizes, take, whole
+from support.batches import loader_processes, same, sizes, take, whole
 from torch.utils.data import DataLoader, Dataset
 
 from gosgd.trainers import tasks
@@ -109,7 +109,7 @@ def test_loader_processes_draw_reproducible_noise_and_end():
     assert torch.equal(torch.get_rng_state(), state)
     stream.close()
     other.close()
-    assert not multiprocessing.active_children()
+    assert not loader_processes()
 
 
 def test_one_loader_process_or_three_draw_the_same_batches():
@@ -122,9 +122,9 @@ def test_an_evaluation_that_is_abandoned_leaves_no_process():
     data = built("squares", batch_size=2, eval_batch_size=2, loader_workers=2)
     batches = iter(data.train_eval_batches())
     next(batches)
-    assert len(multiprocessing.active_children()) == 2
+    assert len(loader_processes()) == 2
     del batches
-    assert not multiprocessing.active_children()
+    assert not loader_processes()
 
 
 @pytest.mark.parametrize(("workers", "persistent"), [(0, False), (2, False), (2, True)])
@@ -144,7 +144,7 @@ def test_a_loader_with_a_sampler_of_its_own_draws_its_own_order(workers, persist
     assert same(take(resumed, 5), later)
     for stream in (*streams, resumed):
         stream.close()
-    assert not multiprocessing.active_children()
+    assert not loader_processes()
 
 
 def test_a_loader_with_a_batch_sampler_keeps_it():
