@@ -19,7 +19,8 @@ PROTOCOLS = ("__call__", "__enter__", "__exit__")
 def describe(modules, paths):
     """Describe the exports of `modules`, the objects with the dotted names `paths`, commands, YAML keys and recipes.
 
-    Modules and objects that do not exist are left out.
+    Modules and objects that do not exist are left out. A path `class:member` also finds a member that the class
+    inherits from another library.
     """
     description = {
         "exports": {},
@@ -32,7 +33,11 @@ def describe(modules, paths):
         if (found := resolve(module)) is not None:
             description["exports"][module] = {"names": sorted(getattr(found, "__all__", []))}
     for path in paths:
-        if (found := resolve(path)) is not None:
+        owner, _, name = path.partition(":")
+        if name:
+            if (member := inspect.getattr_static(resolve(owner), name, None)) is not None:
+                description["python"].setdefault(path, describe_member(member))
+        elif (found := resolve(path)) is not None:
             description["python"] |= describe_object(path, found)
     return description
 

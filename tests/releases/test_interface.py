@@ -17,8 +17,7 @@ HERE = Path(__file__).parent
 
 def changes_since(record):
     old = json.loads(record.read_text())
-    paths = [path for path in old["python"] if ":" not in path]
-    return breaking_changes(old, describe(old["exports"], paths))
+    return breaking_changes(old, describe(old["exports"], old["python"]))
 
 
 @pytest.mark.parametrize("record", sorted(HERE.glob("interface_*.json")), ids=lambda path: path.stem)

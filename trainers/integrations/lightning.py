@@ -29,15 +29,6 @@ class GossipCallback(IndependentTraining, Callback):
         options: the options of the method `gosgd`, such as `rho`.
     """
 
-    # Subclasses written for earlier releases override these hooks, and call those of this class.
-    on_sanity_check_start = Callback.on_sanity_check_start
-    on_sanity_check_end = Callback.on_sanity_check_end
-    on_train_epoch_start = Callback.on_train_epoch_start
-    on_train_batch_start = Callback.on_train_batch_start
-    on_train_batch_end = Callback.on_train_batch_end
-    on_validation_end = Callback.on_validation_end
-    on_train_end = Callback.on_train_end
-
     def __init__(self, *, stop: Literal["total", "each"] | None = None, **options: Any) -> None:
         super().__init__(stop=stop, **options)
         patch_lightning()
