@@ -69,6 +69,28 @@
     torchft: [{lr: 0.016, time_limit_steps: 2}]
   real: [gosgd, torchft]
 
+# The same with AdamW
+
+- table: times
+  optimizer: adamw
+  scenario: unequal
+  engines: {gosgd: [{lr: 0.004, rho: auto}], ddp: [], balanced: []}
+- table: times
+  optimizer: adamw
+  scenario: slow_link
+  engines:
+    async_diloco:
+      - {lr: 0.004, bits: 2, outer_lr: 0.8, outer_momentum: 0.5}
+      - {lr: 0.004, bits: 2, outer_lr: 1.0, outer_momentum: 0.0}
+      - {lr: 0.004, outer_lr: 1.0, outer_momentum: 0.0}
+      - {lr: 0.002, bits: 2, outer_lr: 1.0, outer_momentum: 0.0}
+    diloco:
+      - {lr: 0.004, period: 13, fragments: 13, outer_lr: 0.8, outer_momentum: 0.5}
+      - {lr: 0.004, period: 13, fragments: 13, outer_lr: 1.0, outer_momentum: 0.0}
+      - {lr: 0.002, period: 13, fragments: 13, outer_lr: 1.0, outer_momentum: 0.0}
+      - {lr: 0.008, period: 13, fragments: 13, outer_lr: 1.0, outer_momentum: 0.0}
+    ddp: []
+
 # The loss after DDP's steps. Gossip at a rho of 0.034 sends a little more than async_diloco on the link of 0.01.
 
 - {table: gaps, optimizer: muon, scenario: equal, engines: {gosgd: *gossip}}
