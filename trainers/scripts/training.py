@@ -120,7 +120,8 @@ class Training(Listener):
         assert self.current is not None
         assert self.current.shared is not None
         own, count = self.ranks.own, math.ceil(self.current.handed_over / self.current.shared.split)
-        own.used = self._used_before + count + -count % self.mode.accumulation  # a step that has begun will be made
+        begun_steps = math.ceil(count / self.mode.accumulation)  # each of them will be completed
+        own.used = self._used_before + begun_steps * self.mode.accumulation
         if self._timed is None or count - self._timed[0] >= self.mode.accumulation:  # trainers fetch a step at once
             now = time.monotonic()
             if self._timed is not None:

@@ -75,6 +75,7 @@ class Ranks:
         self._searched_at = -math.inf
         self._since: dict[tuple[object, ...], float] = {}
         self._beats: dict[int, tuple[bytearray | None, float]] = {}
+        self._stopped_at: dict[int, float] = {}
         self._closed = threading.Event()
         self._link = None
         if hosts is not None:
@@ -160,10 +161,9 @@ class Ranks:
             return Presence.ABSENT if self._directory.given_up(worker) else Presence.PRESENT
         if status.ended:
             return Presence.ABSENT
-        is_local = status.host == self._host
         if not self.is_running(rank, status):
             return Presence.ABSENT if rank >= self.size or self._directory.given_up(worker) else Presence.RETURNING
-        if self._silent_s(rank, status, is_local) > STOPPED_S:
+        if self._silent_s(rank, status) > STOPPED_S:
             return Presence.ABSENT
         if status.in_step:
             return Presence.PRESENT
@@ -173,16 +173,18 @@ class Ranks:
         """Return False if the process with a status is proven to be dead. On other hosts only its silence shows it."""
         return status.host != self._host or is_held(self._lock(rank, status.generation))
 
-    def _silent_s(self, rank: int, status: Status, is_local: bool) -> float:
+    def _silent_s(self, rank: int, status: Status) -> float:
+        """Return for how long a process on this host has been stopped, or one on another host has sent no heartbeat."""
         now = time.monotonic()
-        if is_local:  # a heartbeat would also end while the script holds the interpreter's lock
-            sign = None if _is_stopped(status.pid) else bytearray(str(now).encode())
-        else:
-            sign = self.board.get(f"beat-{rank}")
-        if rank not in self._beats or sign not in (None, self._beats[rank][0]):
-            self._beats[rank] = sign, now
-        elif is_local and self._beats[rank][0] is not None:
-            self._beats[rank] = None, now
+        is_local = status.host == self._host
+        if is_local and _is_stopped(status.pid):
+            return now - self._stopped_at.setdefault(rank, now)
+        self._stopped_at.pop(rank, None)
+        if is_local:  # its heartbeat would also end while the script holds the interpreter's lock
+            return 0.0
+        beat = self.board.get(f"beat-{rank}")
+        if rank not in self._beats or beat not in (None, self._beats[rank][0]):
+            self._beats[rank] = beat, now
         return now - self._beats[rank][1]
 
     def is_awaited(self, rank: int, status: Status | None, restart_s: float) -> bool:
