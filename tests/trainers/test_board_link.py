@@ -153,6 +153,7 @@ def test_a_record_that_its_killed_author_has_not_sent_is_supplied_by_another_pro
     author, other, _ = job.start(0, job.a), job.start(1, job.a), job.start(2, job.b)
     deliver(author, "one", job.b)
     deliver(other, "two", job.b)
+    deliver(author, "three", job.b)  # the first comparison of `other` may have sent "one" before the author connected
     job.a.put("unsent", b"x")
     author.kill()
     assert until(lambda: job.b.get("unsent")) == b"x"
