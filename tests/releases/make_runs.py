@@ -43,7 +43,11 @@ RUNS = {
 COMMANDS = {name: ["train", *arguments, f"run.dir={name}"] for name, arguments in RUNS.items()}
 COMMANDS["script"] = ["run", "--workers", "2", "--log-every", "4", "--run-dir", "script", "train.py", "12"]
 COMMANDS["script_with_ddp"] = ["run", "--workers", "2", "--run-dir", "script_with_ddp", "train_with_ddp.py", "4"]
-BALANCED = ("balanced_sync", "script_with_ddp")
+STOPPED = {"script_stopped": "split=[3,1]", "script_stopped_with_gossip": "method=gosgd"}
+"""Scripts that are stopped inside their third epoch, by their option `--exchange`."""
+for name, option in STOPPED.items():
+    COMMANDS[name] = ["run", "--workers", "2", "--exchange", option, "--run-dir", name, "train_in_epochs.py", "20"]
+BALANCED = ("balanced_sync", "script_with_ddp", *STOPPED)
 LACKS = {
     "8fae1bd": ("async_diloco", "gpt", "script", *BALANCED),
     "3d812c8": ("async_diloco", "downpour_sharded", "script", *BALANCED),
@@ -83,7 +87,7 @@ def main():
     with tempfile.TemporaryDirectory() as temporary:
         folder = Path(temporary)
         path, program = extract(given.commit, folder / "code")
-        for file in ("text.txt", "train.py", "train_with_ddp.py"):
+        for file in ("text.txt", "train.py", "train_with_ddp.py", "train_in_epochs.py"):
             shutil.copy(STORED / file, folder)
         environment = os.environ | {"PYTHONPATH": str(path), "OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": ""}
         environment.pop("PYTHONDONTWRITEBYTECODE", None)

@@ -19,6 +19,7 @@ from support.interpreters import torchrun
 PROGRAMS = Path(__file__).parent / "programs"
 LAUNCHERS = {
     "gosgd": (gosgd, ["run", "--workers", "2"]),
+    "gossip": (gosgd, ["run", "--workers", "2", "--exchange", "method=gosgd"]),
     "one worker": (gosgd, ["run", "--workers", "1"]),
     "torchrun": (torchrun, ["--standalone", "--nproc-per-node=2"]),
 }
@@ -53,9 +54,12 @@ def results(folder):
         ("torchrun", "0.2.0/my_script.py", "model.pt"),
         ("gosgd", "0.2.0/train_lightning.py", "final.ckpt"),
         pytest.param("gosgd", "0.2.0/train_gpt2.py", "out/model.safetensors", marks=pytest.mark.slow),
-        ("gosgd", "0.3.0/my_script.py", "model.pt"),
-        ("gosgd", "0.3.0/train_lightning.py", "final.ckpt"),
-        pytest.param("gosgd", "0.3.0/train_gpt2.py", "out/model.safetensors", marks=pytest.mark.slow),
+        ("gossip", "0.3.0/my_script.py", "model.pt"),
+        ("gossip", "0.3.0/train_lightning.py", "final.ckpt"),
+        pytest.param("gossip", "0.3.0/train_gpt2.py", "out/model.safetensors", marks=pytest.mark.slow),
+        ("gosgd", "0.4.0/my_script.py", "model.pt"),
+        ("gosgd", "0.4.0/train_lightning.py", "final.ckpt"),
+        pytest.param("gosgd", "0.4.0/train_gpt2.py", "out/model.safetensors", marks=pytest.mark.slow),
     ],
 )
 def test_a_program_of_the_manual_learns_and_saves(tmp_path, launch, launcher, name, saved):
@@ -65,6 +69,16 @@ def test_a_program_of_the_manual_learns_and_saves(tmp_path, launch, launcher, na
     else:  # guessing gives 0.25 or less
         assert float(re.findall(r"accuracy (\d\.\d+)", output)[-1]) > 0.8
     assert saved is None or (tmp_path / saved).exists()
+
+
+def test_a_loop_that_divides_its_batches_finds_the_true_weights(launch):
+    weights = json.loads(re.search(r"consensus of 2 workers: (.*)", launch("torchrun", "0.4.0/divided.py"))[1])
+    assert weights == [pytest.approx([1.0] * 8, abs=0.01)]
+
+
+def test_a_loop_with_attach_learns(launch):
+    output = launch("gosgd", "0.4.0/my_loop.py")
+    assert float(re.search(r"consensus of 2 workers, loss of the last batch (.*)", output)[1]) < 0.5  # of 1.4 at first
 
 
 @pytest.mark.parametrize("trainer", ["transformers", "lightning"])

@@ -2,11 +2,13 @@
 
 import json
 import shutil
+from pathlib import Path
 
 import pytest
 import torch
 from safetensors.torch import load_file
-from support.commands import main
+from support.commands import Command, environment, main
+from support.interpreters import torchrun
 from support.stored_runs import SCRIPT_RUNS, STORED, copy_of, json_of
 
 from gosgd.launch.tools.report.page import render
@@ -44,3 +46,38 @@ def test_a_script_with_balanced_sync_continues_with_its_optimizer_state(tmp_path
     assert main(["run", "--workers", "2", "--resume", str(run), "train_with_ddp.py", "8"]) == 0
     assert "the script repeats 4 steps" in capsys.readouterr().err
     torch.testing.assert_close(torch.load("model-0.pt"), uninterrupted)
+
+
+@pytest.fixture(scope="module")
+def undisturbed(tmp_path_factory):
+    """The folder in which the script of the stopped runs has trained under torchrun."""
+    folder = tmp_path_factory.mktemp("torchrun")
+    words = ["--standalone", "--nproc-per-node=2", str(STORED / "train_in_epochs.py"), "0"]
+    with Command(folder, words, environment(), torchrun) as process:
+        assert process.wait() == 0, process.output(1)
+    return folder
+
+
+def resume_stopped(name):
+    """Complete a stopped run in the working directory, and return the losses after its epochs."""
+    shutil.copy(STORED / "train_in_epochs.py", ".")
+    assert main(["run", "--workers", "2", "--resume", str(copy_of(name)), "train_in_epochs.py", "0"]) == 0
+    return json_of(Path("evaluations.json"))
+
+
+def test_a_stopped_script_ends_with_the_weights_and_evaluations_of_torchrun(undisturbed, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    assert resume_stopped("1edf36b/script_stopped") == pytest.approx(json_of(undisturbed / "evaluations.json"))
+    assert "the script repeats 20 steps" in capsys.readouterr().err
+    torch.testing.assert_close(torch.load("model.pt"), torch.load(undisturbed / "model.pt"))
+
+
+def test_a_stopped_script_with_gossip_makes_only_its_remaining_steps(undisturbed, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    before = json_of(STORED / "1edf36b/script_stopped_with_gossip/final/summary.json")
+    losses = resume_stopped("1edf36b/script_stopped_with_gossip")
+    after = json_of(Path("run/final/summary.json"))
+    assert (before["interrupted"], after["interrupted"], after["method"]) == (True, False, "gosgd")
+    assert 32 <= after["steps"] < 40  # it repeats at most a part of one epoch of 8 steps
+    # A script that began anew would need all its epochs to get below the loss of torchrun's first.
+    assert max(losses[1:]) < json_of(undisturbed / "evaluations.json")[0]
