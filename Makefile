@@ -21,7 +21,7 @@ COMMA := ,
 BIN := $(VENV)/bin
 INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check $(addprefix --constraint ,$(CONSTRAINTS))
 
-.PHONY: train test test-slow ci-packages coverage lint docs clean
+.PHONY: train test test-slow test-cuda cuda-stand-in ci-packages coverage lint docs clean
 
 train: $(VENV)/.demo
 	$(BIN)/gosgd train digits --workers 4 run.dir=runs/digits-$$(date +%Y%m%d-%H%M%S)
@@ -37,6 +37,15 @@ test: $(VENV)/.dev
 # Only the tests that `make test` skips as slow.
 test-slow: $(VENV)/.dev
 	GOSGD_SLOW_TESTS=1 $(BIN)/python $(PYTEST) -m slow --durations 10 $(SELECTION)
+
+# The tests with the marker `gpu`, on three GPUs of the stand-in for CUDA. Only this target needs a C++ compiler.
+STAND_IN := $(CURDIR)/build/cuda_stand_in$(VENV:.venv%=%)
+GPU_TESTS = $(shell grep -rl --include 'test_*.py' 'mark\.gpu' tests)
+test-cuda: cuda-stand-in
+	PYTHONPATH=$(STAND_IN) STANDIN_GPUS=3 GOSGD_TEST_GPU=1 $(BIN)/python $(PYTEST) $(GPU_TESTS) $(SELECTION)
+
+cuda-stand-in: $(VENV)/.dev
+	$(MAKE) --no-print-directory --directory tests/cuda_stand_in PYTHON=$(CURDIR)/$(BIN)/python BUILD=$(STAND_IN)
 
 # Weights & Biases and MLflow, without which `make test` skips their tests.
 ci-packages: $(VENV)/.ci

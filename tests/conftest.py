@@ -23,7 +23,9 @@ settings.load_profile("tests")
 os.environ.setdefault("GOSGD_SECRET", "of these tests and no others")
 # Set before torch is imported, and inherited by all processes: threads beyond the number of cores wait for each other.
 os.environ |= {"OMP_NUM_THREADS": "1", "MKL_NUM_THREADS": "1"}
-if "GOSGD_TEST_GPU" not in os.environ:  # benchmarks/gpu/suite.sh sets it; all other tests expect workers on the CPU
+ON_GPUS = "GOSGD_TEST_GPU" in os.environ
+"""Whether only the tests with the marker `gpu` run, or only the others, which expect workers on the CPU."""
+if not ON_GPUS:
     os.environ["CUDA_VISIBLE_DEVICES"] = ""
 
 # A background job of a shell ignores Ctrl-C, and so would all processes of these tests.
@@ -94,14 +96,40 @@ def pytest_collection():
         gc.enable()
 
 
-def pytest_collection_modifyitems(items):
-    """Skip slow tests unless they are requested; begin with the longest files, so that all processes end together."""
+def pytest_collection_modifyitems(config, items):
+    """Keep the tests for this kind of device, and begin with the longest files, so that all processes end together."""
+    config.hook.pytest_deselected(items=[item for item in items if not _fits_devices(item)])
     places = {folder: place for place, folder in enumerate(LONGEST_FIRST)}
-    items.sort(key=lambda item: places.get(item.path.parent.name, 0))
+    items[:] = sorted(filter(_fits_devices, items), key=lambda item: places.get(item.path.parent.name, 0))
     if not os.environ.get("GOSGD_SLOW_TESTS"):
         for item in items:
             if item.get_closest_marker("slow"):
                 item.add_marker(pytest.mark.skip(reason="slow: `make test-slow` runs it"))
+
+
+def _fits_devices(item):
+    marker = item.get_closest_marker("gpu")
+    if marker is None or not ON_GPUS:
+        return marker is None and not ON_GPUS
+    kind = "stand-in" if "STANDIN_GPUS" in os.environ else "real"
+    return marker.kwargs.get("only", kind) == kind
+
+
+def pytest_runtest_setup(item):
+    if marker := item.get_closest_marker("gpu"):
+        needed, found = marker.kwargs.get("devices", 1), importlib.import_module("torch").cuda.device_count()
+        if found < needed:
+            pytest.skip(f"too few GPUs here: got {found}, expected {needed}")
+
+
+@pytest.fixture
+def stand_in_log(tmp_path, monkeypatch):
+    """The log of the stand-in for CUDA, for this process and those that it starts."""
+    from support.gpus import Log
+
+    log = Log(tmp_path / "stand-in.log")
+    monkeypatch.setenv("STANDIN_LOG", str(log.path))
+    return log
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -50,7 +50,8 @@ def with_endless_imports(arguments: Sequence[str]) -> int:
 
 def environment() -> dict[str, str]:
     """Environment of a process that imports the packages."""
-    return os.environ | {"PYTHONPATH": str(ROOT)}
+    stand_in = [os.environ["PYTHONPATH"]] if "STANDIN_GPUS" in os.environ else []
+    return os.environ | {"PYTHONPATH": os.pathsep.join([str(ROOT), *stand_in])}
 
 
 def main(arguments: Sequence[str]) -> int:

@@ -1,10 +1,9 @@
-"""Training steps and complete runs on a GPU, compared with the CPU; skipped without a GPU."""
+"""Training steps and complete runs on a GPU, compared with the CPU."""
 
 import json
 
 import pytest
 import torch
-from support.device_members import gpu
 from support.train_workers import train
 from torch import nn
 
@@ -17,7 +16,7 @@ from gosgd.trainers.data.sampling.samples import RawData, TensorSource
 from gosgd.trainers.evaluation.text_generation import generate
 from gosgd.trainers.local_step.train_step import LocalTrainer, to_channels_last
 
-pytestmark = pytest.mark.skipif(not gpu(), reason="no GPU here")
+pytestmark = pytest.mark.gpu
 
 RUN = """
 name: tiny
@@ -94,6 +93,7 @@ def test_a_step_with_regularizers_does_not_wait_for_the_gpu(tmp_path):
         torch.cuda.set_sync_debug_mode("default")
 
 
+@pytest.mark.gpu(only="real")
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 @pytest.mark.parametrize("how", ["true", "reduce-overhead"])
 def test_a_compiled_step_agrees_too(tmp_path, how):
