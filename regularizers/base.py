@@ -200,7 +200,8 @@ class Regularizer(nn.Module):
             )
         with torch.autocast(targets.device.type, enabled=False):
             found = self.losses(seen, targets)
-            total = sum((self._factors[name] * loss for name, loss in found.items()), start=torch.zeros(()))
+            zero = torch.zeros((), device="cpu")  # a single number on the CPU can be added to one on any device
+            total = sum((self._factors[name] * loss for name, loss in found.items()), start=zero)
             if self._finite(found, total) and self.training:
                 self.update()
             return self.options.weight * total

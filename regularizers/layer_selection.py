@@ -118,7 +118,7 @@ def units_second(layer: nn.Module, output: Tensor) -> Tensor:
 
 def device_and_dtype(layer: nn.Module) -> tuple[torch.device, torch.dtype]:
     """Device of a layer, and dtype for its statistics: float64 for float64 layers, else float32."""
-    tensor = next(layer.parameters(), torch.empty(0))
+    tensor = next(layer.parameters(), torch.empty(0, device="cpu"))
     wide = torch.float64 if tensor.dtype == torch.float64 else torch.float32
     return tensor.device, wide
 

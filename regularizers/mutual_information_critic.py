@@ -112,7 +112,7 @@ class CriticTrainer:
     def __init__(self, critic: nn.Module, rate: float = 0.01, lr: float = 1e-3) -> None:
         self.critic, self.rate = critic, rate
         self.optimizer = torch.optim.Adam(critic.parameters(), lr=lr)
-        self.log_average = torch.tensor(float("-inf"))
+        self.log_average = torch.tensor(float("-inf"), device="cpu")
 
     @torch.enable_grad()
     def step(self, x: Tensor, t: Tensor) -> Tensor:

@@ -1,5 +1,6 @@
 """The code passes the linters and the type checker, and the package installs correctly."""
 
+import ast
 import os
 import re
 import shutil
@@ -26,6 +27,38 @@ ROOT = Path(__file__).parent.parent
 def test_linters_and_the_type_checker_report_nothing(command: list[str]) -> None:
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+FACTORIES = {
+    "arange",
+    "empty",
+    "eye",
+    "full",
+    "linspace",
+    "ones",
+    "rand",
+    "randint",
+    "randn",
+    "randperm",
+    "tensor",
+    "zeros",
+}
+
+
+def test_code_in_the_process_of_a_script_names_the_device_of_every_new_tensor() -> None:
+    """The script may have called `torch.set_default_device`."""
+    folders = ("gossip", "regularizers", "trainers/integrations", "trainers/user_scripts")
+    unnamed = [
+        f"{path.relative_to(ROOT)}:{node.lineno}"
+        for folder in folders
+        for path in (ROOT / folder).rglob("*.py")
+        for node in ast.walk(ast.parse(path.read_text()))
+        if isinstance(node, ast.Call)
+        and isinstance(node.func, ast.Attribute)
+        and (getattr(node.func.value, "id", ""), node.func.attr in FACTORIES) == ("torch", True)
+        and not any(keyword.arg in ("device", None) for keyword in node.keywords)
+    ]
+    assert unnamed == []
 
 
 def test_the_oldest_versions_that_are_tested_are_the_lower_bounds() -> None:

@@ -76,7 +76,7 @@ class Recorder:
         self._vectors = (folder / f"{name}.vectors").open("wb", buffering=0)
         self._updates, self._job_step = updates, job_step
         self._broken = False
-        self._before = torch.empty(0)
+        self._before = torch.empty(0, device="cpu")
         begin = {"do": "begin", format_versions.KEY: TRACE.version, "member": list(member), "updates": updates}
         self._write(begin | about)
 

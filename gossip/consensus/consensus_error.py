@@ -63,7 +63,7 @@ class OnlineEstimate:
         self._generator = torch.Generator().manual_seed(seed)
         self._mean = 0.0
         self._weight = 0.0
-        self._draws = torch.empty(0, dtype=torch.long)
+        self._draws = torch.empty(0, dtype=torch.long, device="cpu")
         self._next = 0
         self._pending: deque[Tensor] = deque(maxlen=_LATEST)
 
@@ -96,7 +96,7 @@ class OnlineEstimate:
                 received = (received.view(rows, _BLOCK) * scales).flatten()
             return (own - received).float().square().sum()
         if self._next == len(self._draws):  # one draw takes as long as the gather, so draw a thousand samples at a time
-            draws = torch.randint(rows, (1000, _BLOCKS), generator=self._generator)
+            draws = torch.randint(rows, (1000, _BLOCKS), generator=self._generator, device="cpu")
             if own.is_cuda:  # a copy from pageable memory would block the host
                 draws = draws.pin_memory()
             self._draws = draws.to(own.device, non_blocking=True)

@@ -81,7 +81,7 @@ class Publishing:
     def mean(self, published: Callable[[int], list[Published]]) -> Tensor | None:
         """Return the mean [D] by mass, like `consensus`, but without the time that the consensus error takes."""
         spec = self._transport.spec
-        vector = torch.empty(spec.dimension, dtype=spec.dtype)
+        vector = torch.empty(spec.dimension, dtype=spec.dtype, device="cpu")
         for block in range(spec.blocks):
             for _ in range(_ATTEMPTS):
                 versions = published(block)
@@ -105,7 +105,7 @@ class Publishing:
             None without published weights, or if they are overwritten faster than they can be read.
         """
         spec = self._transport.spec
-        vector = torch.empty(spec.dimension, dtype=spec.dtype) if central is None else central
+        vector = torch.empty(spec.dimension, dtype=spec.dtype, device="cpu") if central is None else central
         error = 0.0
         versions: list[Published] = []
         for block in range(spec.blocks):

@@ -112,7 +112,7 @@ class Shard:
         """The sum of each number over the ranks. It is computed on the CPU, so that no rank waits for its GPU."""
         if self.count == 1:
             return [*numbers]
-        total = torch.tensor(numbers, dtype=torch.float64)
+        total = torch.tensor(numbers, dtype=torch.float64, device="cpu")
         dist.all_reduce(total, group=self.group)
         return total.tolist()
 
@@ -131,7 +131,7 @@ class Shard:
 
 def group_of_replica(count: int, timeout: timedelta | None = None) -> dist.ProcessGroup:
     """Divide the default group into workers of `count` processes, and return this one; see `own_subgroup`."""
-    ranks = torch.arange(dist.get_world_size()).view(-1, count).tolist()
+    ranks = torch.arange(dist.get_world_size(), device="cpu").view(-1, count).tolist()
     group = dist.group.WORLD if len(ranks) == 1 else own_subgroup(ranks, timeout)
     assert group is not None
     return group

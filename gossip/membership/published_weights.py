@@ -90,7 +90,7 @@ class PublicationReader:
         found = self.newest(member)
         if found is None:
             return None
-        weights = torch.empty(self._transport.words[control_words.DIMENSION], dtype=found.vector.dtype)
+        weights = found.vector.new_empty(self._transport.words[control_words.DIMENSION], device="cpu")
         for block, part in enumerate(torch.split(weights, len(found.vector))):
             for _ in range(attempts):
                 found = self.newest(member, block)

@@ -228,10 +228,10 @@ class Group:
     def gather(self, value: Any) -> list[Any]:
         """Return the value of every member. It is sent as JSON, because unpickling would run the sender's code."""
         text = json.dumps(value).encode()
-        lengths = torch.zeros(self.size, dtype=torch.int64)
+        lengths = torch.zeros(self.size, dtype=torch.int64, device="cpu")
         lengths[self.rank] = len(text)
         self.sum(lengths)
-        joined = torch.zeros(int(lengths.sum()), dtype=torch.uint8)
+        joined = torch.zeros(int(lengths.sum()), dtype=torch.uint8, device="cpu")
         parts = torch.split(joined, lengths.tolist())
         parts[self.rank].copy_(torch.frombuffer(bytearray(text), dtype=torch.uint8))
         self.sum(joined)
@@ -256,7 +256,7 @@ class Group:
 
     def barrier(self) -> None:
         """Wait until all members have called this."""
-        self.sum(torch.zeros(1))
+        self.sum(torch.zeros(1, device="cpu"))
 
     def _begin(self, tensor: Tensor, operation: Callable[[Any], Any]) -> Callable[[], None]:
         """Begin an operation. An error is kept for the wait, because the caller may be a hook of the backward pass."""

@@ -35,12 +35,12 @@ def transfer_state(group: Group, source: int, state: Any, receives: bool) -> Any
     for name, dtype_name, shape in layouts:
         dtype = getattr(torch, dtype_name.removeprefix("torch."))
         if receives:
-            tensors[name] = torch.empty(shape, dtype=dtype)
+            tensors[name] = torch.empty(shape, dtype=dtype, device="cpu")
         size = torch.Size(shape).numel() * dtype.itemsize
         whole = _bytes_of(tensors[name]) if size and (is_source or receives) else None
         for start in range(0, size, _PIECE_BYTES):
             if whole is None:
-                piece = torch.empty(min(_PIECE_BYTES, size - start), dtype=torch.uint8)
+                piece = torch.empty(min(_PIECE_BYTES, size - start), dtype=torch.uint8, device="cpu")
             else:
                 piece = whole[start : start + _PIECE_BYTES].cpu()
             group.broadcast(piece, source)

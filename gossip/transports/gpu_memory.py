@@ -164,4 +164,4 @@ def free_retired() -> None:
 
 def _pattern(member: Member) -> Tensor:
     """Numbers that float32 represents exactly, different for every member."""
-    return ((torch.arange(_PATTERN) * 40503 + 97 * member.rank + member.generation) % 65521).float()
+    return ((torch.arange(_PATTERN, device="cpu") * 40503 + 97 * member.rank + member.generation) % 65521).float()

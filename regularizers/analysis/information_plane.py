@@ -76,12 +76,13 @@ class InformationPlane:
 
     def _estimate(self, x: Tensor, t: Tensor) -> float:
         generator = torch.Generator().manual_seed(0)
-        halves = torch.randperm(len(x), generator=generator).chunk(2)
+        halves = torch.randperm(len(x), generator=generator, device="cpu").chunk(2)
 
         def sampler(half: Tensor) -> Callable[[int], tuple[Tensor, Tensor]]:
             def sample(count: int) -> tuple[Tensor, Tensor]:
-                at = half[torch.randperm(len(half), generator=generator)[:count]].to(x.device)
-                return x[at], t[at] + _VARIANCE**0.5 * torch.randn(len(at), t.shape[1], generator=generator).to(t)
+                at = half[torch.randperm(len(half), generator=generator, device="cpu")[:count]].to(x.device)
+                noise = torch.randn(len(at), t.shape[1], generator=generator, device="cpu")
+                return x[at], t[at] + _VARIANCE**0.5 * noise.to(t)
 
             return sample
 
@@ -95,7 +96,7 @@ def plot_plane(points: list[Point], path: Path | BytesIO, classes: int) -> None:
 
     figure = Figure(figsize=(6.2, 4.4), layout="constrained")
     axis = figure.subplots()
-    ceiling = float(torch.tensor(float(classes)).log())
+    ceiling = float(torch.tensor(float(classes), device="cpu").log())
     axis.axhline(ceiling, color="black", lw=0.8, ls="--")
     axis.annotate(
         f"log {classes}", (1, ceiling), xycoords=("axes fraction", "data"), ha="right", va="bottom", fontsize=8

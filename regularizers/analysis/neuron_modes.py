@@ -111,7 +111,7 @@ def plot_modes(layers: dict[str, Tensor], path: Path | BytesIO, title: str = "")
             own = alive[:, neuron]
             low, high = own.quantile(0.001), own.quantile(0.999)
             margin = 0.1 * (high - low)
-            grid = torch.linspace(float(low - margin), float(high + margin), _GRID, dtype=torch.double)
+            grid = torch.linspace(float(low - margin), float(high + margin), _GRID, dtype=torch.double, device="cpu")
             axis.fill_between(grid, density(own[:5000], grid), color="tab:blue", alpha=0.3, lw=0)
             for share, mode, color in (
                 (modes.share, modes.high, "tab:red"),

@@ -65,8 +65,8 @@ class ScriptState:
     def fingerprint(self) -> str:
         """Return a text for the values of some trained weights. This waits for the device."""
         trained = [one.detach() for one in self._modules.parameters() if one.requires_grad]
-        sample = torch.cat([one.reshape(-1)[:_SAMPLED].float().cpu() for one in trained[-_SAMPLED:]] or [torch.ones(1)])
-        return hashlib.sha256(sample.numpy().tobytes()).hexdigest()[:16]
+        samples = (one.reshape(-1)[:_SAMPLED].float().cpu().numpy().tobytes() for one in trained[-_SAMPLED:])
+        return hashlib.sha256(b"".join(samples)).hexdigest()[:16]
 
     def read(self, is_whole: bool) -> dict[str, Any]:
         """Return the state without copying it. Unless it `is_whole`, that is only what an evaluation sees."""

@@ -305,7 +305,7 @@ def _size(batch: Batch) -> int:
 
 
 def _smaller(batches: list[Batch], split: int) -> list[Batch]:
-    pieces = (torch.tensor(_indices([batch])).tensor_split(split) for batch in batches)
+    pieces = (torch.tensor(_indices([batch]), device="cpu").tensor_split(split) for batch in batches)
     return [piece.tolist() for parts in pieces for piece in parts if len(piece)]
 
 
