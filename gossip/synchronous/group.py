@@ -6,6 +6,7 @@ import atexit
 import contextlib
 import ctypes
 import json
+import math
 import os
 import socket
 import threading
@@ -21,17 +22,16 @@ import torch.distributed as dist
 from torch import Tensor
 from torch._C._distributed_c10d import HashStore, PrefixStore
 
+from gosgd.gossip.synchronous.communicator import Communicator
 from gosgd.gossip.synchronous.direct_links import DirectLinks
 
 _LOOK_S = 0.02
 """Time between two looks at the other members, while an operation is under way."""
 _POLL_S = 0.0001
+_UNWATCHED_S = 0.25
+"""Age from which on the watcher of NCCL looks after an operation. Short steps then do not share the interpreter."""
 _CONNECT_S = 20.0
 """Time limit of gloo's connection. A process that has given up its group cannot end before it."""
-_NCCL_SETTINGS = {"TORCH_NCCL_BLOCKING_WAIT": "1", "TORCH_NCCL_NAN_CHECK": "0"}
-"""The first one starts no watchdog. After an error, that would sleep for a minute with a lock that operations need, and
-then end the process or abort the communicator, after which a failed operation reports success. The second one allows
-gradients that have overflowed in float16."""
 
 Address = tuple[str, int]
 
@@ -58,11 +58,15 @@ class GroupBrokenError(Exception):
     """A group cannot complete an operation. The operation may have succeeded on other members."""
 
 
+class ConnectError(GroupBrokenError):
+    """gloo or NCCL has raised an error in this member while it connected."""
+
+
 class Peers(Protocol):
     """The other members of a group."""
 
     def check(self) -> None:
-        """Raise a `GroupBrokenError` if one of them will not take part."""
+        """Raise a `GroupBrokenError` if one of them will not take part. Any one thread may call it at a time."""
 
     def swap_records(self, own: Mapping[str, bytes]) -> Mapping[str, bytes]:
         """Publish this member's records for the connection, and return those of the others that have arrived."""
@@ -76,27 +80,32 @@ class Group:
 
     Args:
         timeout_s: longest wait for an operation.
+        while_waiting: is called often during every wait.
 
     Attributes:
         gloo: carries tensors on the CPU, and those on GPUs if there is no `nccl`. It is None for a single member.
         waiting_since: when the last wait began, on the monotonic clock.
     """
 
-    def __init__(self, rank: int, size: int, peers: Peers, timeout_s: float) -> None:
+    def __init__(
+        self, rank: int, size: int, peers: Peers, timeout_s: float, while_waiting: Callable[[], None] = lambda: None
+    ) -> None:
         self.rank = rank
         self.size = size
         self._peers = peers
+        self._checking = threading.RLock()
         self._timeout_s = timeout_s
+        self._while_waiting = while_waiting
         self._store: Any = HashStore()
         self._foreign_keys: set[str] = set()
         self._listeners: list[Address] = []
         self._failure = ""
-        self._begun: list[Any] = []
-        self._connecting: threading.Thread | None = None
+        self._on_gloo: list[Any] = []
+        self._on_nccl: dict[Any, float] = {}
         self._host = ""
         self._links: DirectLinks | None = None
         self.gloo: Any = None
-        self.nccl: Any = None
+        self.nccl: Communicator | None = None
         self.waiting_since = time.monotonic()
 
     # ---- connection
@@ -106,7 +115,7 @@ class Group:
 
         Args:
             host: the address at which they reach this one.
-            pg_options: as for `init_process_group`; see `nccl_options`.
+            pg_options: as for `init_process_group`; see `communicator.nccl_options`.
         """
         if self.size == 1:
             return
@@ -128,18 +137,12 @@ class Group:
             self._connect_gpus(device, pg_options)
 
     def _connect_gpus(self, device: torch.device, pg_options: Any) -> None:
-        nccl: Any = dist.ProcessGroupNCCL
-        options = nccl_options(nccl.Options(), pg_options)
-        options._timeout = timedelta(seconds=2 * self._timeout_s)
         self._store.set_timeout(timedelta(seconds=_CONNECT_S))  # for NCCL's address, which the first member sends
-        # These two are read once in a process. NCCL would otherwise connect further in a later operation, and block.
-        os.environ.setdefault("TORCH_NCCL_NONBLOCKING_TIMEOUT", str(round(self._timeout_s)))
-        os.environ.setdefault("NCCL_RUNTIME_CONNECT", "0")
-        with _environment(_NCCL_SETTINGS):  # the constructor reads them
-            self.nccl = backend = nccl(PrefixStore("nccl", self._store), self.rank, self.size, options)
-        # NCCL connects in its first operation, which blocks the thread that calls it.
-        self._first_sum = first = torch.zeros(1, device=device)
-        self.wait(self._with_records(lambda: backend.allreduce([first])), on_nccl=True)
+        store = PrefixStore("nccl", self._store)
+        self.nccl = Communicator(store, self.rank, self.size, device, self._timeout_s, pg_options, self._is_stuck)
+        first = self._with_records(self.nccl.connect)
+        self.track(first, on_nccl=True)
+        self.wait(first)
 
     def _with_records(self, connect: Callable[[], Any]) -> Any:
         """Call a function that blocks in a thread, and copy records between its store and the others meanwhile."""
@@ -149,9 +152,9 @@ class Group:
             try:
                 result.set_result(connect())
             except RuntimeError as error:
-                result.set_exception(GroupBrokenError(_first_line(error)))
+                result.set_exception(ConnectError(text_of(error)))
 
-        self._connecting = thread = threading.Thread(target=call, name="gosgd-connect")
+        thread = threading.Thread(target=call, name="gosgd-connect")
         thread.start()
         self.waiting_since = time.monotonic()
         while True:
@@ -163,19 +166,21 @@ class Group:
                     self._foreign_keys.add(key)
                     self._store.set(key, value)
             if done:
-                self._connecting = None
                 return result.result()
             self._look()
 
+    def mark_failed(self, reason: str) -> None:
+        """Let all later operations fail. No other thread asks the `Peers` anything after this has returned."""
+        with self._checking:
+            self._failure = self._failure or reason
+
     def close(self) -> None:
         """End all operations and connections at once, whatever the other members do."""
-        self._failure = self._failure or "the group is closed"
+        self.mark_failed("the group is closed")
         if self._links is not None:
             self._links.close()
-        if self.nccl is not None and self._connecting is not None:
-            threading.Thread(target=self._abort_later, args=(self.nccl, self._connecting), name="gosgd-abort").start()
-        elif self.nccl is not None:
-            self.nccl.abort()
+        if self.nccl is not None:
+            self.nccl.close()
         # gloo's `abort` does nothing, and its threads would wait for a frozen member until their time limit.
         keys = [key for key in self._foreign_keys if key.startswith("listeners/")]
         theirs = {(host, port) for key in keys for host, port in json.loads(self._store.get(key))}
@@ -185,16 +190,10 @@ class Group:
                     found.shutdown(socket.SHUT_RDWR)
         self._listeners = []
         if self.gloo is not None:
-            _retired.append((self.gloo, self._begun))
+            _retired.append((self.gloo, self._on_gloo))
         self.gloo = self.nccl = None
-        self._begun = []
+        self._on_gloo, self._on_nccl = [], {}
         _release_retired()
-
-    def _abort_later(self, nccl: Any, connecting: threading.Thread) -> None:
-        """While NCCL connects, torch holds a lock that `abort` needs; if a member is lost, until the time limit."""
-        connecting.join()
-        nccl.abort()
-        del self._first_sum  # no kernel can write to it any more
 
     # ---- operations
 
@@ -217,13 +216,10 @@ class Group:
 
     def _complete(self, tensor: Tensor, wait: Callable[[], None]) -> None:
         wait()
-        if self._is_for_nccl(tensor):
+        if self.nccl is not None and tensor.is_cuda:
             # The kernel of a member that aborts skips its copies, but still signals them. So the operation can end here
             # without an error, and with any values. That member does not take part in the barrier.
             self.barrier()
-
-    def _is_for_nccl(self, tensor: Tensor) -> bool:
-        return self.nccl is not None and tensor.is_cuda
 
     def gather(self, value: Any) -> list[Any]:
         """Return the value of every member. It is sent as JSON, because unpickling would run the sender's code."""
@@ -262,53 +258,61 @@ class Group:
         """Begin an operation. An error is kept for the wait, because the caller may be a hook of the backward pass."""
         if self.size == 1:
             return lambda: None
-        on_nccl = self._is_for_nccl(tensor)
+        nccl = self.nccl if tensor.is_cuda else None
         work = None
         if not self._failure:
             try:
-                work = operation(self.nccl if on_nccl else self.gloo)
-                if not on_nccl:
-                    self.track(work)
+                work = operation(self.gloo if nccl is None else nccl.backend)
+                self.track(work, on_nccl=nccl is not None)
             except dist.DistError as error:
-                self._failure = _first_line(error)
-        return lambda: self.wait(work, on_nccl)
+                self._failure = text_of(error)
+        return lambda: self.wait(work)
 
-    def track(self, work: Any) -> None:
-        """Take note of an operation of `gloo`. `close` has to know all that may still be under way."""
-        self._begun = [*(earlier for earlier in self._begun if not earlier.is_completed()), work]
-        _release_retired()
+    def track(self, work: Any, on_nccl: bool) -> None:
+        """Take note of an operation of `gloo` or `nccl` that has begun. It must be passed to `wait` later."""
+        if on_nccl:
+            self._on_nccl[work] = time.monotonic()
+        else:
+            self._on_gloo = [*(earlier for earlier in self._on_gloo if not earlier.is_completed()), work]
+            _release_retired()
 
-    def wait(self, work: Any, on_nccl: bool = False) -> None:
-        """Wait on the host for an operation of `gloo` or `nccl`. Only then is it known whether its result is valid."""
+    def wait(self, work: Any) -> None:
+        """Wait on the host for an operation. Only then is it known whether its result is valid."""
         self.waiting_since = time.monotonic()
+        completes = _completes_on_nccl if work in self._on_nccl else _completes_on_gloo
         while not self._failure:
             try:
-                if _completes_on_nccl(work) if on_nccl else _completes_on_gloo(work):
-                    self._begun = [other for other in self._begun if other is not work]  # it keeps its tensor
+                if completes(work) and not self._failure:  # an aborted operation may report success
+                    self._on_nccl.pop(work, None)
+                    self._on_gloo = [other for other in self._on_gloo if other is not work]  # it keeps its tensor
                     return
             except RuntimeError as error:
-                self._failure = _first_line(error)
+                self._failure = self._failure or text_of(error)
             self._look()  # after an error it may know the cause
         raise GroupBrokenError(self._failure)
 
     def _look(self) -> None:
-        self._peers.check()
-        if time.monotonic() - self.waiting_since > self._timeout_s:
+        self._check(self.waiting_since)
+        self._while_waiting()
+
+    def _check(self, began_at: float) -> None:
+        with self._checking:
+            self._peers.check()
+        if time.monotonic() - began_at > self._timeout_s:
             raise GroupBrokenError(f"an operation has not ended within {self._timeout_s:g} s")
 
-
-def nccl_options(options: Any, given: Any) -> Any:
-    """Prepare new options of NCCL for a group that can be given up, and return them.
-
-    Of a user's options they take those that only tune streams and kernels. The others would undo the abort: `blocking`
-    forbids it, and `split_from` needs all ranks of another group. The user's object may serve several groups.
-    """
-    options.config.blocking = 0  # NCCL can abort a communicator at any time only in this mode
-    if isinstance(given, type(options)):
-        options.is_high_priority_stream = given.is_high_priority_stream
-        for name in ("cga_cluster_size", "min_ctas", "max_ctas"):
-            setattr(options.config, name, getattr(given.config, name))
-    return options
+    def _is_stuck(self) -> bool:
+        """Return whether an operation of NCCL will not end. The group has failed then. Its watcher calls this."""
+        began_at = min(self._on_nccl.copy().values(), default=math.inf)
+        if time.monotonic() - began_at < _UNWATCHED_S:
+            return False
+        with self._checking:
+            try:
+                if not self._failure:
+                    self._check(began_at)
+            except GroupBrokenError as error:
+                self._failure = str(error)
+        return bool(self._failure)
 
 
 def _completes_on_gloo(work: Any) -> bool:
@@ -328,8 +332,9 @@ def _completes_on_nccl(work: Any) -> bool:
     return bool(work.wait())
 
 
-def _first_line(error: Exception) -> str:
-    return str(error).partition("\n")[0]
+def text_of(error: Exception) -> str:
+    """Return an error of gloo or NCCL as one line, without its stack. NCCL has the cause in its last line."""
+    return " ".join(str(error).partition("\nException raised from")[0].split())
 
 
 def _sockets() -> Iterator[socket.socket]:
@@ -348,17 +353,3 @@ def _sockets() -> Iterator[socket.socket]:
 
 def _listening_addresses() -> set[Address]:
     return {one.getsockname()[:2] for one in _sockets() if one.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN)}
-
-
-@contextlib.contextmanager
-def _environment(settings: Mapping[str, str]) -> Iterator[None]:
-    before = {name: os.environ.get(name) for name in settings}
-    os.environ.update(settings)
-    try:
-        yield
-    finally:
-        for name, value in before.items():
-            if value is None:
-                del os.environ[name]
-            else:
-                os.environ[name] = value

@@ -17,6 +17,7 @@ import base64
 import logging
 import os
 import time
+from collections import Counter
 from collections.abc import Callable, Mapping
 
 import torch
@@ -29,7 +30,7 @@ from gosgd.gossip.membership.job_view import JobView
 from gosgd.gossip.membership.member import JobPhase, Member
 from gosgd.gossip.queue.joining_and_leaving import JobOverError
 from gosgd.gossip.store.rendezvous import PATIENCE_S, listening_address
-from gosgd.gossip.synchronous.group import Group, GroupBrokenError
+from gosgd.gossip.synchronous.group import ConnectError, Group, GroupBrokenError
 from gosgd.gossip.synchronous.quorum import Agreement, Departure, Note, Quorum, Seat
 from gosgd.gossip.transports.base import Transport
 from gosgd.gossip.transports.join_policy import JoinPolicy
@@ -44,6 +45,7 @@ _STOP_S = 1.0
 """A member that has been asked to stop waits this long for a group, with which it could complete its step."""
 _NO_WEIGHTS_S = 20.0
 _MOST_FAILED_CONNECTIONS = 3
+"""Of a new member. One that has trained makes twice as many attempts, so that a new one with a bad link ends first."""
 _BEAT_S = 0.2
 _LONGEST_LOOK_S = 0.5
 """Of the time between two looks no more than this counts as silence, because this process may have been frozen."""
@@ -125,7 +127,7 @@ class Membership:
         self._detector.start_heartbeat(_BEAT_S, host)
         self._others = _OthersByTransport(transport, self._detector)
         self._waiting_since: float | None = None
-        self._failed_connections = 0
+        self._failed_connections: Counter[tuple[Member, ...]] = Counter()
         self._was_confirmed = False
         self.group: Group | None = None
 
@@ -167,15 +169,26 @@ class Membership:
         try:
             group.connect(self._host, self._device)
         except GroupBrokenError as error:
-            # A death shows at once. A member that can never connect would keep the others from training for good.
-            self._failed_connections += not self._was_confirmed and time.monotonic() - began > _WARN_S
-            if self._failed_connections == _MOST_FAILED_CONNECTIONS:
-                raise UserError(
-                    f"got no connection to the other workers ({error}), expected hosts that reach each other on all"
-                    " ports; use a tunnel such as WireGuard, or name the network with GLOO_SOCKET_IFNAME"
-                ) from None
+            # A member that can never connect would keep the others from training for good.
+            has_waited = not self._was_confirmed and time.monotonic() - began > _WARN_S
+            if has_waited or isinstance(error, ConnectError):
+                self._count_failed_connection(quorum, str(error))
             raise
+        self._failed_connections.clear()
         return group
+
+    def _count_failed_connection(self, quorum: Quorum, reason: str) -> None:
+        """Raise a `UserError` if the same members keep failing. After a death, the next attempt has other ones."""
+        members = tuple(quorum.members)
+        self._failed_connections[members] += 1
+        if self._failed_connections[members] == _MOST_FAILED_CONNECTIONS * (1 + self._was_confirmed):
+            advice = (
+                "NCCL_DEBUG=WARN writes NCCL's details to the logs"
+                if "NCCL" in reason
+                else "hosts must reach each other on all ports; use a tunnel such as WireGuard, or name the network"
+                " with GLOO_SOCKET_IFNAME"
+            )
+            raise UserError(f"got no connection to the other workers ({reason}); {advice}") from None
 
     def _wait_for_quorum(self, interrupted: Callable[[], bool], steps: int) -> Quorum:
         agreement, me = self._agreement, self._transport.me
@@ -278,6 +291,7 @@ class Membership:
         if group is None:
             return
         _log.info("worker %d: gives up group %d: %s", self._transport.me.rank, self.quorum.number, reason)
+        group.mark_failed(reason)
         for seat in self.quorum.seats:
             self._detector.test(seat.member, seat.address)
         self._agreement.give_up()

@@ -31,7 +31,7 @@ from gosgd.launch.workers.worker_main import run_as_worker
 from gosgd.trainers.integrations.lightning_patches import patch_lightning
 from gosgd.trainers.integrations.transformers_patches import patch_transformers
 from gosgd.trainers.run_files.run_directory import RunDirectory
-from gosgd.trainers.user_scripts.collectives.operations import LostRankError
+from gosgd.trainers.user_scripts.collectives.roll_call import LostRankError
 from gosgd.trainers.user_scripts.config import HOST_MEMORY, Script, ScriptRun
 from gosgd.trainers.user_scripts.division.by_samples import CutBatchError
 from gosgd.trainers.user_scripts.division.step_mode import NOTE

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import torch.distributed as dist
 from support.remote_objects import PATIENCE_S
 
-from gosgd.gossip.synchronous.group import nccl_options
+from gosgd.gossip.synchronous.communicator import nccl_options
 
 STUCK = """
 import threading

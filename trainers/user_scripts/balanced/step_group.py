@@ -10,8 +10,7 @@ from __future__ import annotations
 import math
 import pickle
 import time
-from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from datetime import timedelta
 from typing import Any, NamedTuple
 
@@ -20,12 +19,14 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.futures import Future
 
-from gosgd.gossip.synchronous.group import GroupBrokenError
+from gosgd.gossip.synchronous.group import GroupBrokenError, text_of
 from gosgd.trainers.user_scripts.collectives.call import CPU, Call
-from gosgd.trainers.user_scripts.collectives.operations import ATTEMPTS, LostRankError, ScriptWork
-from gosgd.trainers.user_scripts.collectives.roll_call import Invitation, RollCalls, Team
+from gosgd.trainers.user_scripts.collectives.operations import ScriptWork
+from gosgd.trainers.user_scripts.collectives.roll_call import Invitation, LostRankError, RollCalls, Team
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.ranks.status import START, Status
+
+_CONNECTED = "founders-connected"
 
 
 class Seat(NamedTuple):
@@ -108,7 +109,7 @@ class StepGroup:
         self._team: Team | None = None
         self._pending: list[StepWork] = []
         self._sums: _Sums | None = None
-        self._last_record = self._failure = ""
+        self._last_record = ""
         self._began_at = 0.0
         self._spare: list[Tensor] = []
         self.members: dict[int, Seat] = {}
@@ -153,10 +154,9 @@ class StepGroup:
         try:
             if team.group.size > 1:
                 work.running = call.start(team.process_group, team.device_for(call.device), self._spare)
-                if team.device_for(call.device) == CPU:
-                    team.group.track(work.running[0])
-        except (GroupBrokenError, dist.DistError):
-            team.give_up()
+                team.group.track(work.running[0], on_nccl=team.device_for(call.device) != CPU)
+        except (GroupBrokenError, dist.DistError) as error:
+            team.give_up(text_of(error))
 
     def finish(self) -> None:
         """Complete all operations that have begun. If the others have left this process behind, `members` is empty.
@@ -184,12 +184,12 @@ class StepGroup:
             values = []
             for work in self._pending:
                 if work.running is not None:
-                    team.group.wait(work.running[0], on_nccl=team.device_for(work.call.device) != CPU)
+                    team.group.wait(work.running[0])
                 values.append(list(work.call.results) if work.running is None else work.running[1])
             self._sums = _Sums(f"committed-{team.name}-{self.commits}", team.ranks, values)
             reports = team.group.gather_bytes(self._report())
         except GroupBrokenError as error:
-            self._failure = str(error)
+            team.give_up(str(error))
             self._leave_team()
             return False
         self._commit(dict(zip(team.ranks, reports, strict=True)))
@@ -207,21 +207,44 @@ class StepGroup:
 
     # ---- changes of the members
 
-    def _finish_in_new_team(self) -> None:
+    def connect_founders(self) -> None:
+        """Connect the GPUs of all ranks where DDP does, so that an error of NCCL appears before any work is done.
+
+        The first operation takes over this team, unless a rank has been restarted meanwhile.
+        """
+        if self.device == CPU:
+            return
+        ranks = self._ranks
+        invitation = Invitation(
+            "founders",
+            "the connection of the GPUs",
+            None,
+            self.device,
+            candidates=lambda: range(ranks.size),
+            is_awaited=lambda rank, status: ranks.is_awaited(rank, status, math.inf),
+            is_done=lambda: self._board.has(_CONNECTED),
+            pg_options=self.options,
+        )
+        if next(self._attempts(invitation), None) is not None:
+            self._board.put(_CONNECTED)
+
+    def _attempts(self, invitation: Invitation) -> Iterator[Team]:
         self._roll_calls = self._roll_calls or RollCalls(self._ranks, self.timeout_s)
+        return self._roll_calls.attempts(invitation)
+
+    def _finish_in_new_team(self) -> None:
         self._began_at = time.monotonic()
-        name, failures = f"steps-{self.commits}", Counter[tuple[int, ...]]()
+        name, subject = f"steps-{self.commits}", "the all-reduce of the gradients"
         candidates = lambda: [rank for rank in sorted(self.members) if not self._is_dropped(rank)]  # noqa: E731
-        invitation = Invitation(name, None, self.device, candidates, self._awaits, self._is_decided, self.options)
-        for team in self._roll_calls.attempts(invitation):
+        invitation = Invitation(
+            name, subject, None, self.device, candidates, self._awaits, self._is_decided, self.options
+        )
+        for team in self._attempts(invitation):
             self._enter(team)
             for work in self._pending:
                 self._start(work, team)
             if self._try_to_commit(team):
                 return
-            failures[tuple(team.ranks)] += 1
-            if failures[tuple(team.ranks)] == ATTEMPTS:
-                raise LostRankError(f"the all-reduce of the gradients has failed: {self._failure}")
         if self._is_dropped(self._ranks.rank):
             self.members = {}
             return

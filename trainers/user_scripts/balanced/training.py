@@ -31,7 +31,8 @@ from gosgd.trainers.user_scripts.balanced.stand_in_batches import StandInBatches
 from gosgd.trainers.user_scripts.balanced.step_clock import StepClock
 from gosgd.trainers.user_scripts.balanced.step_group import Seat, StepGroup, sum_of
 from gosgd.trainers.user_scripts.collectives.call import CPU, Call, Needs
-from gosgd.trainers.user_scripts.collectives.operations import GroupState, LostRankError, ScriptWork, Situation
+from gosgd.trainers.user_scripts.collectives.operations import GroupState, ScriptWork, Situation
+from gosgd.trainers.user_scripts.collectives.roll_call import LostRankError
 from gosgd.trainers.user_scripts.division.by_samples import DivisionBySamples
 from gosgd.trainers.user_scripts.division.divided_pass import DividedPass
 from gosgd.trainers.user_scripts.division.loader_pass import LoaderPass
@@ -104,7 +105,8 @@ class BalancedTraining:
         self.own_checkpoint: Position | None = None
         self.stop_is_asked = False
         ranks.waiting = self._clock.paused
-        if ranks.own.earlier > START or ranks.is_guest:
+        self._is_behind = ranks.own.earlier > START or ranks.is_guest
+        if self._is_behind:
             ranks.behind_until = NEVER
 
     @property
@@ -159,6 +161,8 @@ class BalancedTraining:
             self.replay.end()
         self._group.device = ddp.device if group.uses_gpus else CPU
         self._group.timeout_s, self._group.options = group.timeout_s, group.options
+        if self._model_count == 1 and not self._is_behind:
+            self._group.connect_founders()
         self._clock.measure_on(ddp.device)
         batch_norms = (one for one in ddp.module.modules() if isinstance(one, nn.modules.batchnorm._BatchNorm))
         self.division.has_batch_norm |= any(one.training for one in batch_norms)
@@ -171,6 +175,8 @@ class BalancedTraining:
             raise UserError(f"a worker cannot join this job, because {why}; {_ADVICE_TO_JOIN}")
         if self.role in (Role.REPEATS, Role.SHADOWS, Role.RESUMES):
             raise LostRankError(f"rank {self._ranks.rank} cannot repeat its earlier steps, because {why}")
+        if self.role is Role.STARTS:
+            self._group.close()  # its communicator would only take memory
         self.division.object(why, is_shown=False)
         self.role, self._saved = Role.PLAIN, None
         self._run.mark_plain(why)
@@ -426,7 +432,7 @@ class BalancedTraining:
         ranks, own = self._ranks, self._ranks.own
         self._run.begin()
         self.state.weight_bytes()  # it has to see the models before they change
-        is_behind = own.earlier > START or ranks.is_guest
+        is_behind = self._is_behind
         own.position = Position(1, 0, 0)
         if is_behind:
             own.position = self.own_checkpoint or self._catch_up.position_of_weights(self.state)

@@ -18,12 +18,11 @@ from gosgd.trainers.user_scripts.collectives.call import CPU, Call
 from gosgd.trainers.user_scripts.collectives.kept_results import Result
 from gosgd.trainers.user_scripts.collectives.operations import (
     GroupState,
-    LostRankError,
     ScriptWork,
     Situation,
     check_patience,
 )
-from gosgd.trainers.user_scripts.collectives.roll_call import Entry, Team
+from gosgd.trainers.user_scripts.collectives.roll_call import Entry, LostRankError, Team
 
 
 class Message(ScriptWork):

@@ -25,22 +25,15 @@ from torch import Tensor
 from torch.futures import Future
 
 from gosgd.configs.support.errors import UserError
-from gosgd.gossip.synchronous.group import GroupBrokenError
+from gosgd.gossip.synchronous.group import GroupBrokenError, text_of
 from gosgd.trainers.user_scripts.collectives.call import CPU, Call, Needs
 from gosgd.trainers.user_scripts.collectives.kept_results import KeptResults, Result
 from gosgd.trainers.user_scripts.collectives.plain_groups import plain_group
-from gosgd.trainers.user_scripts.collectives.roll_call import Invitation, RollCalls, Team
+from gosgd.trainers.user_scripts.collectives.roll_call import Invitation, LostRankError, RollCalls, Team
 from gosgd.trainers.user_scripts.ranks.ranks import RESTART_S, Presence, Ranks
 from gosgd.trainers.user_scripts.ranks.status import START, Status
 
 _log = logging.getLogger("gosgd")
-
-ATTEMPTS = 3
-"""An operation that fails this often among the same processes fails for a reason of its own."""
-
-
-class LostRankError(RuntimeError):
-    """An operation has no right result, and will not get one."""
 
 
 class Situation(NamedTuple):
@@ -162,7 +155,6 @@ class Operation(ScriptWork):
         self._began_at = time.monotonic()
         self._device = call.device if group.uses_gpus else CPU
         self._attempts: Iterator[Team] | None = None
-        self._failures: Counter[tuple[Any, ...]] = Counter()
         self._running: tuple[Team, Call, dist.Work, list[Tensor]] | None = None
         team, training = group.direct.get(self._device.type, (None, 0))
         if team is None or team.is_closed or training != position.training or not self._start(team, call):
@@ -197,6 +189,7 @@ class Operation(ScriptWork):
             team.check()
         except GroupBrokenError:
             return self.wait()
+        self._ranks.while_waiting()
         return work.is_completed() and self.wait()
 
     # ---- on a real group
@@ -205,11 +198,10 @@ class Operation(ScriptWork):
         """Return whether the real operation has begun. torch raises the errors of wrong arguments here."""
         try:
             work, values = call.start(team.process_group, team.device_for(self._device), self._group.results.spare)
-        except (GroupBrokenError, dist.DistError):
-            team.give_up()
+        except (GroupBrokenError, dist.DistError) as error:
+            team.give_up(text_of(error))
             return False
-        if team.device_for(self._device) == CPU:
-            team.group.track(work)
+        team.group.track(work, on_nccl=team.device_for(self._device) != CPU)
         team.operations += 1
         self._running = team, call, work, values
         return True
@@ -219,16 +211,12 @@ class Operation(ScriptWork):
         assert self._running is not None
         team, call, work, values = self._running
         try:
-            team.group.wait(work, on_nccl=bool(values) and values[0].device != CPU)
+            team.group.wait(work)
             if self._needs_confirmation(team, call):
                 self._confirm(team, call, values)
         except GroupBrokenError as error:
             self._running = None
-            team.give_up()
-            processes = tuple((rank, entry.generation) for rank, entry in team.entries.items())
-            self._failures[processes] += 1
-            if self._failures[processes] == ATTEMPTS:
-                raise LostRankError(f"torch.distributed.{call.name} has failed: {error}") from None
+            team.give_up(str(error))
             self._start_after_roll_call()
         else:
             self._running = None
@@ -293,8 +281,9 @@ class Operation(ScriptWork):
         if self._attempts is None:
             about = _Intent(call.name, self._situation.is_lockstep, self._situation.is_plain)
             candidates = lambda: group.members  # noqa: E731
+            name, subject = f"call-{self._name}", f"torch.distributed.{call.name}"
             invitation = Invitation(
-                f"call-{self._name}", about, self._device, candidates, self._awaits, self._is_done, group.options
+                name, subject, about, self._device, candidates, self._awaits, self._is_done, group.options
             )
             self._attempts = iter(()) if ranks.is_guest or ranks.repeats else group.roll_calls.attempts(invitation)
         for team in self._attempts:

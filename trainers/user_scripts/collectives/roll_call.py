@@ -10,7 +10,7 @@ import itertools
 import math
 import pickle
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
@@ -25,8 +25,14 @@ from gosgd.trainers.user_scripts.ranks.status import Status
 
 _GRACE_S = 1.0
 """A rank may have sent its part before it died. If it has not, gloo mostly reports the closed connection at once."""
+_ATTEMPTS = 3
+"""An operation that fails this often among the same processes fails for a reason of its own."""
 _KEPT_RECORDS = 64
 """A rank removes its old records. The newest ones stay, because a slower rank may not have read them."""
+
+
+class LostRankError(RuntimeError):
+    """An operation has no right result, and will not get one."""
 
 
 class Entry(NamedTuple):
@@ -62,7 +68,7 @@ class Team:
         self.ranks = list(entries)
         self.operations = 0
         self.is_closed = False
-        self.group = Group(self.ranks.index(ranks.rank), len(entries), self, timeout_s)
+        self.group = Group(self.ranks.index(ranks.rank), len(entries), self, timeout_s, ranks.while_waiting)
         self._lost_at = math.inf
         self._published: Mapping[str, bytes] = {}
         self._process_group: dist.ProcessGroup | None = None
@@ -78,7 +84,7 @@ class Team:
         whole._set_default_backend(kinds.GLOO)
         whole._register_backend(CPU, kinds.GLOO, self.group.gloo)
         if self.group.nccl is not None:
-            whole._register_backend(device, kinds.NCCL, self.group.nccl)
+            whole._register_backend(device, kinds.NCCL, self.group.nccl.backend)
 
     @property
     def process_group(self) -> dist.ProcessGroup:
@@ -101,10 +107,15 @@ class Team:
         """Return whether a member has given up."""
         return self._ranks.board.has(f"{self.name}-broken")
 
-    def give_up(self) -> None:
+    @property
+    def failure(self) -> str:
+        """The reason of the first member that has given up. The errors of the others follow from it."""
+        return (self._ranks.board.get(f"{self.name}-broken") or b"").decode()
+
+    def give_up(self, reason: str = "a rank has left the group") -> None:
         """End the operations of all members."""
         if not self.is_closed:
-            self._ranks.board.put(f"{self.name}-broken")
+            self._ranks.board.put(f"{self.name}-broken", reason.encode())
         self.close()
 
     def close(self) -> None:
@@ -124,7 +135,6 @@ class Team:
                 raise GroupBrokenError("a rank has left the group")
         else:
             self._lost_at = math.inf
-        ranks.while_waiting()
 
     def swap_records(self, own: Mapping[str, bytes]) -> Mapping[str, bytes]:
         """Publish this process's addresses, and return those of the others."""
@@ -141,6 +151,7 @@ class Invitation(NamedTuple):
 
     Attributes:
         name: is the same in all processes.
+        subject: describes the operation in an error.
         candidates: returns the ranks that may take part, in the order of the group.
         is_awaited: returns whether to go on waiting for a rank without an entry.
         is_done: returns whether other ranks have completed the operation.
@@ -148,6 +159,7 @@ class Invitation(NamedTuple):
     """
 
     name: str
+    subject: str
     about: Any
     device: torch.device
     candidates: Callable[[], Iterable[int]]
@@ -174,8 +186,13 @@ class RollCalls:
         self.teams: dict[str, Team] = {}
 
     def attempts(self, invitation: Invitation) -> Iterator[Team]:
-        """Yield a team for each attempt, until the operation is done elsewhere. Ask for the next after a failure."""
+        """Yield a team for each attempt, until the operation is done elsewhere. Ask for the next after a failure.
+
+        Raises:
+            LostRankError: the same processes keep failing, in their connection or in the operation.
+        """
         ranks = self._ranks
+        failures: Counter[tuple[tuple[int, int], ...]] = Counter()
         for attempt in itertools.count():
             name = f"{invitation.name}-{attempt}"
             entries = self._agree(name, invitation)
@@ -189,6 +206,10 @@ class RollCalls:
                 yield team
             team.give_up()
             self._put(f"{name}-failed")
+            processes = tuple((rank, entry.generation) for rank, entry in entries.items())
+            failures[processes] += 1
+            if failures[processes] == _ATTEMPTS and not invitation.is_done():
+                raise LostRankError(f"{invitation.subject} has failed: {team.failure}")
 
     def _agree(self, name: str, invitation: Invitation) -> dict[int, Entry] | None:
         """Return the members of an attempt, or None if the operation is done."""
@@ -242,8 +263,8 @@ class RollCalls:
         team = self.teams[invitation.device.type] = Team(self._ranks, name, entries, self._timeout_s)
         try:
             team.connect(invitation.device, invitation.pg_options)
-        except GroupBrokenError:
-            team.give_up()
+        except GroupBrokenError as error:
+            team.give_up(f"rank {self._ranks.rank} cannot connect: {error}")
         return team
 
     def _put(self, name: str, data: bytes = b"") -> None:

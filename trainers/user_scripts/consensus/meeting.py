@@ -212,13 +212,14 @@ class ConsensusMeeting:
 
         about = _Attendance(wants, Contribution.of(tensors, mass))
         candidates = lambda: sorted([ranks.rank, *ranks.others()])  # noqa: E731
-        invitation = Invitation(f"meeting-{position}", about, device, candidates, is_awaited, is_done)
+        invitation = Invitation(f"meeting-{position}", "the consensus", about, device, candidates, is_awaited, is_done)
         self._is_attending = True
         try:
             for team in self._roll_calls.attempts(invitation):
                 try:
                     return self._average(position, team, wants)
-                except GroupBrokenError:
+                except GroupBrokenError as error:
+                    team.give_up(str(error))
                     if wants:
                         self.state.write(self._own)
             return False
