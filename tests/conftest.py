@@ -27,6 +27,8 @@ ON_GPUS = "GOSGD_TEST_GPU" in os.environ
 """Whether only the tests with the marker `gpu` run, or only the others, which expect workers on the CPU."""
 if not ON_GPUS:
     os.environ["CUDA_VISIBLE_DEVICES"] = ""
+else:  # torchrun and the libraries would start the driver, after which their forks could not use it
+    os.environ["PYTORCH_NVML_BASED_CUDA_CHECK"] = "1"
 
 # A background job of a shell ignores Ctrl-C, and so would all processes of these tests.
 for number, handler in ((signal.SIGINT, signal.default_int_handler), (signal.SIGHUP, signal.SIG_DFL)):

@@ -35,6 +35,8 @@ class ScriptSupervisor(Supervisor):
     def _enter_job(self) -> None:
         super()._enter_job()
         self._marks = JobMarks(self._job, self.plan.directory)
+        if self._membership.is_whole_job:
+            self._marks.mark_one_launcher()
 
     def _run_processes(self) -> int:
         try:

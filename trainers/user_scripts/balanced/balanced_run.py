@@ -44,6 +44,7 @@ class Saved(NamedTuple):
         is_at_step: whether it is of the beginning of a step. Otherwise the script may not have stepped its schedulers.
         obstacle, limits: see `DivisionBySamples`.
         reached: the `Position.step` of each rank that was dead or behind.
+        may_back_up: False once the backups of DDP's buckets have made the script run out of memory.
     """
 
     snapshot: Snapshot
@@ -53,6 +54,7 @@ class Saved(NamedTuple):
     obstacle: str
     limits: dict[int, int]
     reached: dict[int, int]
+    may_back_up: bool = True
 
 
 class BalancedRun:
@@ -205,6 +207,7 @@ class BalancedRun:
             "obstacle": saved.obstacle,
             "limits": saved.limits,
             "reached": saved.reached,
+            "may_back_up": saved.may_back_up,
         }
         content = {"vector": vector, "began_at": self._checkpoint.run_began_at, "script": script}
         file_format.to_file(about, content).write(path)
@@ -231,7 +234,7 @@ class BalancedRun:
         state["weights"] |= {name: part.view(shape) for (name, shape), part in zip(shapes.items(), parts, strict=False)}
         snapshot = Snapshot(Position(1, 0, script["position"]), state)
         facts = (script[name] for name in ("is_at_step", "obstacle", "limits", "reached"))
-        return Saved(snapshot, about.workers, about.step, *facts)
+        return Saved(snapshot, about.workers, about.step, *facts)._replace(may_back_up=script.get("may_back_up", True))
 
     def check_ranks(self, saved: Saved) -> None:
         """Raise a `UserError` unless this job can continue from a checkpoint."""
@@ -292,6 +295,16 @@ class BalancedRun:
         self._records.write_summary(self._summary(interrupted=True))
         self.leave(Finish.WITHDRAWN)
         raise Stopped(0 if has_saved else 1)
+
+    @property
+    def can_start_all_again(self) -> bool:
+        """Whether one launcher has started all processes of the job."""
+        return self._marks.has_one_launcher() and not (self._ranks.has_guests or self._ranks.is_guest)
+
+    def start_all_again(self, has_saved: bool) -> NoReturn:
+        """End the script, and ask the launcher to start all ranks from the checkpoint."""
+        self._marks.ask_for_new_start(is_planned=has_saved)
+        raise Stopped(1)
 
     def end_if_all_start_again(self) -> None:
         """End the script if another rank has asked for a new start from its checkpoint."""

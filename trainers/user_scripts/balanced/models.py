@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
+from gosgd.trainers.user_scripts.balanced.bucket_restoration import BucketRestoration
 from gosgd.trainers.user_scripts.balanced.step_group import StepGroup, broadcast_of
 from gosgd.trainers.user_scripts.collectives.call import Call
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
@@ -32,6 +33,7 @@ class DDPModel:
         self.ddp: Callable[[], Any] = weakref.ref(ddp)
         self.reducer = ddp.reducer
         self.parameters = list(self.module.parameters())
+        self.restoration = BucketRestoration(ddp)
         self.is_used = False
         self.syncs = 0
         self.may_defer = True
@@ -70,6 +72,7 @@ class DDPModel:
         name = f"buckets-{self.number}-{self._broadcasts}"
         self._broadcasts += 1
         self._has_final_buckets = True
+        self.restoration.forget_layout()
         if group.members and not ranks.board.has(name):
             group.begin(broadcast_of(call.results)).wait()
             if group.members:
@@ -79,26 +82,31 @@ class DDPModel:
         if record := ranks.board.get(name):
             call.deliver(decode(record)[1])
 
-    def begin_to_sync_buffers(self, group: StepGroup) -> Callable[[], None]:
-        """Send the buffers of the lowest member with the gradients. Call the result after `StepGroup.finish`.
+    def begin_to_sync_buffers(self, group: StepGroup) -> list[Callable[[], None]]:
+        """Send the buffers of the lowest member with the gradients. Call the results after `StepGroup.finish`.
 
         DDP would do so in its next forward pass, which may be an evaluation that a restarted rank is not part of.
         """
         ddp = self.ddp()
         syncs = getattr(ddp, "forward_sync_buffers", None)
         if ddp is None or not (ddp.broadcast_buffers if syncs is None else syncs) or not ddp.modules_buffers:
-            return lambda: None
+            return []
         ddp._assign_modules_buffers()
         by_type: dict[torch.dtype, list[Tensor]] = {}
         for buffer in ddp.modules_buffers:
             by_type.setdefault(buffer.dtype, []).append(buffer.data)  # a graph may still need their versions
-        joined = {dtype: torch.cat([one.reshape(-1) for one in buffers]) for dtype, buffers in by_type.items()}
-        for whole in joined.values():
-            group.begin(broadcast_of([whole]))
+        return [_begin_broadcast(buffers, group) for buffers in by_type.values()]
 
-        def deliver() -> None:
-            for dtype, buffers in by_type.items():
-                parts = torch.split(joined[dtype], [one.numel() for one in buffers])
-                torch._foreach_copy_(buffers, [part.view(one.shape) for part, one in zip(parts, buffers, strict=True)])
 
-        return deliver
+def _begin_broadcast(buffers: Sequence[Tensor], group: StepGroup) -> Callable[[], None]:
+    """Begin to broadcast buffers of one type as one tensor, and return the function that gives them the result."""
+    sizes = [buffer.numel() for buffer in buffers]
+    whole = buffers[0].new_empty(sum(sizes))
+    parts = [part.view(buffer.shape) for part, buffer in zip(torch.split(whole, sizes), buffers, strict=True)]
+
+    def fill() -> None:
+        torch._foreach_copy_(parts, list(buffers))
+
+    fill()
+    group.begin(broadcast_of([whole]), prepare_restore=lambda: fill)
+    return lambda: torch._foreach_copy_(list(buffers), parts)

@@ -106,6 +106,7 @@ class ScriptState:
                 continue  # the script will add parameters before it arrives there
             pairs = zip(own_groups, theirs["param_groups"], strict=True)
             groups = [own | other for own, other in pairs] if with_schedules else own_groups
+            optimizer.state.clear()  # torch would keep it until the new one is on the device
             optimizer.load_state_dict(_cloned(theirs) | {"param_groups": _cloned(groups)})
         for control, (kind, numbers) in zip(self.controls, state["controls"], strict=False) if with_schedules else ():
             if kind == type(control).__name__ and isinstance(control, torch.amp.GradScaler):

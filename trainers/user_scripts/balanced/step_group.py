@@ -1,8 +1,11 @@
 """The group in which DDP sums its gradients. Every member gets every sum exactly once, whoever dies meanwhile.
 
-The operations of a backward pass run in the background, on copies. Then the members *commit* them by the rule of
+The operations of a backward pass run in the background. Then the members *commit* them by the rule of
 gossip/synchronous/commits.py: each sends all others a report, and one that has all reports knows that all have the
 results. After a failure a member either learns that another one has committed, or all repeat the operations together.
+
+gloo works on copies, because its threads may write to a tensor long after a failure. NCCL works in place, so that a
+GPU needs no further memory, and its inputs are restored before they are used again.
 """
 
 from __future__ import annotations
@@ -20,13 +23,17 @@ from torch import Tensor
 from torch.futures import Future
 
 from gosgd.gossip.synchronous.group import GroupBrokenError, text_of
-from gosgd.trainers.user_scripts.collectives.call import CPU, Call
+from gosgd.trainers.user_scripts.collectives.call import CPU, Call, Restore
 from gosgd.trainers.user_scripts.collectives.operations import ScriptWork
 from gosgd.trainers.user_scripts.collectives.roll_call import Invitation, LostRankError, RollCalls, Team
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.ranks.status import START, Status
 
 _CONNECTED = "founders-connected"
+
+
+class GradientLostError(RuntimeError):
+    """A failed all-reduce has overwritten the only copy of this member's gradient."""
 
 
 class Seat(NamedTuple):
@@ -46,14 +53,39 @@ class StepWork(ScriptWork):
 
     Args:
         is_deferred: whether `StepGroup.finish` is certain to be called before anybody waits for the future.
+        prepare_restore: is called before NCCL overwrites the inputs. It returns None if they cannot be restored.
     """
 
-    def __init__(self, group: StepGroup, call: Call, is_deferred: bool) -> None:
+    def __init__(
+        self, group: StepGroup, call: Call, is_deferred: bool, prepare_restore: Callable[[], Restore | None]
+    ) -> None:
         super().__init__(call)
         self._group = group
         self._is_deferred = is_deferred
+        self._prepare_restore = prepare_restore
+        self._restore: Restore | None = None
+        self._is_overwritten = False
         self._future: Future[list[Tensor]] = Future()
         self.running: tuple[dist.Work, list[Tensor]] | None = None
+
+    def start_in_place(self, group: dist.ProcessGroup) -> tuple[dist.Work, list[Tensor]]:
+        """Begin the operation on its own tensors, and return the work and the results."""
+        self._restore = self._restore or self._prepare_restore()
+        work = self.call.start_in_place(group)
+        self._is_overwritten = True
+        return work, list(self.call.results)
+
+    def restore(self) -> bool:
+        """Undo `start_in_place` after its group is closed. Return False if the inputs are lost; they are zero then."""
+        if not self._is_overwritten:
+            return True
+        self._is_overwritten = False
+        torch.accelerator.synchronize(self.call.device)  # an aborted kernel may still be running
+        if self._restore is None:
+            torch._foreach_zero_(list(self.call.inputs))
+            return False
+        self._restore()
+        return True
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         if not self._future.done():
@@ -70,7 +102,7 @@ class StepWork(ScriptWork):
 
     def complete(self) -> None:
         """Tell DDP that its tensors have the results."""
-        self.running = None
+        self.running = self._restore = None
         self._future.set_result(list(self.call.results))
 
 
@@ -88,6 +120,7 @@ class StepGroup:
     Args:
         report: returns what this member tells the others with each commit. Its length is the same in all of them.
         on_loss: is called with each rank that is no longer a member.
+        on_lost_gradient: is called with those ranks, before a sum is repeated with zeros for this member's gradient.
 
     Attributes:
         members: by rank. It is empty in a process that is not one of them, whose operations have no effect.
@@ -97,11 +130,18 @@ class StepGroup:
         is_waiting: whether this process is inside `finish`.
     """
 
-    def __init__(self, ranks: Ranks, report: Callable[[], bytes], on_loss: Callable[[int], None]) -> None:
+    def __init__(
+        self,
+        ranks: Ranks,
+        report: Callable[[], bytes],
+        on_loss: Callable[[int], None],
+        on_lost_gradient: Callable[[list[int]], None],
+    ) -> None:
         self._ranks = ranks
         self._board = ranks.board
         self._report = report
         self._on_loss = on_loss
+        self._on_lost_gradient = on_lost_gradient
         self.device = CPU
         self.timeout_s = math.inf
         self.options: Any = None
@@ -119,9 +159,11 @@ class StepGroup:
 
     # ---- operations
 
-    def begin(self, call: Call, is_deferred: bool = False) -> StepWork:
-        """Begin a sum, or a broadcast from the lowest member."""
-        work = StepWork(self, call, is_deferred)
+    def begin(
+        self, call: Call, is_deferred: bool = False, prepare_restore: Callable[[], Restore | None] | None = None
+    ) -> StepWork:
+        """Begin a sum, or a broadcast from the lowest member; see `StepWork`. By default its inputs get a backup."""
+        work = StepWork(self, call, is_deferred, prepare_restore or (lambda: call.back_up(call.device)))
         if not self.members:
             work.complete()
             return work
@@ -149,12 +191,14 @@ class StepGroup:
         return {rank: bytearray(part.numpy().data) for rank, part in parts.items() if part.any()}
 
     def _start(self, work: StepWork, team: Team) -> None:
-        call = work.call
         work.running = None
+        if team.group.size == 1:
+            return
+        on_nccl = team.device_for(work.call.device) != CPU
         try:
-            if team.group.size > 1:
-                work.running = call.start(team.process_group, team.device_for(call.device), self._spare)
-                team.group.track(work.running[0], on_nccl=team.device_for(call.device) != CPU)
+            group = team.process_group
+            work.running = work.start_in_place(group) if on_nccl else work.call.start(group, CPU, self._spare)
+            team.group.track(work.running[0], on_nccl)
         except (GroupBrokenError, dist.DistError) as error:
             team.give_up(text_of(error))
 
@@ -199,7 +243,8 @@ class StepGroup:
         assert self._sums is not None
         record, present, values = self._sums
         for work, results in zip(self._pending, values, strict=True):
-            work.call.deliver(work.call.scaled(results, self._ranks.size / len(present)))
+            work.call.scale(results, self._ranks.size / len(present))
+            work.call.deliver(results)
         if len(present) > 1:  # the first touch of new host memory takes several times as long as a copy
             self._spare = [one for results in values for one in results if one.is_cpu and not one.is_sparse]
         self.commits += 1
@@ -246,6 +291,7 @@ class StepGroup:
             if self._try_to_commit(team):
                 return
         if self._is_dropped(self._ranks.rank):
+            self._restore_inputs()
             self.members = {}
             return
         assert self._sums is not None
@@ -275,8 +321,16 @@ class StepGroup:
     def _is_dropped(self, rank: int) -> bool:
         return self._board.has(self._drop_record(rank))
 
+    def _restore_inputs(self) -> bool:
+        """Return whether all pending operations have their inputs again."""
+        self._sums = None  # those that NCCL has formed are overwritten now
+        return all([work.restore() for work in self._pending])  # noqa: C419
+
     def _enter(self, team: Team) -> None:
-        for rank in sorted(self.members.keys() - set(team.ranks)):
+        lost = sorted(self.members.keys() - set(team.ranks))
+        if not self._restore_inputs():
+            self._on_lost_gradient(lost)
+        for rank in lost:
             self._board.put(self._drop_record(rank))
             self._on_loss(rank)
         self.members = {rank: Seat(entry.generation, self.members[rank].since) for rank, entry in team.entries.items()}
@@ -301,6 +355,10 @@ class StepGroup:
     def admit(self, rank: int, generation: int) -> None:
         """Add a member. All members call this between the same two commits."""
         self.members[rank] = Seat(generation, self.commits)
+        self._leave_team()
+
+    def expect_departure(self) -> None:
+        """Begin the next operation only after a roll call. All members that stay call this between the same commits."""
         self._leave_team()
 
     def leave(self) -> None:

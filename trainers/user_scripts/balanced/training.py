@@ -7,9 +7,10 @@ checkpoints need no help. A *step* begins with the first forward pass after an u
 from __future__ import annotations
 
 import contextlib
+import functools
 import logging
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from enum import Enum, auto
 from types import FrameType
 from typing import Any
@@ -19,6 +20,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from gosgd.configs.support.errors import UserError
+from gosgd.gossip.devices.out_of_memory import is_out_of_memory
 from gosgd.gossip.membership.member import Finish
 from gosgd.gossip.synchronous.split import SplitOption
 from gosgd.trainers.user_scripts.balanced.balanced_run import BalancedRun, Saved
@@ -29,7 +31,7 @@ from gosgd.trainers.user_scripts.balanced.script_state import ScriptState, can_b
 from gosgd.trainers.user_scripts.balanced.snapshots import Snapshot
 from gosgd.trainers.user_scripts.balanced.stand_in_batches import StandInBatches
 from gosgd.trainers.user_scripts.balanced.step_clock import StepClock
-from gosgd.trainers.user_scripts.balanced.step_group import Seat, StepGroup, sum_of
+from gosgd.trainers.user_scripts.balanced.step_group import GradientLostError, Seat, StepGroup, sum_of
 from gosgd.trainers.user_scripts.collectives.call import CPU, Call, Needs
 from gosgd.trainers.user_scripts.collectives.operations import GroupState, ScriptWork, Situation
 from gosgd.trainers.user_scripts.collectives.roll_call import LostRankError
@@ -83,7 +85,7 @@ class BalancedTraining:
         self.division = DivisionBySamples(ranks, split)
         self.division.loss_scale = lambda: self.state.loss_scale()
         self.replay = Replay()
-        self._group = StepGroup(ranks, self._report, self._note_loss)
+        self._group = StepGroup(ranks, self._report, self._note_loss, self._note_lost_gradient)
         self._help = Help(ranks, self._group)
         self._catch_up = CatchUp(ranks, run.read_snapshot)
         self._account = Account()
@@ -97,6 +99,7 @@ class BalancedTraining:
         self._due = Report()
         self._stand_ins = StandInBatches(lambda: self.division.batches, self._is_far, self._smallest_size)
         self._look_at = 0.0
+        self._may_back_up = True
         self.steps = 0
         self.hook_model: DDPModel | None = None
         self.on_plain: Callable[[], None] = lambda: None
@@ -150,7 +153,7 @@ class BalancedTraining:
         if not self._model_count and (saved := self._run.read()) is not None:  # before the first batch is drawn
             self._saved = saved
             self.division.object(saved.obstacle)
-            self.division.agreed.limits = saved.limits
+            self.division.agreed.limits, self._may_back_up = saved.limits, saved.may_back_up
         self._model_count += 1
         self.has_updated_without_ddp = False
         if self._state is not None:
@@ -163,9 +166,14 @@ class BalancedTraining:
         self._group.timeout_s, self._group.options = group.timeout_s, group.options
         if self._model_count == 1 and not self._is_behind:
             self._group.connect_founders()
+        self._read_buckets(self.models[id(ddp.module)])
         self._clock.measure_on(ddp.device)
         batch_norms = (one for one in ddp.module.modules() if isinstance(one, nn.modules.batchnorm._BatchNorm))
         self.division.has_batch_norm |= any(one.training for one in batch_norms)
+
+    def _read_buckets(self, model: DDPModel) -> None:
+        if self._group.device != CPU and (ddp := model.ddp()) is not None:
+            model.restoration.read_layout(ddp)
 
     def become_plain(self, why: str) -> None:
         """Leave the rest of the script to torch. All ranks call this at the same place."""
@@ -254,6 +262,7 @@ class BalancedTraining:
         """Take note of the end of a real forward pass. `output` is None after an error."""
         self._step.is_in_forward = False
         model.resume_sync()
+        self._read_buckets(model)
         if self.role in (Role.REPEATS, Role.RESUMES) and output is not None and self._stand_ins.is_any_batch:
             self.replay.keep(model.number, inputs, output)
 
@@ -290,6 +299,8 @@ class BalancedTraining:
         self.is_in_backward = True
         try:
             run(self._step.weight)
+        except GradientLostError as error:  # the script must not catch it, and go on with this gradient
+            self._run.start_all_again(self._save_to_start_again(str(error)))
         finally:
             self.is_in_backward = False
 
@@ -323,8 +334,10 @@ class BalancedTraining:
         step = self._step
         if model not in step.summed:
             step.summed.append(model)
-            step.deliveries.append(model.begin_to_sync_buffers(self._group))
-        work = self._group.begin(call, model.defers)
+            step.with_own_buffers.append(model)
+            model.restoration.begin_pass(self._may_back_up)
+        prepare_restore = functools.partial(model.restoration.prepare, call, is_of_hook=self.hook_model is not None)
+        work = self._group.begin(call, model.defers, prepare_restore)
         if not model.defers:
             self._finish_sums()
         elif not step.is_finish_queued:  # DDP queues its own wait after its last all-reduce, and so behind this one
@@ -335,9 +348,12 @@ class BalancedTraining:
     def _finish_sums(self) -> None:
         step = self._step
         step.is_finish_queued = False
+        # The buffers go last, so that their copy takes no memory beside the activations.
+        models, step.with_own_buffers = step.with_own_buffers, []
+        deliveries = [deliver for model in models for deliver in model.begin_to_sync_buffers(self._group)]
         self._group.finish()
-        while step.deliveries:
-            step.deliveries.pop()()
+        for deliver in deliveries:
+            deliver()
 
     def _report(self) -> bytes:
         rank, generation = self._help.applicant or (-1, 0)
@@ -392,7 +408,7 @@ class BalancedTraining:
             self._load_saved(self._saved, with_schedules=False)
             self._show_files_and_output()
         elif self.role is Role.REPEATS and position == self._catch_up.end:
-            self.state.write(self._catch_up.final_state().state, with_schedules=False)
+            self._take_state(self._catch_up.final_state().state, with_schedules=False)
 
     def _move_to(self, step: int) -> None:
         self._ranks.own.position = Position(1, 0, step)
@@ -479,7 +495,7 @@ class BalancedTraining:
         self.role = Role.REPEATS if snapshot is None else Role.SHADOWS
         if snapshot is None:
             return
-        self.state.write(snapshot.state, with_schedules=snapshot.membership is not None)
+        self._take_state(snapshot.state, with_schedules=snapshot.membership is not None)
         if snapshot.membership is not None:
             warm, self.steps, self._group.members, self._group.commits, self._account, division = snapshot.membership
             if not warm <= {one.number for one in used}:
@@ -539,6 +555,8 @@ class BalancedTraining:
             if stops:
                 self._group.leave()
                 self._run.stop(has_saved)
+        if due.stops:  # a sum in place that began without the leaving rank might destroy this one's gradient
+            self._group.expect_departure()
 
     def _look(self) -> None:
         self._look_at = time.monotonic() + _LOOK_S
@@ -560,10 +578,22 @@ class BalancedTraining:
                 " ends by a count of its own samples, use --steps equal"
             )
 
+    def _note_lost_gradient(self, missing: Sequence[int]) -> None:
+        ranks = self._ranks
+        cause = "its GPU has no room for a backup of the gradient during the all-reduce"
+        will_return = bool(missing) and not any(ranks.is_lost(rank, ranks.status(rank)) for rank in missing)
+        if will_return and self.is_in_backward and self._run.can_start_all_again:
+            raise GradientLostError(f"rank {ranks.rank} has lost its gradient with another rank, because {cause}")
+        self._run.say(f"step {self.steps} lacks the gradient of rank {ranks.rank}, because {cause}", logging.WARNING)
+
     def _load_saved(self, saved: Saved, with_schedules: bool) -> None:
         if other := self.state.difference(saved.snapshot.state):
             raise UserError(f"got a model with {other}, expected the one in {self._run.path}; start a new run")
-        self.state.write(saved.snapshot.state, with_schedules)
+        self._take_state(saved.snapshot.state, with_schedules)
+
+    def _take_state(self, state: Mapping[str, Any], with_schedules: bool) -> None:
+        self.replay.end()  # its outputs are those of other weights, and the optimizer's state needs its memory
+        self.state.write(state, with_schedules)
 
     def _save(self, is_at_step: bool, is_own: bool = False, is_final: bool = False) -> bool:
         """Write the checkpoint. Before the update of a step, that is the state of the step's beginning."""
@@ -573,7 +603,9 @@ class BalancedTraining:
         def read() -> Saved:
             snapshot = Snapshot(position, self.state.read(is_whole=True))
             obstacle, limits, reached = division.obstacle, division.agreed.limits, self._help.steps_of_missing()
-            return Saved(snapshot, self._ranks.size, self.steps, is_at_step, obstacle, limits, reached)
+            return Saved(
+                snapshot, self._ranks.size, self.steps, is_at_step, obstacle, limits, reached, self._may_back_up
+            )
 
         return self._run.save(position, read, list if is_final else self._help.all_kept, is_own)
 
@@ -620,14 +652,12 @@ class BalancedTraining:
             earlier = self._run.read_evaluated(self._ranks.own.position)
             if earlier is None:
                 return False
-            self.state.write(earlier.state, with_schedules=False)
-            self.replay.end()
+            self._take_state(earlier.state, with_schedules=False)
         if self.is_member:
             self._help.keep(self.state)
         else:
             for snapshot in self._catch_up.states_for_use():
-                self.state.write(snapshot.state, with_schedules=False)
-                self.replay.end()  # its outputs are those of older weights
+                self._take_state(snapshot.state, with_schedules=False)
         return True
 
     def operation_of_ddp(self, group: GroupState, call: Call) -> ScriptWork | None:
@@ -718,13 +748,17 @@ class BalancedTraining:
             )
 
     def save_for_restart(self, error: BaseException) -> bool:
-        """Save the state if a cut batch may have caused an error, and return whether all ranks are to start again."""
+        """Save the state if gosgd may have caused an error, and return whether all ranks are to start again."""
         is_untrained = self.role is Role.STARTS and self._saved is None and bool(self.models)
         if not (self.role is Role.TRAINS or is_untrained) or self._step.is_updating:
             return False
+        if is_out_of_memory(error) and any(model.restoration.has_backups for model in self.models.values()):
+            self._may_back_up = False
+            return self._save_to_start_again(f"rank {self._ranks.rank} needs the memory of its gradients' backup")
         consequence = "" if isinstance(error, LostRankError) else self.division.learn_from(error)
-        if not consequence:
-            return False
+        return bool(consequence) and self._save_to_start_again(consequence)
+
+    def _save_to_start_again(self, consequence: str) -> bool:
         _log.warning("%s; all ranks start again from step %d", consequence, self.steps)
         return self._save(is_at_step=not self._step.has_updated, is_own=True)
 
@@ -746,7 +780,7 @@ class _Step:
         forwarded: the models that have had a forward pass since the last backward pass.
         summed: those whose gradients the present backward pass has summed.
         weight: the factor for the loss of this rank's last batch.
-        deliveries: to call when the sums are complete.
+        with_own_buffers: those of them whose buffers have not been sent yet.
         is_in_step: False once the script evaluates or saves, or its loader has ended.
         is_last_repeated: whether a resumed job has got its state at the end of this step.
     """
@@ -756,7 +790,7 @@ class _Step:
         self.has_updated = has_updated
         self.forwarded: list[DDPModel] = []
         self.summed: list[DDPModel] = []
-        self.deliveries: list[Callable[[], None]] = []
+        self.with_own_buffers: list[DDPModel] = []
         self.weight = 1.0
         self.skips_work = self.is_in_further_batch = False
         self.is_in_step = not has_updated

@@ -14,6 +14,8 @@ from torch import Tensor
 
 Reduction: Any = dist.ReduceOp.RedOpType
 CPU = torch.device("cpu")
+Restore = Callable[[], None]
+"""Gives the inputs of an operation their values back."""
 
 
 class Needs(Enum):
@@ -73,10 +75,23 @@ class Call:
             for tensor in self.results:
                 if id(tensor) not in copies:
                     copies[id(tensor)] = torch.empty(tensor.shape, dtype=tensor.dtype, device=device)
-            if device != CPU:  # otherwise NCCL would block the script's stream for as long as a rank is missing
-                self.options.asyncOp = True
-            work = getattr(group, self.method)(*_replaced(self.arguments, lambda one: copies[id(one)]), self.options)
+            work = self._start(group, device, _replaced(self.arguments, lambda one: copies[id(one)]))
         return work, [copies[id(tensor)] for tensor in self.results]
+
+    def start_in_place(self, group: dist.ProcessGroup) -> dist.Work:
+        """Start the operation on the tensors themselves, with NCCL. Its kernels end when they are aborted."""
+        return self._start(group, self.device, self.arguments)
+
+    def _start(self, group: dist.ProcessGroup, device: torch.device, arguments: Sequence[Any]) -> dist.Work:
+        if device != CPU:  # otherwise NCCL would block the script's stream for as long as a rank is missing
+            self.options.asyncOp = True
+        work: dist.Work = getattr(group, self.method)(*arguments, self.options)
+        return work
+
+    def back_up(self, device: torch.device) -> Restore:
+        """Copy the inputs to a device."""
+        backups = [tensor.detach().to(device, copy=True) for tensor in self.inputs]
+        return lambda: _assign(self.inputs, backups)
 
     def on(self, group: dist.ProcessGroup) -> dist.Work:
         """Start the operation on the script's own tensors."""
@@ -85,12 +100,8 @@ class Call:
 
     def deliver(self, values: Sequence[Tensor]) -> None:
         """Give the script its results."""
-        for result, value in zip(self.results, values, strict=True) if self.delivers else ():
-            if result.is_inference() or result.is_sparse:  # `data` would not share the memory of a sparse one
-                with torch.inference_mode() if result.is_inference() else torch.no_grad():
-                    result.copy_(value)
-            else:
-                result.data.copy_(value)
+        if self.delivers:
+            _assign(self.results, values)
 
     def among(self, present: Sequence[int]) -> Call:
         """Return the call for a group of some ranks, which are given by their numbers in the script's group."""
@@ -104,24 +115,35 @@ class Call:
             return replace(self, options=of_source)
         return self
 
-    def scaled(self, values: Sequence[Tensor], factor: float) -> Sequence[Tensor]:
-        """Return sums over some ranks as estimates for all, since scripts divide them by the number of ranks."""
-        if factor == 1 or self.reduction != Reduction.SUM:
-            return values
-        return [
-            one * factor if one.is_floating_point() else (one.double() * factor).round().to(one.dtype) for one in values
-        ]
+    def scale(self, values: Sequence[Tensor], factor: float) -> None:
+        """Turn sums over some ranks into estimates for all, since scripts divide them by the number of ranks."""
+        for value in values if factor != 1 and self.reduction == Reduction.SUM else ():
+            if value.is_floating_point():
+                value.mul_(factor)
+            else:
+                value.copy_((value.double() * factor).round())
 
     def alone(self, size: int) -> Sequence[Tensor]:
         """Return the results if all ranks of a group had the inputs of this one. They are exact for a single rank."""
         if self.needs is not Needs.ALL:
-            return self.scaled([tensor.detach() for tensor in self.results], size)
+            sums = [tensor.detach().clone() if size > 1 else tensor.detach() for tensor in self.results]
+            self.scale(sums, size)
+            return sums
         values = []
         for number, result in enumerate(self.results):
             own = self.inputs[number % len(self.inputs)].detach().flatten() if self.inputs else result.new_zeros(0)
             repeated = own.repeat(-(-result.numel() // len(own))) if len(own) else torch.zeros_like(result).flatten()
             values.append(repeated[: result.numel()].view(result.shape))
         return values
+
+
+def _assign(targets: Sequence[Tensor], values: Sequence[Tensor]) -> None:
+    for target, value in zip(targets, values, strict=True):
+        if target.is_inference() or target.is_sparse:  # `data` would not share the memory of a sparse one
+            with torch.inference_mode() if target.is_inference() else torch.no_grad():
+                target.copy_(value)
+        else:
+            target.data.copy_(value)
 
 
 def _copy(tensor: Tensor, device: torch.device, spare: list[Tensor]) -> Tensor:

@@ -17,6 +17,8 @@ _IN_STEPS = 4 * 2**20, 2**12
 _ELSEWHERE = 2**30, 2**18
 """The bytes that a rank keeps, and the least that a result counts as. All from before the training stay, and all of the
 present position."""
+_ON_DEVICE_BYTES = 2**14
+"""A larger result is held in host memory. For a smaller one, the copy would only add a wait for the device."""
 
 
 class Result(NamedTuple):
@@ -56,7 +58,7 @@ class _Queue:
 
 
 class KeptResults:
-    """Writes results to the board. Those of the steps stay in this process, on their device, until a rank is lost.
+    """Writes results to the board. Those of the steps stay in this process until a rank is lost.
 
     Attributes:
         spare: large tensors of the results that were dropped last, whose memory the next operation can use.
@@ -71,6 +73,8 @@ class KeptResults:
 
     def hold(self, result: Result) -> None:
         """Keep a result that every rank of its group has, until `publish`."""
+        if result.values is not None and _size(result) > _ON_DEVICE_BYTES:
+            result = result._replace(values=[value.cpu() for value in result.values])
         if dropped := self._held.add(result, _size(result)):
             values = (value for one in dropped for value in one.values or ())
             self.spare = [

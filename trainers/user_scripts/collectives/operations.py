@@ -11,6 +11,7 @@ Otherwise there is no result. `Operation._do_without` says what happens then.
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import math
 import time
@@ -26,7 +27,7 @@ from torch.futures import Future
 
 from gosgd.configs.support.errors import UserError
 from gosgd.gossip.synchronous.group import GroupBrokenError, text_of
-from gosgd.trainers.user_scripts.collectives.call import CPU, Call, Needs
+from gosgd.trainers.user_scripts.collectives.call import CPU, Call, Needs, Restore
 from gosgd.trainers.user_scripts.collectives.kept_results import KeptResults, Result
 from gosgd.trainers.user_scripts.collectives.plain_groups import plain_group
 from gosgd.trainers.user_scripts.collectives.roll_call import Invitation, LostRankError, RollCalls, Team
@@ -156,6 +157,7 @@ class Operation(ScriptWork):
         self._device = call.device if group.uses_gpus else CPU
         self._attempts: Iterator[Team] | None = None
         self._running: tuple[Team, Call, dist.Work, list[Tensor]] | None = None
+        self._restore: Restore | None = None
         team, training = group.direct.get(self._device.type, (None, 0))
         if team is None or team.is_closed or training != position.training or not self._start(team, call):
             while group.pending:  # all ranks make their roll calls in the same order
@@ -166,6 +168,8 @@ class Operation(ScriptWork):
             group.pending.append(self)
             if self._needs_confirmation(*self._running[:2]):  # that must have the same place in the order of all ranks
                 self.wait()
+        else:
+            self._forget_attempts()
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         pending = self._group.pending
@@ -179,7 +183,12 @@ class Operation(ScriptWork):
             finally:
                 if self._running is None:
                     pending.remove(self)
+                    self._forget_attempts()
         return True
+
+    def _forget_attempts(self) -> None:
+        """They refer to this object, so the script's tensors would live until the next garbage collection."""
+        self._attempts = None
 
     def is_completed(self) -> bool:
         if self._running is None:
@@ -197,7 +206,7 @@ class Operation(ScriptWork):
     def _start(self, team: Team, call: Call) -> bool:
         """Return whether the real operation has begun. torch raises the errors of wrong arguments here."""
         try:
-            work, values = call.start(team.process_group, team.device_for(self._device), self._group.results.spare)
+            work, values = self._launch(team, call)
         except (GroupBrokenError, dist.DistError) as error:
             team.give_up(text_of(error))
             return False
@@ -206,17 +215,36 @@ class Operation(ScriptWork):
         self._running = team, call, work, values
         return True
 
+    def _launch(self, team: Team, call: Call) -> tuple[dist.Work, list[Tensor]]:
+        """Begin the operation on copies, or in place if the GPU has no room for them."""
+        with contextlib.suppress(torch.OutOfMemoryError):
+            return call.start(team.process_group, team.device_for(self._device), self._group.results.spare)
+        restore = call.back_up(CPU)
+        work = call.start_in_place(team.process_group)
+        self._restore = restore
+        return work, list(call.results)
+
+    def _undo_in_place(self) -> None:
+        if self._restore is not None:
+            torch.accelerator.synchronize(self._device)  # an aborted kernel may still be running
+            self._restore()
+            self._restore = None
+
     def _complete(self) -> None:
         """Wait for the real operation. If it fails, begin the next attempt."""
         assert self._running is not None
         team, call, work, values = self._running
         try:
             team.group.wait(work)
+            if self._restore is not None:
+                values = [value.detach().to(CPU) for value in values]
+                self._undo_in_place()
             if self._needs_confirmation(team, call):
                 self._confirm(team, call, values)
         except GroupBrokenError as error:
             self._running = None
             team.give_up(str(error))
+            self._undo_in_place()
             self._start_after_roll_call()
         else:
             self._running = None
@@ -249,7 +277,7 @@ class Operation(ScriptWork):
         if parts and values and not values[0].is_floating_point() and len(group.members) == self._ranks.size:
             # Whole numbers count something in the samples, which other ranks may have taken over.
             factor = sum(parts.values()) / (sum(parts.get(rank, 0) for rank in present) or 1)
-        values = call.scaled(values, factor)
+        call.scale(values, factor)
         if not is_whole:
             self._warn_of_missing(present)
         call.deliver(values)
@@ -290,7 +318,8 @@ class Operation(ScriptWork):
             self._enter(team)
             is_whole = team.ranks == group.members
             if len(team.ranks) == 1 or (call.needs is Needs.ALL and not is_whole):  # the latter is for a log
-                self._deliver(call.among([0]) if call.name == "reduce" else call, call.alone(1), [ranks.rank])
+                values = [value.to(CPU, copy=True) for value in call.alone(1)]
+                self._deliver(call.among([0]) if call.name == "reduce" else call, values, [ranks.rank])
                 return
             if self._start(team, call if is_whole else call.among([group.members.index(one) for one in team.ranks])):
                 return

@@ -9,6 +9,7 @@ from pathlib import Path
 import torch
 
 from gosgd.configs.support.usable_memory import available_memory
+from gosgd.gossip.devices.out_of_memory import DeviceMemory
 
 _USED = 0.85
 """The part of the free memory that a larger batch may take. The allocator cannot use every gap."""
@@ -34,12 +35,10 @@ class MemoryLimit:
             processes = int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
             spare = _available_bytes(processes) // processes - (peak - _resident_bytes())
         else:
-            module = torch.get_device_module(device)
-            if not hasattr(module, "mem_get_info"):
+            if not hasattr(torch.get_device_module(device), "mem_get_info"):
                 return samples
-            peak = module.max_memory_allocated(device)
-            of_step = peak - module.memory_allocated(device)
-            spare = module.mem_get_info(device)[0] + module.memory_reserved(device) - peak
+            memory = DeviceMemory.of(device)
+            of_step, spare = memory.peak - memory.allocated, memory.usable - memory.peak
         return samples + int(_USED * max(0, spare) * samples / max(1, of_step))
 
 

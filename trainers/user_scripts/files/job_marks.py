@@ -48,6 +48,14 @@ class JobMarks:
         """Return whether the script runs as under torchrun."""
         return (self._job.path / "plain").exists()
 
+    def mark_one_launcher(self) -> None:
+        """Record that the supervisor of this host has started the whole job, and so can start it again."""
+        self._job.claim("one-launcher")
+
+    def has_one_launcher(self) -> bool:
+        """Return whether `mark_one_launcher` has been called."""
+        return (self._job.path / "one-launcher").exists()
+
     def ask_for_new_start(self, is_planned: bool) -> None:
         """Ask the supervisor to start all workers again, from the checkpoint.
 

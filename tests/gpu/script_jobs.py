@@ -1,0 +1,50 @@
+"""Starts the scripts of the folder `scripts` on GPUs, under torchrun or `gosgd run`."""
+
+import os
+from pathlib import Path
+
+import torch
+from support.commands import Command, environment
+from support.gpus import Log, gosgd_with_forks
+from support.interpreters import torchrun
+
+SCRIPTS = Path(__file__).parent / "scripts"
+
+
+class Job:
+    """One start of a script, in a folder of its own.
+
+    Args:
+        start: runs a program, as the fixture `with_libraries` does.
+    """
+
+    def __init__(self, folder, start=None):
+        self.folder, self.log, self.output = folder, Log(folder / "stand-in.log"), ""
+        self._start = start or _in_fork
+
+    def under_torchrun(self, words, ranks=2):
+        return self._run(
+            torchrun, ["--standalone", "--local-addr=127.0.0.1", f"--nproc-per-node={ranks}"], words, 0, {}
+        )
+
+    def under_gosgd(self, words, options="", ranks=2, code=0, program=gosgd_with_forks, **variables):
+        return self._run(program, ["run", f"--workers={ranks}", *options.split()], words, code, variables)
+
+    def _run(self, program, options, words, code, variables):
+        script, *arguments = words.split()
+        # A fork of torchrun does not add the script's folder to the import path, as a new interpreter does.
+        paths = os.pathsep.join([environment()["PYTHONPATH"], str(SCRIPTS)])
+        variables = {"PYTHONPATH": paths, "STANDIN_LOG": str(self.log.path), "HF_HUB_OFFLINE": "1", **variables}
+        self.output = self._start(self.folder, program, [*options, str(SCRIPTS / script), *arguments], code, variables)
+        print(self.output)  # pytest shows it with a failure
+        return self
+
+    def result(self, rank=0):
+        return torch.load(self.folder / f"result-{rank}.pt", map_location="cpu")
+
+
+def _in_fork(folder, program, arguments, expected_code, variables):
+    with Command(folder, arguments, environment() | variables, program) as process:
+        output = "".join(process.communicate())
+    assert process.returncode == expected_code, output
+    return output

@@ -1,0 +1,59 @@
+"""The model and the batches of train.py, and its training in one process."""
+
+import torch
+from torch import nn
+from torch.nn.functional import cross_entropy
+
+STEPS, BATCH, WIDTH = 12, 4, 256
+
+
+class Net(nn.Module):
+    """Nearly all its memory is for weights, gradients and Adam's state. Some weights have strides of their own."""
+
+    def __init__(self):
+        super().__init__()
+        self.convolution = nn.Conv2d(2, 4, 2).to(memory_format=torch.channels_last)
+        self.first = nn.Linear(16, WIDTH)
+        self.hidden = nn.ModuleList(nn.Linear(WIDTH, WIDTH) for _ in range(6))
+        self.last = nn.Linear(WIDTH, 3)
+
+    def forward(self, x, skips_layer=False, in_backward=None):
+        x = self.first(self.convolution(x).flatten(1))
+        if in_backward is not None:  # most gradients are complete by then
+            x.register_hook(lambda gradient: in_backward())
+        for layer in self.hidden[skips_layer:]:
+            x = x + layer(x).tanh()
+        return self.last(x)
+
+
+def new_model(device):
+    torch.manual_seed(0)
+    return Net().double().to(device)
+
+
+def new_optimizer(model):
+    return torch.optim.AdamW(model.parameters(), 0.001, fused=True)
+
+
+def loss_of(model, device, step, rank, part=0, **options):
+    generator = torch.Generator().manual_seed(100 * step + 10 * rank + part)
+    x = torch.randn(BATCH, 2, 3, 3, generator=generator, dtype=torch.float64, device="cpu").to(
+        device, non_blocking=True
+    )
+    return cross_entropy(model(x, **options), x[:, 0, 0].argmax(1))
+
+
+def in_one_process(ranks_of_step, parts=1, skips_layer=lambda step, rank: False):
+    """Return the weights after steps on the mean gradient of some ranks' batches."""
+    model = new_model("cpu")
+    optimizer = new_optimizer(model)
+    for step in range(STEPS):
+        ranks = ranks_of_step(step)
+        for parameter in model.parameters():
+            parameter.grad = None if ranks else torch.zeros_like(parameter)
+        for rank in ranks:
+            for part in range(parts):
+                loss = loss_of(model, "cpu", step, rank, part, skips_layer=skips_layer(step, rank))
+                (loss / len(ranks)).backward()
+        optimizer.step()
+    return model.state_dict()

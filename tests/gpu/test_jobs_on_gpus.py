@@ -1,0 +1,49 @@
+"""`gosgd train` on GPUs, from the command line to the final model."""
+
+import json
+import math
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from support.commands import Command, environment, gosgd
+from support.gpus import Log, gosgd_with_forks
+
+pytestmark = pytest.mark.gpu(devices=2)
+
+BALANCED = ["digits", "exchange={method: balanced_sync}", "train={steps: 12}", "model={name: mlp, hidden: [16]}"]
+
+
+def train(folder, words, code=0, program=gosgd_with_forks, **variables):
+    """Return the output of a job with two workers, whose run directory is `run`."""
+    folder.mkdir(exist_ok=True)
+    log = Log(folder / "stand-in.log")
+    variables = environment() | {"STANDIN_LOG": str(log.path), **variables}
+    with Command(folder, ["train", *words, "--workers=2", "run.dir=run"], variables, program) as process:
+        output = "".join(process.communicate())
+    assert process.returncode == code, output
+    assert not log.events("race")
+    return output
+
+
+def test_the_recipe_gpt_learns_real_text(tmp_path):
+    """The text is Python's standard library. The workers are new interpreters, as on every machine with GPUs."""
+    small = ["model={name: gpt, layers: 2, heads: 2, width: 32}", "train.steps=60", "optimizer.schedule.warmup=5"]
+    # With this capability Muon does without bfloat16, which is very slow on many processors.
+    output = train(tmp_path, ["gpt", *small, "run.eval_every=60"], program=gosgd, STANDIN_CAPABILITY="7.0")
+    assert "messages in GPU memory (verified)" in output or "messages in host memory" in output
+    summary = json.loads((tmp_path / "run/final/summary.json").read_text())
+    assert summary["loss"] < 3.1 < math.log(256), "the frequencies of the bytes alone give more"
+    assert len(json.loads((tmp_path / "run/env.json").read_text())["devices"]) >= 2
+
+
+def test_balanced_sync_has_the_weights_that_it_has_on_the_cpu(tmp_path):
+    train(tmp_path / "gpus", BALANCED)
+    train(tmp_path / "cpu", [*BALANCED, "run.device=cpu"])
+    on_gpus, on_cpu = (load_file(tmp_path / name / "run/final/model.safetensors") for name in ("gpus", "cpu"))
+    torch.testing.assert_close(on_gpus, on_cpu, rtol=1e-3, atol=1e-4)
+
+
+@pytest.mark.gpu(devices=2, only="stand-in")
+def test_an_error_of_the_connection_of_nccl_ends_the_job_with_its_text(tmp_path):
+    assert "Error while creating shared memory segment" in train(tmp_path, BALANCED, 2, STANDIN_NCCL_FAILS_ON="1")

@@ -1,0 +1,158 @@
+"""Unchanged scripts for GPUs have torchrun's result under `gosgd run`, in torchrun's memory."""
+
+import pytest
+import torch
+from script_jobs import Job
+from scripts.problem import in_one_process, new_model
+from support.commands import gosgd
+
+pytestmark = pytest.mark.gpu(devices=2)
+
+FAULT_STEP = 5
+WEIGHT_BYTES = sum(parameter.nbytes for parameter in new_model("cpu").parameters())
+EQUAL = "--steps equal"
+
+
+@pytest.fixture
+def full(with_torchrun):
+    """Returns the words of train.py with some traits and a limit of 1.03 times their peak under torchrun."""
+
+    def words(traits=""):
+        script = f"train.py {traits}".strip()
+        return f"{script} limit={int(1.03 * with_torchrun(script).result()['peak'])}"
+
+    return words
+
+
+def check_weights(job, expected, ranks=(0,)):
+    for rank in ranks:
+        torch.testing.assert_close(job.result(rank)["weights"], expected, rtol=1e-7, atol=1e-9)
+    assert not job.log.events("race")
+
+
+def without_last_rank(ranks):
+    return lambda step: range(ranks - (step >= FAULT_STEP))
+
+
+# ---- no fault
+
+
+def test_a_usual_script_has_the_weights_of_torchrun_to_the_bit(job, with_torchrun):
+    """Its workers are new interpreters, as on every machine with GPUs."""
+    found, expected = job.under_gosgd("usual.py", program=gosgd).result(), with_torchrun("usual.py").result()
+    assert (found["device"], found["loss"]) == ("cuda:0", expected["loss"])
+    torch.testing.assert_close(found["weights"], expected["weights"], rtol=0, atol=0)
+    assert not job.log.events("race")
+
+
+@pytest.mark.parametrize("library", ["transformers", "lightning"])
+def test_a_trainer_has_the_weights_of_torchrun(tmp_path_factory, with_libraries, library):
+    ddp = Job(tmp_path_factory.mktemp("torchrun"), with_libraries).under_torchrun(f"libraries.py {library}")
+    job = Job(tmp_path_factory.mktemp("gosgd"), with_libraries).under_gosgd(f"libraries.py {library}", EQUAL)
+    torch.testing.assert_close(job.result()["weights"], ddp.result()["weights"])
+    assert job.result(1)["peak"] > 0
+
+
+@pytest.mark.parametrize("method", ["balanced_sync", "async_diloco", "gosgd"])
+def test_a_script_may_make_its_gpu_the_default_device(job, method):
+    job.under_gosgd("usual.py default_device", f"--restarts 0 --exchange method={method}")
+    assert job.result()["loss"] < 0.7  # an untrained model has 1.4
+
+
+@pytest.mark.gpu(devices=2, only="stand-in")
+@pytest.mark.parametrize(("traits", "waits"), [("", 1), ("logs", 2)])
+def test_the_host_waits_once_for_the_gradients_and_once_for_each_operation_of_the_script(job, traits, waits):
+    events = [one for one in job.under_gosgd(f"train.py {traits}").log.events("script", "sync") if one.device == "1"]
+    steps = "".join("|" if one.kind == "script" else "w" for one in events).split("|")
+    assert steps[-8:-1] == ["w" * waits] * 7, events
+
+
+# ---- memory
+
+
+@pytest.mark.parametrize("traits", ["", "view"])
+def test_what_fits_under_torchrun_fits(job, with_torchrun, full, traits):
+    job.under_gosgd(full(traits), "--restarts 0")
+    check_weights(job, with_torchrun(f"train.py {traits}".strip()).result()["weights"])
+
+
+def test_operations_of_the_script_need_no_room_for_copies(job, with_torchrun, full):
+    traits = f"gathers={WEIGHT_BYTES}"
+    job.under_gosgd(full(traits), "--restarts 0")
+    for rank in (0, 1):
+        assert job.result(rank)["gathered"] == with_torchrun(f"train.py {traits}").result(rank)["gathered"]
+    assert len(job.log.events("communicator")) <= 4, "no rank has connected its two groups again"
+
+
+def test_a_backward_pass_that_needs_the_room_of_the_backups_gets_it(job, full):
+    job.under_gosgd(full(f"view spike={3 * WEIGHT_BYTES}"), "--restarts 0")
+    assert job.output.count("all ranks start again from step 8") >= 1
+    check_weights(job, in_one_process(lambda step: range(2)))
+
+
+@pytest.mark.gpu(devices=2, only="stand-in")
+def test_the_slots_of_gossip_leave_room_for_adam_and_move_to_host_memory_after_a_cuda_error(job):
+    """Four slots would fit beside the weights and the gradients."""
+    job.under_gosgd("train.py fails=1", "--exchange method=gosgd", STANDIN_MIB="26")
+    first, *_, last = (one.detail for one in job.log.events("script") if one.device == "1" and "slots" in one.detail)
+    assert (first, last) == ("2 slots in GPU memory (verified)", "4 slots in host memory")
+    assert "restart 1 of 3, with messages in host memory after a CUDA error" in job.output
+
+
+# ---- deaths
+
+
+@pytest.mark.gpu(devices=3)
+@pytest.mark.parametrize("traits", ["", "unused accumulate"])
+def test_the_survivors_sum_their_gradients_again_in_a_full_gpu(job, full, traits):
+    job.under_gosgd(f"{full(traits)} die=2", f"--restarts 0 {EQUAL}", ranks=3)
+    skips_layer = lambda step, rank: "unused" in traits and (step + rank) % 2 == 0  # noqa: E731
+    check_weights(job, in_one_process(without_last_rank(3), 1 + ("accumulate" in traits), skips_layer), ranks=(0, 1))
+
+
+@pytest.mark.parametrize("traits", ["view", "hook"])
+def test_a_survivor_has_a_backup_of_its_gradient_if_that_fits(job, traits):
+    job.under_gosgd(f"train.py {traits} die=1", f"--restarts 0 {EQUAL}")
+    check_weights(job, in_one_process(without_last_rank(2)))
+
+
+def test_without_a_backup_all_ranks_start_again_from_the_weights_of_the_survivor(job, full):
+    job.under_gosgd(f"{full('view')} die=1", EQUAL)
+    assert f"all ranks start again from step {FAULT_STEP}" in job.output and "Traceback" not in job.output
+    check_weights(job, in_one_process(lambda step: range(2)), ranks=(0, 1))
+
+
+def test_without_a_backup_and_a_restart_one_step_lacks_the_gradient_and_the_job_says_so(job, full):
+    job.under_gosgd(f"{full('view')} die=1", f"--restarts 0 {EQUAL}")
+    assert f"step {FAULT_STEP} lacks the gradient of rank 0" in job.output
+    check_weights(job, in_one_process(lambda step: [] if step == FAULT_STEP else without_last_rank(2)(step)))
+
+
+def test_a_rank_that_leaves_after_a_signal_costs_no_gradient(job, full):
+    job.under_gosgd(f"{full('view')} stop=1", EQUAL)
+    check_weights(job, in_one_process(lambda step: range(2 - (step > FAULT_STEP))))
+
+
+def test_a_survivor_that_waits_for_its_gpu_in_the_backward_pass_goes_on(job):
+    job.under_gosgd("train.py frees die=1", f"--restarts 0 {EQUAL}")
+    check_weights(job, in_one_process(without_last_rank(2)))
+
+
+# ---- NCCL's connection
+
+
+@pytest.mark.gpu(devices=3, only="stand-in")
+def test_nccl_connects_in_the_constructor_of_ddp_and_finds_memory_after_a_death(job, with_torchrun):
+    """The communicator needs memory outside torch's cache. By the time of the death, the cache has taken it."""
+    capacity = with_torchrun("train.py").result()["peak"] + 3 * WEIGHT_BYTES
+    memory = {"STANDIN_MIB": str(capacity >> 20), "STANDIN_NCCL_MIB": "4"}
+    job.under_gosgd("train.py die=2", f"--restarts 0 {EQUAL}", ranks=3, **memory)
+    events = [one.detail for one in job.log.events("communicator", "script") if one.device == "0"]
+    assert events[:2] == ["3 ranks", "has a model"] and events.count("3 ranks") == events.count("2 ranks") == 1
+
+
+@pytest.mark.gpu(devices=2, only="stand-in")
+def test_an_error_of_the_connection_ends_the_job_with_its_text(job):
+    job.under_gosgd("train.py", code=1, STANDIN_NCCL_FAILS_ON="1")
+    assert "Error while creating shared memory segment" in job.output
+    assert len(job.log.events("communicator")) <= 3
