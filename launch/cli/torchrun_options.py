@@ -20,7 +20,7 @@ from gosgd.launch.process_setup import is_child_of_torchrun
 
 _TRANSLATED = ("nproc_per_node", "max_restarts", "shutdown_timeout", "module", "no_python", "run_path")
 """Options that say what runs, and become those of gosgd."""
-_OF_NODES = ("nnodes", "standalone", "master_addr", "master_port")
+_OF_NODES = ("nnodes", "standalone", "master_addr", "master_port", "role")
 """Options that torchrun gets if it is started, and that gosgd follows itself otherwise."""
 _NEED_TORCHRUN = ("numa_binding", "virtual_local_rank")
 """Options for which torchrun is started even on one node. Each worker gets the CPUs and GPUs of one of its children."""
@@ -33,7 +33,6 @@ _ONLY_WITH_TORCHRUN = (
     "local_addr",
     "monitor_interval",
     "event_log_handler",
-    "role",
     "signals_to_handle",
 )
 _OF_LOGS = (
@@ -44,13 +43,15 @@ _OF_LOGS = (
     "duplicate_stdout_filters",
     "duplicate_stderr_filters",
     "logs_specs",
+    "log_line_prefix_template",
 )
-_WITHOUT_EFFECT = (*_OF_LOGS, "start_method")
+_WITHOUT_EFFECT = (*_OF_LOGS, "start_method", "print_completion")
 _PASSED_ON = (*_OF_NODES, *_NEED_TORCHRUN, *_ONLY_WITH_TORCHRUN)
 _ALL = (*_TRANSLATED, *_PASSED_ON, *_WITHOUT_EFFECT)
 _SWITCHES = ("standalone", "module", "no_python", "run_path", "virtual_local_rank")
 _SHORT = {"redirects": ["-r"], "tee": ["-t"], "nnodes": ["--nnode"], "nproc_per_node": ["--nproc"]}
 """torchrun's short options, and the abbreviations that are common in its commands."""
+_VARIABLES = {"master_addr": "MASTER_ADDR", "master_port": "MASTER_PORT", "role": "ROLE_NAME"}
 _LEAVE_S = 5
 """Time that a supervisor needs to end after its workers."""
 
@@ -137,9 +138,9 @@ class TorchrunOptions:
             say(f"without effect in this job: {', '.join(map(_flag, names))}{logs}")
 
     def variables(self) -> dict[str, str]:
-        """Return MASTER_ADDR and MASTER_PORT as far as the command sets them. Port 0 asks for a free one."""
-        given = {name.upper(): self._values.get(name, "0") for name in ("master_addr", "master_port")}
-        return {name: value for name, value in given.items() if value != "0"}
+        """Return the variables of the script that the command sets. Port 0 asks for a free one."""
+        given = {variable: self._values.get(name) for name, variable in _VARIABLES.items()}
+        return {name: value for name, value in given.items() if value and (name, value) != ("MASTER_PORT", "0")}
 
     def start_torchrun(self, workers: int, grace_s: float, command: Sequence[str]) -> int:
         """Run torchrun in this process, with `gosgd COMMAND` in each of its children. Return the exit code.

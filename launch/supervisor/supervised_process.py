@@ -21,6 +21,9 @@ _KILL_S = 5.0
 _READ = 1 << 20
 """Bytes that are read from the end of a log. The whole log of a long job may not fit into the memory."""
 
+ATTEMPT = "GOSGD_ATTEMPT"
+"""Environment variable: the number of earlier processes that this supervisor has started for a worker."""
+
 
 class Logs:
     """Log files of one start of a process: `logs/{worker-K,server}/attempt-N/{stdout,stderr}.log`.
@@ -144,6 +147,7 @@ class WorkerProcess:
             JOB: str(self._job.path),
             SUPERVISOR: str(os.getpid()),
             GRACE: str(limits.grace_s),
+            ATTEMPT: str(self.attempt),
         }
         if self.rank is not None:
             environment["RANK"] = str(self.rank)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import logging
+import math
 import os
 import runpy
 import sys
@@ -26,13 +27,14 @@ from gosgd.launch.errors import DONE, FAILED, INVALID_INPUT, exit_code, say
 from gosgd.launch.process_setup import exit_on_signals
 from gosgd.launch.supervisor.job_spec import Command
 from gosgd.launch.supervisor.script_output import FAILURE, REMARK, WARNING
+from gosgd.launch.supervisor.supervised_process import ATTEMPT
 from gosgd.launch.workers.group_processes import group_processes, run_in_group
 from gosgd.launch.workers.worker_main import run_as_worker
 from gosgd.trainers.integrations.lightning_patches import patch_lightning
 from gosgd.trainers.integrations.transformers_patches import patch_transformers
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.user_scripts.collectives.roll_call import LostRankError
-from gosgd.trainers.user_scripts.config import HOST_MEMORY, Script, ScriptRun
+from gosgd.trainers.user_scripts.config import HOST_MEMORY, Script, ScriptOptions, ScriptRun
 from gosgd.trainers.user_scripts.division.by_samples import CutBatchError
 from gosgd.trainers.user_scripts.division.step_mode import NOTE
 from gosgd.trainers.user_scripts.files.job_marks import Stopped
@@ -70,7 +72,7 @@ def _work_with_group(directory: RunDirectory) -> int:
 def _work(directory: RunDirectory, job: Job) -> int:
     run = load(directory.resolved, [], ScriptRun).config
     worker = ScriptWorker(run, directory, job)
-    _prepare_process(worker)
+    _prepare_process(worker, run.run)
     worker.install()
     patch_transformers()
     patch_lightning()
@@ -79,7 +81,7 @@ def _work(directory: RunDirectory, job: Job) -> int:
     return code
 
 
-def _prepare_process(worker: ScriptWorker) -> None:
+def _prepare_process(worker: ScriptWorker, options: ScriptOptions) -> None:
     """Make this process look as if torchrun had started it."""
     environment, ranks = os.environ, worker.ranks
     group = ranks.group
@@ -87,11 +89,11 @@ def _prepare_process(worker: ScriptWorker) -> None:
     environment["LOCAL_RANK"] = str(worker.job.local_rank * group.size + group.index)
     environment["RANK"] = str(ranks.rank if worker.marks.is_attached() else ranks.visible_rank)
     environment["WORLD_SIZE"] = str(ranks.size)
-    # Libraries recognize torchrun by these. Nothing connects to the address.
-    environment.setdefault("MASTER_ADDR", "127.0.0.1")
-    environment.setdefault("MASTER_PORT", "29500")
-    environment.setdefault("GROUP_RANK", "0")
-    environment.setdefault("TORCHELASTIC_RUN_ID", "gosgd")
+    environment["ROLE_RANK"], environment["ROLE_WORLD_SIZE"] = environment["RANK"], environment["WORLD_SIZE"]
+    restarts = int(environment.get("TORCHELASTIC_RESTART_COUNT", "0")) + int(environment.pop(ATTEMPT, "0"))
+    environment["TORCHELASTIC_RESTART_COUNT"] = str(restarts)
+    for name, value in _variables_without_torchrun(worker, options).items():
+        environment.setdefault(name, value)
     shares_device = False
     if devices := torch.accelerator.device_count():  # workers may share devices, and scripts use this as an index
         shares_device = int(environment["LOCAL_RANK"]) >= devices
@@ -112,6 +114,23 @@ def _prepare_process(worker: ScriptWorker) -> None:
     log.propagate = False
     if shares_device:
         log.warning("workers that share a GPU have the same LOCAL_RANK; use RANK to choose the process that writes")
+
+
+def _variables_without_torchrun(worker: ScriptWorker, options: ScriptOptions) -> dict[str, str]:
+    """Return the further variables that torchrun would set. Libraries recognize it by them."""
+    return {
+        "MASTER_ADDR": "127.0.0.1",  # gosgd itself does not connect to this address
+        "MASTER_PORT": "29500",
+        "GROUP_RANK": "0",
+        "GROUP_WORLD_SIZE": str(math.ceil(worker.ranks.size / int(os.environ["LOCAL_WORLD_SIZE"]))),
+        "ROLE_NAME": "default",
+        "TORCHELASTIC_RUN_ID": "gosgd",
+        "TORCHELASTIC_MAX_RESTARTS": str(options.restarts),
+        "TORCHELASTIC_USE_AGENT_STORE": "False",  # no store listens at the address
+        "TORCHELASTIC_ERROR_FILE": str(worker.job.directory.path / f"error-{worker.ranks.rank}.json"),
+        "TORCHELASTIC_SIGNALS_TO_HANDLE": "SIGTERM,SIGINT,SIGHUP,SIGQUIT",
+        "TORCH_NCCL_ASYNC_ERROR_HANDLING": "1",
+    }
 
 
 class _ForLauncher(logging.Formatter):

@@ -9,7 +9,7 @@ import pytest
 import yaml
 from support.commands import Command, environment, gosgd
 from support.hosts import why_no_nixl
-from support.interpreters import Fork
+from support.interpreters import Fork, torchrun
 from torch.distributed.run import get_args_parser
 
 from gosgd.launch.cli.main import main
@@ -35,6 +35,15 @@ ranks = torch.ones(1)
 dist.all_reduce(ranks)
 Path(f"seen-{dist.get_rank()}.json").write_text(json.dumps(seen | {"ranks": ranks.item(), "arguments": sys.argv[1:]}))
 dist.destroy_process_group()
+"""
+
+VARIABLES = """
+import json, os, signal
+from pathlib import Path
+
+if (os.environ.get("DIES"), os.environ["TORCHELASTIC_RESTART_COUNT"]) == (os.environ["RANK"], "0"):
+    os.kill(os.getpid(), signal.SIGKILL)
+Path(f"variables-{os.environ['RANK']}.json").write_text(json.dumps(dict(os.environ)))
 """
 
 
@@ -85,6 +94,27 @@ def test_a_command_for_one_node_runs_and_its_workers_can_meet_at_a_free_port(job
     assert (first["WORLD_SIZE"], first["ranks"], first["MASTER_ADDR"]) == ("2", 2, "127.0.0.1")
     assert first["MASTER_PORT"] != "29500"
     assert stored_options(job)["restarts"] == 1
+
+
+def test_a_script_has_the_variables_of_torchrun_and_counts_its_restarts(job):
+    (job / "train.py").write_text(VARIABLES)
+    options = "--nproc-per-node=2 --max-restarts=2 --role=learner train.py"
+    with Command(job, ["--standalone", *options.split()], environment(), torchrun) as process:
+        assert process.wait() == 0, process.output(1)
+    expected = json.loads((job / "variables-1.json").read_text())
+    with start(job, options, DIES="1") as process:
+        assert process.wait() == 0, process.output(1)
+    found = json.loads((job / "variables-1.json").read_text())
+    assert expected.keys() - found.keys() == set()
+    of_each_start = ("MASTER_", "TORCHELASTIC_RUN_ID", "TORCHELASTIC_ERROR_FILE", "TORCHELASTIC_USE_AGENT_STORE")
+    changes = {name: found[name] for name in expected if found[name] != expected[name]}
+    assert {name: value for name, value in changes.items() if not name.startswith(of_each_start)} == {
+        "TORCHELASTIC_RESTART_COUNT": "1"
+    }
+
+
+def test_the_options_of_later_versions_of_torchrun_are_known():
+    assert parse(["run", "--log-line-prefix-template", "${rank}: ", "train.py"]).script == ["train.py"]
 
 
 def test_variables_are_options_too_and_an_installed_command_runs(job):
