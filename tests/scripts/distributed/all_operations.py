@@ -138,6 +138,20 @@ def gather():
 
 
 @operation
+def gather_single():
+    """torch has this function from 2.14 on. Before, only gosgd's group has the method that it calls."""
+    whole, options = torch.zeros(6 * size if rank == last else 0), dist.GatherOptions()
+    options.rootRank = last
+    if hasattr(dist, "gather_single"):
+        dist.gather_single(mine(), whole, last)
+    elif "GOSGD_JOB" in os.environ:
+        dist.group.WORLD.gather_single(whole, mine(), options).wait()
+    else:
+        dist.gather(mine(), list(whole.chunk(size)) if rank == last else None, last)
+    return whole
+
+
+@operation
 def gather_object():
     dist.gather_object("text" * rank, objects := [None] * size if rank == 0 else None, 0)
     return objects

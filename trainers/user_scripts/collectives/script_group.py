@@ -120,6 +120,10 @@ class ScriptGroup(dist.ProcessGroup):
     def gather(self, outputs: Any, inputs: Any, opts: Any) -> Any:
         return self._begin(Call("gather", "gather", (outputs, inputs), opts, inputs, outputs[0] if outputs else ()))
 
+    def gather_single(self, output: Tensor, tensor: Tensor, opts: Any) -> Any:
+        outputs = [list(output.view(self.size(), *tensor.shape))] if self.rank() == opts.rootRank else []
+        return self.gather(outputs, [tensor], opts)
+
     def scatter(self, outputs: Any, inputs: Any, opts: Any) -> Any:
         return self._begin(Call("scatter", "scatter", (outputs, inputs), opts, inputs[0] if inputs else (), outputs))
 
