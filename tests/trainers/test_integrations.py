@@ -65,6 +65,24 @@ def test_lightning_may_start_the_processes_and_average_weights(tmp_path, with_li
     assert int(re.search(r"sent (\d+)", said)[1]) > 0
 
 
+def with_uneven_streams(folder, with_libraries, *arguments):
+    """Return what the two ranks have found."""
+    words = ["--standalone", "--nproc-per-node=2", "-m", "support.uneven_lightning", *arguments]
+    with_libraries(folder, torchrun, words)
+    return [json.loads((folder / f"found-{rank}.json").read_text()) for rank in range(2)]
+
+
+def test_a_rank_with_a_longer_stream_goes_on_reducing_without_the_other(tmp_path, with_libraries):
+    longer, shorter = with_uneven_streams(tmp_path, with_libraries)
+    assert (longer["steps"], shorter["steps"]) == (24, 8)
+    assert longer["weight"] == shorter["weight"]
+
+
+def test_sigterm_ends_a_rank_of_lightning_at_its_next_step(tmp_path, with_libraries):
+    longer, shorter = with_uneven_streams(tmp_path, with_libraries, "signal")
+    assert (longer["steps"], shorter["steps"]) == (24, 3)
+
+
 def test_no_exchange_takes_place_between_the_steps_of_several_optimizers():
     """A GAN's generator may still need the weights of its forward pass when the discriminator has made its step."""
     training, model = IndependentTraining(rho=0.1), nn.Linear(2, 1)

@@ -8,6 +8,7 @@ import importlib
 import math
 import os
 from collections.abc import Iterator
+from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -66,6 +67,17 @@ def _patch_package(package: Any) -> None:
         with steps.driving(loop.trainer.strategy.model), steps.following() as batches:
             original(loop, batches)
         return None
+
+    signals = importlib.import_module(f"{package.__name__}.trainer.connectors.signal_connector")
+
+    @wrap("lightning", signals._SignalConnector, "_sigterm_notifier_fn")
+    def note_sigterm(original: Any, *arguments: Any) -> None:
+        """Leave out the handler's broadcast. It is meant for the one in every step, which gosgd leaves out too."""
+        process = in_main_thread()
+        if process is None or (process.balanced is not None and process.balanced.is_plain):
+            return original(*arguments)  # type: ignore[no-any-return]
+        with patched("lightning", signals, dist=SimpleNamespace(is_available=lambda: False)):
+            return original(*arguments)  # type: ignore[no-any-return]
 
     @wrap("lightning", loops._FitLoop, "run")
     def run_fit(original: Any, loop: Any) -> None:

@@ -211,7 +211,7 @@ class Operation(ScriptWork):
             team.give_up(text_of(error))
             return False
         team.group.track(work, on_nccl=team.device_for(self._device) != CPU)
-        team.operations += 1
+        team.count_operation()
         self._running = team, call, work, values
         return True
 
@@ -297,7 +297,7 @@ class Operation(ScriptWork):
             self._group.warn_once(
                 (*self._position[:2], missing),
                 f"the result of torch.distributed.{self.call.name}{when} lacks the part of"
-                f" rank {missing}, which is dead or stopped; sums are scaled up",
+                f" rank {missing}, which is dead, stopped or has had fewer batches; sums are scaled up",
             )
 
     # ---- roll calls

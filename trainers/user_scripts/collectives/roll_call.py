@@ -21,7 +21,7 @@ from torch._C._distributed_c10d import HashStore
 from gosgd.gossip.synchronous.group import Group, GroupBrokenError
 from gosgd.trainers.user_scripts.collectives.call import CPU
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
-from gosgd.trainers.user_scripts.ranks.status import Status
+from gosgd.trainers.user_scripts.ranks.status import END, Status
 
 _GRACE_S = 1.0
 """A rank may have sent its part before it died. If it has not, gloo mostly reports the closed connection at once."""
@@ -103,6 +103,18 @@ class Team:
             return False
         return status.ended or self._ranks.responds(rank, status)  # its last data may still be on the way
 
+    def count_operation(self) -> None:
+        """Take note that an operation of the script has begun. The others see that with the next announcement."""
+        self.operations += 1
+        self._ranks.own.operations[self.name] = self.operations
+
+    def _has_ended_epoch_early(self, status: Status | None) -> bool:
+        """Return whether a member waits at the end of the epoch, and has not begun this rank's last operation."""
+        own = self._ranks.own
+        if status is None or own.position.step == END or status.position != own.position._replace(step=END):
+            return False
+        return status.operations.get(self.name, 0) < own.operations.get(self.name, 0)
+
     def has_failed(self) -> bool:
         """Return whether a member has given up."""
         return self._ranks.board.has(f"{self.name}-broken")
@@ -123,13 +135,16 @@ class Team:
         self.is_closed = True
         self._process_group = None
         self.group.close()
+        self._ranks.own.operations.pop(self.name, None)
 
     # ---- what the group asks while it waits
 
     def check(self) -> None:
         """Raise a `GroupBrokenError` if a member will not take part."""
-        ranks = self._ranks
-        if self.has_failed() or not all(self.has(one, ranks.status(one)) for one in self.ranks):
+        statuses = {rank: self._ranks.status(rank) for rank in self.ranks}
+        if any(map(self._has_ended_epoch_early, statuses.values())):
+            raise GroupBrokenError("a rank has had fewer batches")
+        if self.has_failed() or not all(self.has(*member) for member in statuses.items()):
             self._lost_at = min(self._lost_at, time.monotonic())
             if time.monotonic() - self._lost_at > _GRACE_S:
                 raise GroupBrokenError("a rank has left the group")

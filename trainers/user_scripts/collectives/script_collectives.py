@@ -60,11 +60,13 @@ class ScriptCollectives:
             group.plain = None
 
     def serve(self) -> None:
-        """Publish the results of the last steps if a rank is missing, which will need them."""
+        """Publish the results of the last steps if another rank looks for them, or will after its restart."""
         ranks = self._ranks
-        if ranks.own.holds_results and any(
-            ranks.presence(rank, status) is not Presence.PRESENT for rank, status in ranks.others().items()
-        ):
+        if not ranks.own.holds_results:
+            return
+        is_missing = (ranks.presence(*other) is not Presence.PRESENT for other in ranks.others().items())
+        teams = (team for group in self._groups.values() for team, _ in group.direct.values())
+        if any(is_missing) or any(team.has_failed() for team in teams):
             self._results.publish()
 
     def once(self, kind: str, run: Callable[[], Any], repeat: Callable[[Any], Any]) -> Any:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 END = 2**62
@@ -40,6 +40,7 @@ class Status:
         in_exchange: whether it is a member of the exchange, for which that waits at its end.
         has_weights: whether its weights belong to the consensus.
         holds_results: whether it has results of collective operations that are not on the board.
+        operations: those of the script that it has begun, by the name of their team.
         ended: whether its script has ended.
         wants: the position whose consensus it is waiting for. With `balanced_sync`: at which it asks to be admitted.
         met: the last position at which it has got the consensus. With `balanced_sync`: has begun a step as a member.
@@ -59,6 +60,7 @@ class Status:
     in_exchange: bool = False
     has_weights: bool = False
     holds_results: bool = False
+    operations: dict[str, int] = field(default_factory=dict)
     ended: bool = False
     wants: Position | None = None
     met: Position = START
