@@ -9,7 +9,6 @@ import signal
 import time
 
 import pytest
-from support.device_members import gpu
 from support.hosts import (
     Hosts,
     HostsWithDevices,
@@ -31,8 +30,8 @@ pytestmark = [
 
 
 ON_GPU = [
-    pytest.param(kind, marks=pytest.mark.skipif(not gpu(), reason="no GPU here"))
-    for kind in (HostsWithGpu, HostsWithGpuThroughHost)
+    pytest.param(HostsWithGpu, marks=pytest.mark.gpu(only="real")),  # UCX needs the real driver for GPU memory
+    pytest.param(HostsWithGpuThroughHost, marks=pytest.mark.gpu),
 ]
 
 

@@ -1,15 +1,15 @@
-"""Runs on devices equal the product of their matrices, with delayed events, mapped slots and a GPU if available."""
+"""Runs on a GPU, with late events and mapped slots, equal the product of their matrices."""
 
 import numpy as np
 import pytest
-from support.device_members import gpu
-from support.device_workers import GpuWorker, LateWorker, OverlappingWorker
+from support.device_workers import GpuWorker, OverlappingWorker
 from support.remote_objects import until
 from support.workers import replayed
 
 from gosgd.gossip.queue.mass import TOTAL
 
-ON_GPU = pytest.param(GpuWorker, marks=pytest.mark.skipif(not gpu(), reason="no GPU here"), id="gpu")
+pytestmark = pytest.mark.gpu
+
 METHODS = {
     "none": {},
     "fully_sync": {},
@@ -21,8 +21,8 @@ METHODS = {
 }
 
 
-@pytest.mark.parametrize("worker", [LateWorker, OverlappingWorker, ON_GPU])
-def test_gossip_ends_where_its_matrices_say_and_keeps_all_mass(team, tmp_path, worker):
+@pytest.mark.parametrize("worker", [GpuWorker, OverlappingWorker])
+def test_gossip_ends_where_its_matrices_say_and_keeps_all_mass(team, tmp_path, stand_in_log, worker):
     """A torn snapshot or a merge that is counted twice would change the final weights."""
     job = team("gosgd", 3, {"rho": 0.7}, kind="batch_norm", spread=1.0, trace=tmp_path, worker=worker)
     job.ask("start")
@@ -37,11 +37,11 @@ def test_gossip_ends_where_its_matrices_say_and_keeps_all_mass(team, tmp_path, w
     ledger = job.audit()
     assert (ledger.balanced, ledger.in_flight) == (True, 0)
     assert last.ask("mass") == TOTAL
+    assert not stand_in_log.events("race")
 
 
-@pytest.mark.parametrize("worker", [LateWorker, ON_GPU])
-def test_a_worker_that_is_killed_comes_back_and_nobody_stumbles_over_its_slots(team, tmp_path, worker):
-    job = team("gosgd", 3, {"rho": 0.7}, spread=1.0, trace=tmp_path, worker=worker)
+def test_a_worker_that_is_killed_comes_back_and_nobody_stumbles_over_its_slots(team, tmp_path):
+    job = team("gosgd", 3, {"rho": 0.7}, spread=1.0, trace=tmp_path, worker=GpuWorker)
     job.ask("start")
     job.ask("steps", 20, 0.1)
     job.workers[1].begin("steps", 10**6, 0.1)
@@ -60,7 +60,7 @@ def test_a_worker_that_is_killed_comes_back_and_nobody_stumbles_over_its_slots(t
 
 @pytest.mark.parametrize("wire_dtype", ["bfloat16", "int8"])
 def test_rounded_messages_are_understood_in_mapped_slots(team, wire_dtype):
-    job = team("gosgd", 2, {"rho": 1.0, "wire_dtype": wire_dtype}, worker=LateWorker)
+    job = team("gosgd", 2, {"rho": 1.0, "wire_dtype": wire_dtype}, worker=GpuWorker)
     job.ask("start")
     job.ask("perturb")
     for _ in range(40):
@@ -70,7 +70,6 @@ def test_rounded_messages_are_understood_in_mapped_slots(team, wire_dtype):
     job.ask("close")
 
 
-@pytest.mark.skipif(not gpu(), reason="no GPU here")
 @pytest.mark.parametrize("name", METHODS)
 def test_every_method_on_a_gpu_ends_where_its_matrices_say(team, tmp_path, name):
     """The replay runs on the CPU, so this also compares both devices."""
@@ -81,9 +80,8 @@ def test_every_method_on_a_gpu_ends_where_its_matrices_say(team, tmp_path, name)
     assert max(one.relative for one in replayed(tmp_path).deviations) <= 1e-5
 
 
-@pytest.mark.parametrize("worker", [LateWorker, ON_GPU])
-def test_messages_of_workers_that_read_each_other_lie_in_gpu_memory(team, worker):
-    job = team("gosgd", 2, {"rho": 1.0}, worker=worker)
+def test_messages_of_workers_that_read_each_other_lie_in_gpu_memory(team):
+    job = team("gosgd", 2, {"rho": 1.0}, worker=GpuWorker)
     job.ask("start")
     assert job.ask("in_device_memory") == [True, True]
     job.ask("steps", 5, 0.1)

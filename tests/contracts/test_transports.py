@@ -5,17 +5,17 @@ import signal
 import time
 
 import pytest
-from support.device_members import OnDevices, OnGpu, gpu
+from support.device_members import OnGpu
 from support.members import Cluster, Processes, Threads
 from support.remote_objects import answers, ask_all, until
 
 from gosgd.gossip.membership.control_words import Member, State
 from gosgd.gossip.queue.mass import MINT, TOTAL, share_out
 
-ON_GPU = pytest.param(OnGpu, marks=pytest.mark.skipif(not gpu(), reason="no GPU here"))
+ON_GPU = pytest.param(OnGpu, marks=pytest.mark.gpu)
 
 
-@pytest.fixture(params=[Threads, Processes, OnDevices, ON_GPU], ids=lambda kind: kind.kind)
+@pytest.fixture(params=[Threads, Processes, ON_GPU], ids=lambda kind: kind.kind)
 def cluster(request):
     """Creates jobs and ends their members after the test."""
     made: list[Cluster] = []

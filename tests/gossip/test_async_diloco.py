@@ -7,12 +7,11 @@ import torch
 from support.elastic_job import elastic_job
 from support.hosts import why_no_nixl
 from support.remote_objects import until
-from support.simulated_streams import LateStreams
 from torch import nn
 
 import gosgd
 from benchmarks.common.simulated_clock import simulated_job
-from benchmarks.common.simulated_gpu import SimulatedGpu
+from benchmarks.common.simulated_gpu import BUSES, SimulatedGpu
 from benchmarks.common.simulated_link import SimulatedLinks
 from gosgd.configs.support.errors import UserError
 from gosgd.gossip.diloco import delivery, shared_base
@@ -30,6 +29,11 @@ class Weights(nn.Module):
     def __init__(self, size=SIZE):
         super().__init__()
         self.weight = nn.Parameter(torch.zeros(size))
+
+
+def late_backend(vector):
+    """A copy of the weights takes three steps of 10 ms."""
+    return GpuBackend(SimulatedGpu(BUSES["host"], magnification=0.03 * BUSES["host"].bytes_per_s / COPY_BYTES))
 
 
 def started(job, size=SIZE, **options):
@@ -65,7 +69,7 @@ def few_looks(monkeypatch):
 @pytest.mark.parametrize("late_events", [False, True])
 def test_the_model_moves_by_one_update_for_each_step_of_the_job_whatever_the_speeds(monkeypatch, late_events):
     if late_events:  # as on a GPU
-        monkeypatch.setattr(copying, "backend_for", lambda vector: GpuBackend(LateStreams()))
+        monkeypatch.setattr(copying, "backend_for", late_backend)
 
     def train(job):
         exchange = started(job)
@@ -282,7 +286,7 @@ def test_a_worker_alone_trains_exactly_and_gives_its_base_to_one_that_joins():
 @pytest.mark.parametrize("late_events", [False, True])
 def test_diverged_weights_reach_no_packet_and_are_replaced_by_the_base(monkeypatch, late_events):
     if late_events:
-        monkeypatch.setattr(copying, "backend_for", lambda vector: GpuBackend(LateStreams()))
+        monkeypatch.setattr(copying, "backend_for", late_backend)
 
     def train(job):
         exchange = started(job, period=4, outer_momentum=0.5)

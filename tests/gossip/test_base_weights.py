@@ -8,7 +8,6 @@ import numpy as np
 import pytest
 import torch
 from scipy.linalg import hadamard
-from support.device_members import gpu
 from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
@@ -19,7 +18,7 @@ from gosgd.gossip.diloco.packets import Header, Matrix, round_bytes, split_into_
 from gosgd.gossip.diloco.period import BlockSchedule
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 
-DEVICES = ["cpu", pytest.param("cuda", marks=pytest.mark.skipif(not gpu(), reason="no GPU here"))]
+DEVICES = ["cpu", pytest.param("cuda", marks=pytest.mark.gpu)]
 PARAMETERS = 9 * 4096 + 80
 MATRICES = [Matrix(512, 32, 96), Matrix(8192, 128, 32)]
 PLAIN, ORTHOGONAL = OuterRule(), OuterRule(0.7, 0.5, orthogonalize=True)

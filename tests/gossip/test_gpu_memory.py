@@ -5,7 +5,7 @@ import logging
 
 import pytest
 import torch
-from support.device_members import FileIpc, OnDevices, gpu
+from support.device_members import FileIpc, OnGpu
 from support.remote_objects import in_new_process, until
 
 from gosgd.gossip.membership import control_words
@@ -166,10 +166,11 @@ def test_mapped_memory_outlives_its_owner_and_other_memory_is_lost(directory):
     assert later.in_gpu_memory, "a dead worker need not be read"
 
 
+@pytest.mark.gpu
 @pytest.mark.parametrize("first", ["memory", "all"])
 def test_who_joins_gets_the_mass_of_a_message_whose_vector_died_with_its_sender(first):
     """Otherwise the mass would stay in flight forever."""
-    job = OnDevices(1, capacity=2)
+    job = OnGpu(1, capacity=2)
     try:
         (here,), late = job.found(), job.join(1)
         here.ask("discover")
@@ -259,7 +260,7 @@ def test_without_a_driver_there_is_no_device_memory(monkeypatch, caplog):
     assert ipc_of(torch.zeros(1)) is None
 
 
-class OnGpu:
+class GpuOwner:
     """Allocates a vector on the GPU and maps that of another process."""
 
     def __init__(self) -> None:
@@ -284,9 +285,9 @@ class OnGpu:
         self.ipc.unmap(self.mapped)
 
 
-@pytest.mark.skipif(not gpu(), reason="no GPU here")
+@pytest.mark.gpu
 def test_memory_of_a_gpu_that_is_mapped_outlives_its_killed_owner():
-    here, there = in_new_process(OnGpu), in_new_process(OnGpu)
+    here, there = in_new_process(GpuOwner), in_new_process(GpuOwner)
     here.answer(), there.answer()
     handle = there.ask("make", 2.0)
     assert here.ask("map", handle) == 2.0 * D

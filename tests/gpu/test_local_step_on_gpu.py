@@ -108,7 +108,8 @@ def test_a_compiled_step_agrees_too(tmp_path, how):
 def test_workers_of_a_run_share_a_gpu(tmp_path, method):
     source = tmp_path / "run.yaml"
     source.write_text(RUN)
-    train(source, tmp_path / "run", 2, f"exchange={{method: {method}}}", "train={steps: 40, precision: bf16}")
+    small = ["model={name: mlp, hidden: [32]}", "train={steps: 40, precision: bf16}"]
+    train(source, tmp_path / "run", 2, f"exchange={{method: {method}}}", *small)
     summary = json.loads((tmp_path / "run" / "final" / "summary.json").read_text())
     assert summary["accuracy"] > 0.5
     assert summary["workers"] == 2

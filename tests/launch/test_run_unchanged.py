@@ -4,7 +4,6 @@ import json
 import os
 import signal
 import textwrap
-from pathlib import Path
 
 import pytest
 import torch
@@ -404,31 +403,3 @@ def test_a_signal_ends_a_job_in_order_although_its_steps_gather(job):
         assert process.wait() == 0, process.output(1)
         assert "--resume auto begins anew unless the script loads a checkpoint of its own" in process.output(1)
     assert json.loads((job / "runs/train/final/summary.json").read_text())["interrupted"]
-
-
-ON_SIMULATED_GPU = """
-import types
-sys.path.insert(0, {tests!r})
-import gosgd.gossip.methods.gosgd
-from gosgd.gossip.transports import cuda_ipc
-from gosgd.trainers.user_scripts.script_process import current_process
-from support.device_members import FileIpc
-
-cuda_ipc.CudaIpc = lambda device: FileIpc(shared, room=4 * 16)
-gosgd.gossip.methods.gosgd.ipc_of = lambda vector: cuda_ipc.ipc_of(types.SimpleNamespace(device=torch.device("cuda")))
-"""
-
-
-def test_slots_leave_room_for_adam_and_move_to_host_memory_after_a_cuda_error(job):
-    """The GPU has room for four copies of the weights, which are padded to 16 elements."""
-    during = """
-        if rank == 1 and epoch and (exchange := current_process()._exchange).status.steps_made:
-            note(slots=exchange.transport.slots(), on_gpu=exchange.transport.in_gpu_memory)
-            if once("failed"):
-                raise RuntimeError("CUDA out of memory. Tried to allocate 2.00 GiB")
-    """
-    error = run(job, before=ON_SIMULATED_GPU.format(tests=str(Path(__file__).parents[1])), during=during)
-    first, *_, last = notes(job, "slots")
-    assert (first["on_gpu"], first["slots"]) == (True, 2)
-    assert "restart 1 of 3, with messages in host memory after a CUDA error" in error
-    assert (last["on_gpu"], last["slots"]) == (False, 4)

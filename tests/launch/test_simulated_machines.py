@@ -1,25 +1,16 @@
-"""Jobs on simulated machines with other GPUs, drivers and sizes of shared memory."""
+"""Jobs on simulated machines with failing GPUs and little memory."""
 
-import json
 import os
 import re
 import subprocess
 
 import pytest
-import torch
 from launching import ROOT, environment, job_directories
 from support.commands import Command, gosgd, main
 from support.interpreters import python, unshare_mounts
 from support.run_files import lines
-from support.simulated_gpus import H200, OLD_DRIVER, RTX, simulate
 
-from gosgd.configs import load
-from gosgd.gossip.devices.device_assignment import find_accelerators
-from gosgd.gossip.job import Job
-from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.launch.programs.memory_check import _optimizer_state, check_gpu_memory
-from gosgd.trainers.config import Run
-from gosgd.trainers.local_step.device_and_threads import describe_devices
+from gosgd.launch.programs.memory_check import check_gpu_memory
 
 SMALL_SHARED_MEMORY = 64 << 20
 
@@ -30,12 +21,6 @@ def with_small_shared_memory(arguments):
     subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={SMALL_SHARED_MEMORY}", "tmpfs", "/dev/shm"], check=True)
     return gosgd(arguments)
 
-
-SIMULATED = """
-import pytest
-from support import simulated_gpus
-simulated_gpus.simulate(pytest.MonkeyPatch(), [simulated_gpus.H200], simulated_gpus.OLD_DRIVER)
-"""
 
 BREAKS = '''
 """A model whose first process ends with an error of CUDA; the next one writes down how it was started."""
@@ -66,41 +51,6 @@ class Breaks(nn.Linear):
 '''
 
 
-@pytest.mark.parametrize(
-    ("machine", "workers", "gpus", "error", "memory"),
-    [
-        ("no GPU", 4, [], "", "shared memory"),
-        ("one GPU", 4, [H200], "", "GPU memory (verified)"),
-        ("eight GPUs without peer access", 8, [RTX] * 8, "", "host memory"),
-        ("eight GPUs whose peer access returns wrong data", 8, [RTX] * 8, "", "host memory"),
-        ("a driver that is too old for torch", 4, [H200], OLD_DRIVER, "shared memory"),
-    ],
-)
-def test_workers_and_messages_are_placed_on_the_documented_devices(monkeypatch, machine, workers, gpus, error, memory):
-    with monkeypatch.context() as patch:
-        simulate(patch, gpus, error)
-        run = load("digits", [], Run).config
-        directory = JobDirectory.create(workers, workers)
-        said = describe_devices(run, Job(0, workers, 0, directory, supervised=True), memory)["setup"]
-        directory.remove()
-    find_accelerators.cache_clear()
-    assert f"| {machine} | `{said}` |" in (ROOT / "docs" / "gpu.md").read_text()
-
-
-@pytest.mark.slow
-def test_a_job_trains_on_the_cpu_if_the_driver_is_too_old_and_says_so_in_one_line(job):
-    (job / "sitecustomize.py").write_text(SIMULATED)
-    variables = environment() | {"PYTHONPATH": os.pathsep.join([str(job), str(ROOT), str(ROOT / "tests")])}
-    with Command(
-        job, ["-m", "gosgd", "train", "small.yaml", "--workers=1", f"run.dir={job}/run"], variables, python
-    ) as process:
-        _, err = process.communicate()
-    assert process.returncode == 0, err
-    setup = json.loads((job / "run" / "env.json").read_text())["setup"]
-    assert err == f"{setup}\n"
-    assert re.fullmatch(rf"1 worker on the CPU.*; not used: 1 GPU: {re.escape(OLD_DRIVER)}", setup)
-
-
 def test_a_job_for_the_cpu_leaves_cuda_alone(job):
     (job / "sitecustomize.py").write_text(
         "import torch\n"
@@ -113,13 +63,6 @@ def test_a_job_for_the_cpu_leaves_cuda_alone(job):
     with Command(job, arguments, variables, python) as process:
         assert process.communicate()[1] == ""
     assert process.returncode == 0
-
-
-def test_the_memory_of_adam_is_estimated_without_a_gpu(monkeypatch):
-    run, parameters = load("digits", ["optimizer={name: adam}"], Run).config, [torch.zeros(10, requires_grad=True)]
-    expected = _optimizer_state(run, parameters)
-    simulate(monkeypatch, [H200])  # a step that used it would fail here
-    assert _optimizer_state(run, parameters) == expected
 
 
 def test_a_worker_with_a_cuda_error_goes_on_with_messages_in_host_memory(job, capsys):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 import math
 import mmap
@@ -27,6 +26,8 @@ from gosgd.gossip.transports.vector_layout import VectorSpec
 
 class FileIpc(CudaIpc):
     """Memory that behaves like that of CUDA IPC: a mapping outlives its owner, a handle does not.
+
+    It serves where the stand-in for CUDA cannot: for members that share a process, and for NIXL.
 
     Args:
         folder: for the memory.
@@ -112,6 +113,16 @@ class DeviceActor(Actor):
         self.queue.finish()
         return pushed
 
+    def leave_once(self) -> bool | None:
+        outcome = super().leave_once()
+        self.queue.finish()
+        return outcome
+
+    def remove_dead(self) -> list[Member]:
+        removed = super().remove_dead()
+        self.queue.finish()
+        return removed
+
     def _write(self, slot: Tensor, message_id: MessageId) -> Event | None:
         self._weights.fill_(self.step * 8 + self.transport.me.rank)
         event = self._device.snapshot(slot, self._weights, len(self._weights))
@@ -133,28 +144,13 @@ class CudaActor(DeviceActor):
     kind = "cuda"
 
 
-class OnDevices(Processes):
-    """Members are processes of their own, their slots in memory that stands for a device's."""
-
-    kind = "device_memory"
-    actor: type[DeviceActor] = DeviceActor
-
-    def _run(self, *arguments: Any) -> Handle:
-        return in_new_process(self.actor, str(self.directory.path), *arguments)
-
-    def slots_of(self, member: Member) -> int:
-        return len(list(self.directory.path.glob(f"{member.rank}-{member.generation}.ipc-*")))
-
-
-class OnGpu(OnDevices):
+class OnGpu(Processes):
     """Members are processes of their own that share a GPU."""
 
     kind = "cuda_ipc"
-    actor = CudaActor
 
+    def _run(self, *arguments: Any) -> Handle:
+        return in_new_process(CudaActor, str(self.directory.path), *arguments)
 
-def gpu() -> bool:
-    """Whether there is one here that can be used."""
-    with contextlib.suppress(RuntimeError):
-        return torch.cuda.is_available()
-    return False
+    def slots_of(self, member: Member) -> int:
+        return len(list(self.directory.path.glob(f"{member.rank}-{member.generation}.ipc-*")))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import threading
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -11,9 +10,8 @@ from typing import NamedTuple
 
 import torch
 from support.commands import gosgd
-from support.remote_objects import PATIENCE_S
 
-IS_STAND_IN = "STANDIN_GPUS" in os.environ
+_LONGEST_BLOCK_S = 60.0
 
 
 class Event(NamedTuple):
@@ -47,7 +45,7 @@ def blocked(stream: torch.Stream) -> Iterator[None]:
     import _cuda_stand_in as native
 
     blocker = native.block(stream)
-    rescue = threading.Timer(PATIENCE_S, native.unblock, [blocker])  # no signal can end a wait for the device
+    rescue = threading.Timer(_LONGEST_BLOCK_S, native.unblock, [blocker])  # no signal can end a wait for the device
     rescue.start()
     try:
         yield

@@ -276,3 +276,4 @@ class HostsWithGpuThroughHost(HostsWithGpu):
 
     kind = "gpu_through_host"
     actors = (AbroadOnGpuThroughHost,)
+    transports = "tcp"

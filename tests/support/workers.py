@@ -85,7 +85,7 @@ class Worker:
     def perturb(self) -> None:
         """Set different weights than the other workers."""
         torch.manual_seed(100 + self.rank)
-        self.exchange.flat.vector.add_(torch.randn(self.exchange.flat.dimension))
+        self.exchange.flat.vector.add_(torch.randn(self.exchange.flat.dimension).to(self.exchange.flat.vector))
 
     def fill_buffers(self, value: float) -> None:
         for buffer in self.model.buffers():

@@ -206,7 +206,7 @@ def test_options_out_of_range_do_not_pass_the_schema(options):
         CONFIG.validate_python({"name": "digits", **options})
 
 
-@pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GPU")
+@pytest.mark.gpu
 @pytest.mark.parametrize("augment", [{}, {"flip": True}, {"crop": 6, "padding": 1, "flip": True}])
 @pytest.mark.parametrize("loader_workers", [0, 2])
 def test_a_gpu_gives_the_batches_of_the_cpu(augment, loader_workers):

@@ -1,0 +1,333 @@
+"""The order of copy, event, announcement, merge and acknowledgement, on streams whose completion the test controls."""
+
+import threading
+
+import pytest
+import torch
+from support.gpus import blocked
+from support.in_process import InProcess, Meeting
+from support.remote_objects import until
+from torch import nn
+
+from gosgd.gossip.consensus.consensus_error import OnlineEstimate
+from gosgd.gossip.membership import control_words
+from gosgd.gossip.membership.control_words import FLAG, Member, State
+from gosgd.gossip.queue.copy_backends import GpuBackend, PageLocks, Streams
+from gosgd.gossip.queue.copying import WeightCopier
+from gosgd.gossip.queue.mass import TOTAL, share_out
+from gosgd.gossip.queue.mass_audit import audit
+from gosgd.gossip.queue.protocol import MessageQueue
+from gosgd.gossip.transports.cuda_driver import Driver
+from gosgd.gossip.weights.flat_parameters import FlatParameters
+
+pytestmark = pytest.mark.gpu(devices=2, only="stand-in")
+
+D = 16  # elements of a weight matrix of 4 x 4
+GPU = torch.device("cuda", 0)
+
+
+class Worker:
+    """A queue of a small model on the GPU of its rank, with slots in pinned host memory."""
+
+    def __init__(self, meeting, rank, overlap=False):
+        self.device = torch.device("cuda", rank)
+        self.model = nn.Linear(4, 4, bias=False, device=self.device)
+        self.model.weight.data.fill_(float(rank))
+        self.flat = FlatParameters(self.model)
+        self.messages = WeightCopier(self.flat, 0)
+        self.optimizer = torch.optim.SGD(self.model.parameters(), lr=1.0)
+        if overlap:
+            self.messages.overlap(self.optimizer)
+        self.transport = InProcess(meeting, rank, self.flat.dimension, slots=0)
+        self.slot = torch.zeros(D, pin_memory=True)
+        meeting.slots(self.transport.me).append(self.slot)
+        mass = share_out(2)[rank]
+        self.transport.words[control_words.INITIAL] = mass
+        self.transport.words[control_words.STATE] = State.ACTIVE
+        self.transport.appear()
+        self.queue = MessageQueue(self.transport, mass, self._write, self._merge)
+
+    def busy(self):
+        """Return a context in which the GPU completes nothing."""
+        return blocked(torch.accelerator.current_stream(self.device))
+
+    def push(self):
+        return self.queue.push(self.queue.peers[0], self.queue.mass // 2, 1)
+
+    def send(self):
+        """Push, and announce the message."""
+        assert self.push()
+        self.poll()
+
+    def poll(self):
+        return self.queue.poll()
+
+    def step(self):
+        """Add 1 to all weights."""
+        self.model.weight.grad = torch.full((4, 4), -1.0, device=self.device)
+        self.optimizer.step()
+
+    def announced(self):
+        other = 1 - self.transport.me.rank
+        return control_words.sequence_of(self.transport.words[control_words.announcement(other)])
+
+    def acknowledged(self):
+        other = 1 - self.transport.me.rank
+        return control_words.sequence_of(self.transport.words[control_words.acknowledgement(2, other)] & ~FLAG)
+
+    def _write(self, slot, message_id):
+        return self.messages.write(slot)
+
+    def _merge(self, slot, weight, step, message_id):
+        return self.messages.merge(slot, weight, step)
+
+
+def pair(**options):
+    meeting = Meeting(2)
+    both = Worker(meeting, 0, **options), Worker(meeting, 1, **options)
+    for worker in both:
+        worker.queue.discover()
+    return meeting, *both
+
+
+def gossip_while_busy(overlap, rounds=3):
+    """Let two workers push, update and merge. The host launches each operation before the last one is complete."""
+    _, here, there = pair(overlap=overlap)
+    for _ in range(rounds):
+        for one in (here, there):
+            with one.busy():
+                one.push()
+                one.step()
+                one.poll()
+                one.step()
+            one.poll()
+    assert there.queue.counters.received > 1
+
+
+def test_a_message_is_announced_when_its_copy_is_over_and_not_before(stand_in_log):
+    meeting, here, there = pair()
+    stand_in_log.clear()
+    with here.busy():
+        assert here.push()
+        for _ in range(5):
+            here.poll()
+            assert (there.poll(), here.announced()) == (0, 0)
+        assert here.queue.mass == share_out(2)[0] - share_out(2)[0] // 2, "the shares have left with the snapshot"
+        assert audit(meeting, 2).held[Member(0, 0)] == share_out(2)[0], "but nobody could have them yet"
+    assert here.announced() == 0, "only a later look says so"
+    here.poll()
+    assert (here.announced(), there.poll()) == (1, 1)
+    assert not stand_in_log.events("sync")
+
+
+def test_a_merge_is_acknowledged_when_it_is_over_and_the_slot_is_free_then(stand_in_log):
+    meeting, here, there = pair()
+    stand_in_log.clear()
+    here.send()
+    with there.busy():
+        assert there.poll() == 1
+        for _ in range(5):
+            there.poll()
+            here.poll()
+            assert there.acknowledged() == 0
+            assert not here.push(), "the slot may still be read"
+        ledger = audit(meeting, 2)
+        assert (ledger.balanced, ledger.in_flight) == (True, share_out(2)[0] // 2)
+    there.poll()
+    assert there.acknowledged() == 1
+    assert here.push()
+    assert audit(meeting, 2).held[Member(1, 0)] == there.queue.mass
+    assert not stand_in_log.events("sync")
+    assert there.flat.vector[0] < 1
+
+
+def test_mass_that_came_is_passed_on_after_its_receipt_only():
+    meeting, here, there = pair()
+    here.send()
+    during_merge = there.busy()
+    during_merge.__enter__()
+    there.poll()
+    with there.busy():
+        there.queue.push(there.queue.peers[0], there.queue.mass, 1)
+        there.poll()
+        assert (there.acknowledged(), there.announced(), audit(meeting, 2).balanced) == (0, 0, True)
+        during_merge.__exit__(None, None, None)
+        there.poll()
+        assert (there.acknowledged(), there.announced(), audit(meeting, 2).balanced) == (1, 0, True)
+    there.poll()
+    assert there.announced() == 1
+    assert audit(meeting, 2).held == {Member(0, 0): here.queue.mass, Member(1, 0): 0}
+
+
+@pytest.mark.parametrize("overlap", [False, True])
+def test_neither_an_update_nor_a_merge_overtakes_a_snapshot(stand_in_log, overlap):
+    gossip_while_busy(overlap)
+    assert not stand_in_log.events("race")
+
+
+@pytest.mark.parametrize("overlap", [False, True])
+def test_the_next_forward_pass_runs_beside_the_snapshot_if_the_optimizer_waits_for_it(overlap):
+    _, here, _ = pair(overlap=overlap)
+    compute = torch.accelerator.current_stream(here.device)
+    with blocked(here.messages.backend._streams._sides[0]):
+        here.push()
+        assert compute.query() is overlap
+        here.step()
+        assert not compute.query()
+    here.poll()
+    assert (here.slot.tolist(), here.flat.vector.tolist()) == ([0.0] * D, [1.0] * D)
+
+
+def test_statistics_that_the_forward_pass_changes_are_copied_before_it(stand_in_log):
+    """Running averages of batch normalization change before the optimizer runs; only the weights wait for it."""
+    slot, vector = torch.zeros(D, pin_memory=True), torch.ones(D, device=GPU)
+    event = GpuBackend(Streams(GPU)).snapshot(slot, vector, 12)
+    vector[12:].fill_(7)
+    event.synchronize()
+    assert slot.tolist() == [1.0] * D and not stand_in_log.events("race")
+
+
+def test_messages_from_host_memory_share_one_buffer_without_a_race(stand_in_log):
+    backend, total = GpuBackend(Streams(GPU)), torch.zeros(D, device=GPU)
+    slots = [torch.ones(D, dtype=dtype, pin_memory=True) for dtype in (torch.float32, torch.float16, torch.int8)]
+    storages = set()
+    for slot in slots:
+        message = backend.fetch(slot)
+        assert (message.device, message.dtype) == (GPU, slot.dtype)
+        storages.add(message.untyped_storage().data_ptr())
+        total += message
+        backend.record()
+    assert len(storages) == 1 and not stand_in_log.events("race")
+    assert total.tolist() == [3.0] * D
+
+
+def test_a_computed_message_is_not_replaced_while_it_is_copied_to_host_memory(stand_in_log):
+    backend, slots = GpuBackend(Streams(GPU)), [torch.zeros(D, dtype=torch.int8, pin_memory=True) for _ in range(3)]
+    for value, slot in enumerate(slots):
+        event = backend.compute_into(slot, lambda message, value=value: message.fill_(value))
+    event.synchronize()
+    assert [int(slot[0]) for slot in slots] == [0, 1, 2] and not stand_in_log.events("race")
+
+
+def test_a_computed_message_in_gpu_memory_needs_no_buffer():
+    backend, slot = GpuBackend(Streams(GPU)), torch.zeros(D, dtype=torch.int8, device=GPU)
+    before = torch.cuda.memory_allocated(GPU)
+    with blocked(torch.accelerator.current_stream(GPU)):
+        assert not backend.compute_into(slot, lambda message: message.fill_(7)).query()
+    assert (slot.tolist(), torch.cuda.memory_allocated(GPU)) == ([7] * D, before)
+
+
+def test_only_a_death_waits_for_the_device(stand_in_log):
+    """A message that is being copied is announced first, then taken back like any other."""
+    meeting, here, there = pair()
+    stand_in_log.clear()
+    busy = here.busy()
+    busy.__enter__()
+    here.push()
+    here.queue.remove_dead()
+    assert not stand_in_log.events("sync")
+    meeting.kill(there.transport.me)
+    release = threading.Thread(target=lambda: until(lambda: stand_in_log.events("sync")) and busy.__exit__(*[None] * 3))
+    release.start()
+    here.queue.remove_dead()
+    release.join()
+    ledger = audit(meeting, 2)
+    assert (here.queue.mass, ledger.held[Member(0, 0)], ledger.in_flight) == (share_out(2)[0],) * 2 + (0,)
+    assert ledger.balanced and here.queue.peers == []
+
+
+def test_a_message_that_a_dead_sender_has_not_announced_is_lost_with_its_mass():
+    meeting, here, there = pair()
+    with here.busy():
+        here.push()
+        meeting.kill(here.transport.me)
+        there.queue.remove_dead()
+    ledger = audit(meeting, 2)
+    assert (there.queue.counters.received, ledger.balanced, ledger.lost) == (0, True, share_out(2)[0])
+    assert there.queue.mass == TOTAL - share_out(2)[0]
+
+
+def test_the_estimate_of_the_consensus_error_takes_in_what_was_left_on_a_gpu():
+    on_cpu, on_gpu = OnlineEstimate(), OnlineEstimate()
+    for value in range(80):
+        for estimate, device in ((on_cpu, "cpu"), (on_gpu, GPU)):
+            estimate.observe(torch.zeros(10, device=device), torch.full((10,), float(value), device=device))
+    assert on_gpu.error(3) == pytest.approx(on_cpu.error(3), rel=0.01)
+
+
+# ---- page locks
+
+
+def is_locked(address):
+    """Return whether memory is page-locked, and leave it as it is."""
+    driver = Driver(GPU)
+    if was_free := driver.lock(address, 1):
+        driver.unlock(address)
+    return not was_free
+
+
+def test_memory_is_page_locked_in_the_background_until_it_is_released(monkeypatch):
+    """Waiting would delay a step by a second per gigabyte. Other memory may be mapped at the same address later."""
+    may_lock, lock = threading.Event(), Driver.lock
+    monkeypatch.setattr(Driver, "lock", lambda *arguments: may_lock.wait() and lock(*arguments))
+    locks, slot = PageLocks(GPU), torch.zeros(D)
+    start = slot.data_ptr()
+    for part in (slot[4:], slot, slot.view(torch.bfloat16)[:D]):
+        locks.request(part)
+    assert not slot.is_pinned()
+    may_lock.set()
+    until(slot.is_pinned)
+    del part, slot
+    until(lambda: not locks._known and not is_locked(start))
+
+
+def test_memory_that_another_library_has_locked_stays_locked():
+    memory = bytearray(4 * D)
+    locks, slot = PageLocks(GPU), torch.frombuffer(memory, dtype=torch.float32)
+    start = slot.data_ptr()
+    assert Driver(GPU).lock(start, len(memory))
+    locks.request(slot)
+    del slot
+    until(lambda: not locks._known)
+    assert is_locked(start)
+    Driver(GPU).unlock(start)
+
+
+def test_that_memory_cannot_be_page_locked_is_said_once(monkeypatch, caplog):
+    monkeypatch.setenv("STANDIN_NO_PAGE_LOCKS", "1")
+    locks, slots = PageLocks(GPU), [torch.zeros(D) for _ in range(3)]
+    for slot in slots:
+        locks.request(slot)
+    until(lambda: not any(thread.name == "gosgd-page-lock" for thread in threading.enumerate()))
+    assert len(caplog.records) == 1
+
+
+# ---- the stand-in finds defects that are planted in gosgd
+
+
+def test_a_buffer_on_the_wrong_device_is_found(monkeypatch):
+    monkeypatch.setattr(GpuBackend, "_allocate", lambda _, nbytes: torch.empty(nbytes, dtype=torch.uint8, device=GPU))
+    with pytest.raises(RuntimeError, match="found at least two devices"):
+        gossip_while_busy(overlap=True)
+
+
+def test_a_missing_wait_between_streams_is_found(monkeypatch, stand_in_log):
+    monkeypatch.setattr(GpuBackend, "protect_snapshot", lambda self: None)
+    gossip_while_busy(overlap=True)
+    assert any(race.detail.endswith("during copy_") for race in stand_in_log.events("race"))
+
+
+@pytest.mark.parametrize("leaks", [False, True])
+def test_a_leak_is_found(monkeypatch, leaks):
+    fetch, kept = GpuBackend.fetch, []
+    if leaks:
+        monkeypatch.setattr(GpuBackend, "fetch", lambda *arguments: kept.append(fetch(*arguments).clone()) or kept[-1])
+    _, here, there = pair()
+    allocated = []
+    for _ in range(6):
+        there.send()
+        until(lambda: here.poll() or here.acknowledged() == there.announced())
+        here.poll()
+        there.poll()
+        allocated.append(torch.cuda.memory_allocated(GPU))
+    assert (allocated[-1] > allocated[2]) is leaks

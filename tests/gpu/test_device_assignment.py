@@ -1,0 +1,166 @@
+"""Which GPUs the workers get, on machines with other GPUs and drivers."""
+
+import contextlib
+import json
+import logging.handlers
+import re
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import torch
+from support.commands import ROOT, Command, environment
+from support.gpus import gosgd_with_forks
+from support.remote_objects import RemoteError, in_new_process, reaped
+
+from gosgd.configs import load
+from gosgd.gossip.devices.device_assignment import find_accelerators, own_device
+from gosgd.gossip.job import Job
+from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.launch.programs.memory_check import _optimizer_state
+from gosgd.trainers.config import Run
+from gosgd.trainers.local_step.device_and_threads import describe_devices
+
+pytestmark = pytest.mark.gpu(only="stand-in")
+
+H200, RTX, K80 = ("NVIDIA H200", "9.0"), ("NVIDIA GeForce RTX 4090", "8.9"), ("Tesla K80", "3.7")
+OLD_DRIVER = "The NVIDIA driver on your system is too old (found version 11040)"
+NO_FABRIC_MANAGER = "Error 802: system not yet initialized"
+MESSAGES = {
+    OLD_DRIVER: f"{OLD_DRIVER}. Please update your GPU driver by downloading and installing a new version.",
+    NO_FABRIC_MANAGER: "Unexpected error from cudaGetDeviceCount(). Did you run some cuda functions before calling"
+    f" NumCudaDevices() that might have already set an error? {NO_FABRIC_MANAGER}",
+}
+"""Error messages of torch, by their relevant part."""
+
+
+def variables_of(gpus, error=""):
+    names, capabilities = (",".join(gpu[column] for gpu in gpus) for column in (0, 1))
+    variables = {"STANDIN_GPUS": str(len(gpus)), "STANDIN_NAMES": names, "STANDIN_CAPABILITY": capabilities}
+    if error:
+        variables["STANDIN_DRIVER_ERROR"] = f"{MESSAGES[error]}\n(Triggered internally at CUDAFunctions.cpp.)"
+    return variables | {"PYTORCH_NVML_BASED_CUDA_CHECK": "0"}
+
+
+@contextlib.contextmanager
+def jobs_of(workers):
+    directory = JobDirectory.create(workers, workers)
+    try:
+        yield [Job(rank, workers, rank, directory, supervised=True) for rank in range(workers)]
+    finally:
+        directory.remove()
+
+
+class Machine:
+    """A process of its own, because the driver looks for its GPUs only once."""
+
+    def accelerators(self):
+        return find_accelerators()
+
+    def indices(self, workers, per_device="auto", more=0):
+        return [own_device(rank, workers, per_device).index for rank in range(workers + more)]
+
+    def devices_and_warnings(self):
+        handler = logging.handlers.BufferingHandler(10)
+        logging.getLogger("gosgd").addHandler(handler)
+        with jobs_of(2) as jobs:
+            return [job.device() for job in jobs], [record.getMessage() for record in handler.buffer]
+
+    def backends(self):
+        chosen = []
+        torch.distributed.init_process_group = lambda name, **options: chosen.append(name)  # a process has only one
+        with jobs_of(2) as jobs, ThreadPoolExecutor(2) as pool:
+            list(pool.map(lambda job: job.process_group(job.device()), jobs))
+        return chosen
+
+    def description(self, workers, memory):
+        with jobs_of(workers) as jobs:
+            return describe_devices(load("digits", [], Run).config, jobs[0], memory)["setup"]
+
+    def adam_bytes_and_use_of_cuda(self):
+        run = load("digits", ["optimizer={name: adam}"], Run).config
+        return _optimizer_state(run, [torch.zeros(10, requires_grad=True)]), torch.cuda.is_initialized()
+
+
+@pytest.fixture
+def machine():
+    """Returns the function that calls a method of a `Machine` with some GPUs."""
+    with reaped([]) as handles:
+
+        def start(*gpus, error=""):
+            handles.append(in_new_process(Machine, **variables_of(gpus, error)))
+            handles[-1].answer()
+            return handles[-1].ask
+
+        yield start
+
+
+def test_each_worker_has_the_gpu_of_its_local_rank(machine):
+    assert machine(*[H200] * 4)("indices", 4) == [0, 1, 2, 3]
+
+
+def test_without_accelerators_workers_are_on_the_cpu(machine):
+    ask = machine()
+    assert (ask("indices", 2), str(ask("accelerators"))) == ([None, None], "the CPU")
+
+
+def test_more_workers_than_gpus_share_all_of_them(machine):
+    assert machine(*[H200] * 3)("indices", 4) == [0, 1, 2, 0]
+
+
+def test_workers_share_as_many_gpus_as_asked_for_and_are_told_when_that_is_impossible(machine):
+    ask = machine(H200, H200)
+    assert ask("indices", 4, 2) == [0, 0, 1, 1]
+    with pytest.raises(RemoteError, match="workers_per_device: got 1 for 5 workers on 2 H200, expected at least 3 or"):
+        ask("indices", 5, 1)
+
+
+def test_a_worker_that_joins_later_takes_a_gpu_in_turn(machine):
+    ask = machine(H200, H200)
+    assert ask("indices", 2, "auto", 2) == ask("indices", 2, 1, 2) == [0, 1, 0, 1]
+
+
+@pytest.mark.parametrize("error", [OLD_DRIVER, NO_FABRIC_MANAGER])
+def test_gpus_that_cuda_cannot_initialise_leave_the_cpu_and_a_loop_is_told_once(machine, error):
+    devices, warnings = machine(H200, H200, error=error)("devices_and_warnings")
+    assert (devices, warnings) == ([torch.device("cpu")] * 2, [f"not used: 2 GPUs: {error}"])
+
+
+def test_gpus_without_kernels_are_left_out_and_the_others_used(machine):
+    ask = machine(K80, H200, ("NVIDIA B300", "10.3"), ("of 2030", "13.0"))
+    assert ask("accelerators").names == {1: "NVIDIA H200", 3: "of 2030"}, "which runs PTX"
+    assert ask("indices", 3) == [1, 3, 1]
+    assert ask("accelerators").unusable.startswith("Tesla K80: torch 2.")
+
+
+@pytest.mark.parametrize(("gpus", "backend"), [(2, "nccl"), (1, "gloo"), (0, "gloo")])
+def test_collective_operations_use_nccl_if_each_worker_has_a_gpu_of_its_own(machine, gpus, backend):
+    assert machine(*[H200] * gpus)("backends") == [backend] * 2
+
+
+@pytest.mark.parametrize(
+    ("name", "workers", "gpus", "error", "memory"),
+    [
+        ("no GPU", 4, [], "", "shared memory"),
+        ("one GPU", 4, [H200], "", "GPU memory (verified)"),
+        ("eight GPUs without peer access", 8, [RTX] * 8, "", "host memory"),
+        ("eight GPUs whose peer access returns wrong data", 8, [RTX] * 8, "", "host memory"),
+        ("a driver that is too old for torch", 4, [H200], OLD_DRIVER, "shared memory"),
+    ],
+)
+def test_workers_and_messages_are_placed_on_the_documented_devices(machine, name, workers, gpus, error, memory):
+    said = machine(*gpus, error=error)("description", workers, memory)
+    assert f"| {name} | `{said}` |" in (ROOT / "docs" / "gpu.md").read_text()
+
+
+def test_the_memory_of_adam_is_estimated_without_a_gpu(machine):
+    assert machine(H200)("adam_bytes_and_use_of_cuda") == machine()("adam_bytes_and_use_of_cuda")
+
+
+def test_a_job_trains_on_the_cpu_if_the_driver_is_too_old_and_says_so_in_one_line(tmp_path):
+    words = ["train", "digits", "--workers=1", "train={steps: 5}", "run.dir=run"]
+    with Command(tmp_path, words, environment() | variables_of([H200], OLD_DRIVER), gosgd_with_forks) as process:
+        _, err = process.communicate()
+    assert process.returncode == 0, err
+    setup = json.loads((tmp_path / "run" / "env.json").read_text())["setup"]
+    assert err == f"{setup}\n"
+    assert re.fullmatch(rf"1 worker on the CPU.*; not used: 1 GPU: {re.escape(OLD_DRIVER)}", setup)

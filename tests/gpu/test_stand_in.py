@@ -1,0 +1,52 @@
+"""The stand-in for CUDA refuses what CUDA refuses, and makes the host wait where CUDA does."""
+
+import pytest
+import torch
+from support.gpus import blocked
+
+pytestmark = pytest.mark.gpu(devices=2)
+
+MISTAKES = {
+    "numpy": lambda x: x.numpy(),
+    "host and device": lambda x: x + torch.ones(4),
+    "two devices": lambda x: x + x.to(0),
+    "index on the device": lambda x: torch.ones(4)[x.long()],
+    "generator of the host": lambda x: x.normal_(generator=torch.Generator()),
+    "pinning": lambda x: x.pin_memory(),
+    "too much memory": lambda x: x.new_empty(1 << 40),
+}
+
+
+@pytest.mark.parametrize("mistake", MISTAKES)
+def test_a_mistake_with_devices_raises_an_error(mistake):
+    with pytest.raises((RuntimeError, TypeError)):
+        MISTAKES[mistake](torch.ones(4, device="cuda:1"))
+
+
+@pytest.mark.gpu(only="stand-in")
+def test_a_copy_to_the_host_arrives_only_after_a_wait(stand_in_log):
+    late = torch.ones(4, device="cuda").to("cpu", non_blocking=True)
+    assert late.is_pinned() and late.isnan().all() and not stand_in_log.events("sync")
+    torch.cuda.synchronize()
+    torch.cuda.synchronize()
+    assert late.sum() == 4 and len(stand_in_log.events("sync")) == 1, "the second wait had nothing to wait for"
+
+
+@pytest.mark.gpu(only="stand-in")
+def test_an_event_completes_with_the_work_of_all_streams_that_it_waits_for():
+    side = torch.cuda.Stream()
+    with blocked(side):
+        assert torch.cuda.current_stream().record_event().query()
+        torch.cuda.current_stream().wait_stream(side)
+        event = torch.cuda.current_stream().record_event()
+        assert not event.query()
+    assert event.query()
+
+
+def test_freed_memory_stays_in_the_cache():
+    torch.cuda.empty_cache()
+    before = torch.cuda.memory_reserved()
+    torch.empty(1 << 26, dtype=torch.uint8, device="cuda")
+    assert torch.cuda.memory_reserved() >= before + (1 << 26)
+    torch.cuda.empty_cache()
+    assert torch.cuda.memory_reserved() == before
