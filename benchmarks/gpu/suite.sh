@@ -7,7 +7,8 @@
 #
 # PYTHON (default: python3): interpreter with torch for the GPU. WHEELS: folder of wheels to install first, for machines without
 # a network. CIFAR: folder with the python batches of CIFAR-10; without it `training` uses digits. PACK=1 packs all files except
-# JSON and PNG into one archive. Skipped and failed stages are reported immediately and at the end; the exit code is then 1.
+# JSON and PNG into one archive. QUICK=1 runs every stage at a tiny size, to check the stage itself.
+# Skipped and failed stages are reported immediately and at the end; the exit code is then 1.
 
 set -uo pipefail
 OUT=$(realpath -m "${OUT:-gpu-results}") # relative to the working directory of the caller
@@ -15,7 +16,7 @@ WHEELS=${WHEELS:+$(realpath -m "$WHEELS")}
 CIFAR=${CIFAR:+$(realpath -m "$CIFAR")}
 cd "$(dirname "$(realpath "$0")")/../.." || exit 1 # realpath, because benchmarks/gpu_suite.sh is a link to this file
 
-STAGES=(about transport hosts methods progress memory exchange balanced steps training language_model profile)
+STAGES=(about transport hosts methods progress memory exchange balanced scripts steps training language_model profile)
 if [[ ${1:-} == --list ]]; then
     printf '%s\n' "${STAGES[@]}"
     exit 0
@@ -38,6 +39,10 @@ if [[ -n ${WHEELS:-} ]]; then
     "$PYTHON" -m pip install -q --no-index --no-deps --no-compile --no-cache-dir --target "$site" "$WHEELS"/*.whl || exit 1
     export PYTHONPATH="$site:$PYTHONPATH"
 fi
+
+# Options of the benchmarks, and overrides of the jobs, which come last and so replace those of a stage.
+quick=(${QUICK:+--quick})
+tiny=(${QUICK:+train.steps=10 run.eval_every=5 run.log_every=5})
 
 worst=0
 notes=()
@@ -62,8 +67,8 @@ run() {
 tests() {
     local name=$1
     shift
-    run "$name" "$LIMIT" "$PYTHON" -m pytest -q -p no:cacheprovider -o addopts="-ra --strict-markers" -W default "$@"
-    for reason in "no GPU here" "nixl is not installed"; do
+    run "$name" "$LIMIT" "$PYTHON" -m pytest -q -p no:cacheprovider -ra -W default "$@"
+    for reason in "too few GPUs here" "nixl is not installed"; do
         if grep -q "$reason" "$OUT/$name.log"; then
             note "SKIPPED: $name, or some of it: $reason"
             worst=1
@@ -103,42 +108,52 @@ PYTHON_END
     transport)
         # Transport contract over CUDA IPC, including kills; mappings after the death of their owner.
         LIMIT=120
-        tests mapping tests/gossip/test_gpu_memory.py tests/gossip/test_copy_backends.py
+        tests mapping tests/gossip/test_gpu_memory.py tests/gpu/test_cuda_driver.py
         LIMIT=420
-        tests transport tests/contracts/test_transports.py -k "cuda_ipc"
+        tests transport tests/contracts/test_transports.py
         ;;
     hosts)
         # Separate job directories emulate hosts; members read GPU memory registered with NIXL.
         LIMIT=300
-        tests hosts tests/contracts/test_hosts.py -k "gpu"
+        tests hosts tests/contracts/test_hosts.py
         ;;
     methods)
         LIMIT=540
-        tests methods tests/contracts/test_on_devices.py tests/trainers/test_on_gpu.py tests/trainers/test_data_build.py \
-            -k "gpu or Gpu"
+        tests methods tests/contracts/test_on_devices.py tests/gossip/test_base_weights.py tests/trainers/test_data_build.py \
+            tests/gpu/test_local_step_on_gpu.py
         ;;
     progress)
         # Fails unless the consensus moves as far per step as with DDP, wherever the loop waits for its GPU.
-        run progress 580 "$PYTHON" -m benchmarks.progress --device cuda --steps 150 --json "$OUT/gpu_progress.json"
+        run progress 580 "$PYTHON" -m benchmarks.progress --device cuda --steps 150 --json "$OUT/gpu_progress.json" "${quick[@]}"
         ;;
     memory)
-        run memory 300 "$PYTHON" -m benchmarks.gpu --parts memory --models 7m 25m --json "$OUT/gpu_memory.json"
+        run memory 300 "$PYTHON" -m benchmarks.gpu --parts memory --models 7m 25m --json "$OUT/gpu_memory.json" "${quick[@]}"
         ;;
     exchange)
         for model in 7m 25m; do
             run "exchange_$model" 280 "$PYTHON" -m benchmarks.gpu --parts exchange --models "$model" --workers 2 --rounds 8 \
-                --also int8 auto auto-int8 --json "$OUT/gpu_exchange_$model.json"
+                --also int8 auto auto-int8 --json "$OUT/gpu_exchange_$model.json" "${quick[@]}"
         done
         ;;
     balanced)
         # Fails unless the weights after a kill are those of one process. The sums need two GPUs to go through NCCL.
-        run balanced 500 "$PYTHON" -m benchmarks.gpu --parts balanced --models 7m 25m --json "$OUT/gpu_balanced.json"
+        run balanced 500 "$PYTHON" -m benchmarks.gpu --parts balanced --models 7m 25m --json "$OUT/gpu_balanced.json" "${quick[@]}"
         if grep -q "sums by gloo" "$OUT/balanced.log"; then echo "== balanced: NCCL was not checked, which needs two GPUs"; fi
         ;;
+    scripts)
+        # Unchanged scripts beside torchrun, with kills and nearly full memory. Two GPUs are needed, for some tests three.
+        LIMIT=540
+        tests scripts tests/gpu/test_scripts_on_gpus.py tests/gpu/test_jobs_on_gpus.py tests/gpu/test_stand_in.py
+        run script_memory 540 "$PYTHON" -m benchmarks.gpu.script_memory --json "$OUT/gpu_script_memory.json" "${quick[@]}"
+        ;;
     steps)
-        run trainer 200 "$PYTHON" -m benchmarks.gpu --parts trainer --json "$OUT/gpu_trainer.json"
-        run trainer_compiled 200 "$PYTHON" -m benchmarks.gpu --parts trainer --compile --json "$OUT/gpu_trainer_compiled.json"
-        run regularizers 150 "$PYTHON" -m benchmarks.gpu --parts regularizers --json "$OUT/gpu_regularizers.json"
+        run trainer 200 "$PYTHON" -m benchmarks.gpu --parts trainer --json "$OUT/gpu_trainer.json" "${quick[@]}"
+        if "$PYTHON" -c "import triton" 2>/dev/null; then
+            run trainer_compiled 200 "$PYTHON" -m benchmarks.gpu --parts trainer --compile --json "$OUT/gpu_trainer_compiled.json" "${quick[@]}"
+        else
+            note "SKIPPED: the compiled trainer, which needs triton"
+        fi
+        run regularizers 150 "$PYTHON" -m benchmarks.gpu --parts regularizers --json "$OUT/gpu_regularizers.json" "${quick[@]}"
         ;;
     training)
         data=(data.name=digits data.batch_size=16)
@@ -157,13 +172,13 @@ PYTHON_END
             rm -rf "$OUT/run_$name"
             run "train_$name" 105 "$PYTHON" -m gosgd train "$config" --workers 4 "${data[@]}" "exchange={method: $method}" \
                 "train={steps: $steps}" run.workers_per_device=4 run.eval_every=$((steps / 10)) run.checkpoint_every=0 \
-                run.tensorboard=false "run.dir=$OUT/run_$name"
+                run.tensorboard=false "run.dir=$OUT/run_$name" "${tiny[@]}"
             [[ -s "$OUT/run_$name/workers/0/metrics.jsonl" ]] && runs+=("$OUT/run_$name")
         done
         run curves 60 "$PYTHON" -m gosgd report "${runs[@]}" --out "$OUT/gpu_training.html"
         ;;
     language_model)
-        run optimizers 180 "$PYTHON" -m benchmarks.gpu --parts optimizers --rounds 5 --steps 20 --json "$OUT/gpu_optimizers.json"
+        run optimizers 180 "$PYTHON" -m benchmarks.gpu --parts optimizers --rounds 5 --steps 20 --json "$OUT/gpu_optimizers.json" "${quick[@]}"
         runs=()
         for variant in "adamw float32" "muon float32" "muon int8"; do
             read -r optimizer wire_dtype <<<"$variant"
@@ -171,7 +186,7 @@ PYTHON_END
             rm -rf "$OUT/run_$name"
             run "train_$name" 110 "$PYTHON" -m gosgd train gpt --workers 4 "optimizer.name=$optimizer" exchange.rho=auto \
                 "exchange.wire_dtype=$wire_dtype" run.workers_per_device=4 run.checkpoint_every=0 run.tensorboard=false \
-                "run.dir=$OUT/run_$name"
+                "run.dir=$OUT/run_$name" "${tiny[@]}"
             [[ -s "$OUT/run_$name/workers/0/metrics.jsonl" ]] && runs+=("$OUT/run_$name")
         done
         run gpt_curves 60 "$PYTHON" -m gosgd report "${runs[@]}" --out "$OUT/gpu_language_model.html"

@@ -1,4 +1,4 @@
-"""Fixture: the `gosgd` commands of a benchmark are forks of the fork server instead of new interpreters."""
+"""Fixtures: the commands of a benchmark are forks of the fork server instead of new interpreters."""
 
 import contextlib
 import subprocess
@@ -8,9 +8,10 @@ from types import SimpleNamespace
 
 import pytest
 from support.commands import Command, environment, gosgd
-from support.interpreters import inside
+from support.interpreters import inside, python, torchrun
 
 from benchmarks.common import joining_hosts, train_command
+from benchmarks.scripts import jobs, launchers
 
 
 @pytest.fixture
@@ -29,3 +30,22 @@ def started(monkeypatch):
         for module in (joining_hosts, train_command):
             monkeypatch.setattr(module, "subprocess", SimpleNamespace(**vars(subprocess) | {"Popen": start}))
         yield found
+
+
+@pytest.fixture
+def forked_launchers(monkeypatch):
+    """Lets the benchmarks of scripts start `python -m torch.distributed.run` and `python -m gosgd` as forks."""
+    with contextlib.ExitStack() as stack:
+
+        def start(command, cwd, env, stdout=None, **_):
+            program, arguments = (python, command[1:]) if command[2] == "gosgd" else (torchrun, command[3:])
+            return stack.enter_context(Command(Path(cwd), arguments, env, program, stdout and stdout.fileno()))
+
+        def run(command, cwd, env, **_):
+            process = start(command, cwd, env)
+            return subprocess.CompletedProcess(command, process.wait(), *process.communicate())
+
+        replacement = SimpleNamespace(**vars(subprocess) | {"Popen": start, "run": run})
+        for module in (jobs, launchers):
+            monkeypatch.setattr(module, "subprocess", replacement)
+        yield

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.gpu import __main__ as gpu
+from benchmarks.gpu import script_memory
 
 ROOT = Path(__file__).parent.parent.parent
 
@@ -49,6 +50,15 @@ def test_balanced_sync_is_timed_beside_fully_sync_and_compared_with_one_process_
     assert "sums by gloo" in capsys.readouterr().out
 
 
+@pytest.mark.gpu(devices=2)
+@pytest.mark.usefixtures("forked_launchers")
+def test_the_memory_of_a_script_is_measured_with_and_without_a_limit(tmp_path):
+    script_memory.main(["--quick", "--json", str(tmp_path / "out.json")])
+    plain, with_views = json.loads((tmp_path / "out.json").read_text())["results"]
+    assert plain["gosgd"]["peak"] <= script_memory.LIMIT * plain["torchrun"]["peak"]
+    assert with_views["gosgd_with_limit"]["peak"] < plain["torchrun"]["peak"]
+
+
 def test_without_a_gpu_the_script_says_so(monkeypatch, capsys):
     monkeypatch.setattr(gpu.torch.cuda, "is_available", lambda: False)
     with pytest.raises(SystemExit) as ended:
@@ -59,8 +69,8 @@ def test_without_a_gpu_the_script_says_so(monkeypatch, capsys):
 def test_the_suite_names_its_stages_and_refuses_others():
     suite = ["bash", str(ROOT / "benchmarks" / "gpu" / "suite.sh")]
     shown = subprocess.run([*suite, "--list"], capture_output=True, text=True, check=True).stdout.split()
-    stages = "about transport hosts methods progress memory exchange balanced steps training language_model profile"
-    assert shown == stages.split()
+    stages = "about transport hosts methods progress memory exchange balanced scripts steps training language_model"
+    assert shown == [*stages.split(), "profile"]
     wrong = subprocess.run([*suite, "nonsense"], capture_output=True, text=True, check=False)
     assert wrong.returncode == 2
     assert "got stage nonsense, expected one of: about" in wrong.stderr
