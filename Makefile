@@ -30,16 +30,14 @@ train: $(VENV)/.demo
 # file in the order of tests/conftest.py, so that the jobs and imports that the tests of a file share are made once.
 PYTEST := -m pytest --numprocesses 4 --dist loadfile --no-loadscope-reorder
 
-# With GOSGD_SLOW_TESTS=1 this also runs the slow tests.
 test: $(VENV)/.dev
-	$(BIN)/python $(PYTEST) --durations 10 $(SELECTION)
+	$(BIN)/python $(PYTEST) -m 'not slow' $(SELECTION)
 
-# Only the tests that `make test` skips as slow.
 test-slow: $(VENV)/.dev
-	GOSGD_SLOW_TESTS=1 $(BIN)/python $(PYTEST) -m slow --durations 10 $(SELECTION)
+	$(BIN)/python $(PYTEST) -m slow --durations 10 $(SELECTION)
 
 # The tests with the marker `gpu`, on three GPUs of the stand-in for CUDA. Only this target needs a C++ compiler.
-STAND_IN := $(CURDIR)/build/cuda_stand_in$(VENV:.venv%=%)
+STAND_IN := $(CURDIR)/build/cuda_stand_in
 GPU_TESTS = $(shell grep -rl --include 'test_*.py' 'mark\.gpu' tests)
 test-cuda: cuda-stand-in
 	PYTHONPATH=$(STAND_IN) STANDIN_GPUS=3 GOSGD_TEST_GPU=1 $(BIN)/python $(PYTEST) $(GPU_TESTS) $(SELECTION)

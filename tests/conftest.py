@@ -90,10 +90,15 @@ def with_libraries():
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection():
-    """Collect no garbage meanwhile: the imports make millions of objects that stay, and little else."""
+    """Collect no garbage meanwhile: the imports make millions of objects that stay, and little else.
+
+    pytest also keeps the test modules whose assertions it has rewritten, even with PYTHONDONTWRITEBYTECODE.
+    """
     gc.disable()
     try:
-        return (yield)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(sys, "dont_write_bytecode", False)
+            return (yield)
     finally:
         gc.enable()
 
@@ -103,10 +108,6 @@ def pytest_collection_modifyitems(config, items):
     config.hook.pytest_deselected(items=[item for item in items if not _fits_devices(item)])
     places = {folder: place for place, folder in enumerate(LONGEST_FIRST)}
     items[:] = sorted(filter(_fits_devices, items), key=lambda item: places.get(item.path.parent.name, 0))
-    if not os.environ.get("GOSGD_SLOW_TESTS"):
-        for item in items:
-            if item.get_closest_marker("slow"):
-                item.add_marker(pytest.mark.skip(reason="slow: `make test-slow` runs it"))
 
 
 def _fits_devices(item):

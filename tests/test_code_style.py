@@ -70,6 +70,7 @@ def test_the_oldest_versions_that_are_tested_are_the_lower_bounds() -> None:
         assert {Version(bound) for bound in bounds} == {Version(version)}, name
 
 
+@pytest.mark.slow
 def test_an_editable_installation_is_not_hidden_by_the_checkout(tmp_path) -> None:
     """A folder called gosgd without __init__.py would otherwise be imported as an empty package."""
     (tmp_path / "gosgd").symlink_to(ROOT)
@@ -88,6 +89,7 @@ def test_a_copy_without_symbolic_links_is_not_installed(tmp_path) -> None:
     assert "this copy has lost its symbolic links" in done.stderr
 
 
+@pytest.mark.slow
 def test_a_module_that_has_been_deleted_is_not_installed_again(tmp_path) -> None:
     """The folder build/lib of a checkout still contains it after `pip install .`."""
     (tmp_path / "src").symlink_to(ROOT / "src")

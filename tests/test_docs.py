@@ -139,6 +139,7 @@ def runnable(page):
     return [line for line in dict.fromkeys(commands(page)) if not fitting(NOT_HERE, line)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page", list(filter(runnable, PAGES)), ids=lambda page: str(page.relative_to(ROOT)))
 def test_the_commands_of_a_page_run(page, here, subtests, monkeypatch):
     """They run in their order, because one may use the files of another; a failure does not end the test."""
@@ -324,6 +325,7 @@ def test_every_component_has_a_page():
         assert f"../plots/{Path(name).stem}.png" in page
 
 
+@pytest.mark.slow
 def test_every_figure_of_a_run_is_explained(place):
     text = (ROOT / "docs/metrics.md").read_text()
     written = [place / "runs/digits/metrics.jsonl", *place.glob("runs/digits/workers/*/*.jsonl")]

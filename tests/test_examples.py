@@ -10,6 +10,8 @@ from support.interpreters import python, torchrun
 
 from gosgd.gossip.membership.job_directory import root
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parent.parent
 
 

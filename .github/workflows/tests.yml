@@ -31,7 +31,9 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [test, test-slow]
+        target: [test, test-slow, test-cuda]
+        exclude: # the stand-in for CUDA is written for the pinned version of torch
+          - target: ${{ (inputs.versions || 'pinned') != 'pinned' && 'test-cuda' || 'none' }}
     container:
       image: python:${{ inputs.python || '3.11' }}-bookworm
       # The tests make network namespaces, mount small file systems, and expect that orphaned processes are reaped.

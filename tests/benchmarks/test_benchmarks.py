@@ -96,6 +96,7 @@ def test_slow_worker_shows_gossip_and_fully_sync_in_both_conditions(tmp_path, ca
     assert "fully_sync" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_stopped_workers_lose_no_mass_and_come_back(tmp_path, capsys):
     tiny = ["--workers", "4", "--stopped", "1", "--seconds", "0.6", "0.6", "0.3", "--peer-seconds", "0.3"]
     stopped_workers.main([*tiny, "--json", str(tmp_path / "out.json")])
@@ -109,6 +110,7 @@ def test_stopped_workers_lose_no_mass_and_come_back(tmp_path, capsys):
     assert "merged among the 3" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_stress_counts_torn_and_doubled_messages_of_members_that_are_killed(tmp_path, capsys):
     stress.main(["--quick", "--messages", "3000", "--json", str(tmp_path / "out.json")])
     found = written(tmp_path / "out.json")["results"]

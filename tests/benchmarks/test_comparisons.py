@@ -42,6 +42,7 @@ def test_small_samples_compare_every_regularizer_and_go_on_from_what_is_there(tm
     assert "gain over none in points" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_maxmin_and_relu_have_as_many_parameters(capsys):
     torch.manual_seed(0)
     halves = {
@@ -117,6 +118,7 @@ def test_simulated_workers_of_fully_sync_train_like_one_with_all_their_batches(t
     torch.testing.assert_close(together, parameters_to_vector(alone.parameters()).detach(), rtol=1e-4, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_simulated_workers_send_as_many_messages_as_their_variant_names(tmp_path):
     root = str(synthetic_files.write(tmp_path))
     options = ["--data-root", root, "--variants", "fully_sync", "rho 1", "--quick"]

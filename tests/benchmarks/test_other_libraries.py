@@ -131,6 +131,7 @@ def test_engines_take_turns_with_a_plain_loop_and_a_slowed_worker_takes_its_time
     assert np.diff(job_result.steps[1][:, 0]).min() >= slept
 
 
+@pytest.mark.slow
 def test_an_engine_that_cannot_be_imported_is_reported():
     task = peers.task(engine_table.BY_NAME["none"], result_tables.PLAIN, "200k", 10)
     images = synthetic_files.images(20, 10, 28, 3, seed=0)

@@ -28,6 +28,7 @@ print("batches: equal")
 """
 
 
+@pytest.mark.slow
 def test_forked_workers_sleep_by_the_sample_and_one_is_killed_once(tmp_path):
     (tmp_path / "launcher.py").write_text(FORKING_LAUNCHER)
     job = jobs.run_job(jobs.Launcher(["launcher"], kill=1), [], jobs.Pace(3, "Linear", [0.001, 0.005]), tmp_path, 500)
@@ -73,6 +74,7 @@ def test_public_code_comes_from_its_commit_and_every_replacement_must_match(tmp_
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("forked_launchers")
 def test_one_worker_alone_is_clearly_worse_than_two_after_the_same_steps(tmp_path):
     path = tmp_path / "out.json"
     scripts.main(["--scripts=loop", "--launchers=torchrun,alone", "--step-s=1e-5", "--limit-s=250", f"--json={path}"])

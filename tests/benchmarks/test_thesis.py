@@ -21,17 +21,6 @@ from gosgd.trainers.config import Run
 from gosgd.trainers.run_files.run_directory import RunDirectory
 
 RESULTS = Path(__file__).parent.parent.parent / "docs" / "results"
-TRIED = {
-    "figure_2_3": "simulation",
-    "figure_5_3": "curves of points",
-    "comparison_cifar10": "comparison",
-    "figure_5_1": "densities",
-    "table_3_1": "lines of accuracies",
-    "table_4_2": "table of accuracies with binary layers",
-    "table_5_1": "table of errors",
-    "vcl_table_1": "table of seconds",
-}
-"""Recipes that run by default, one per form and measure; the others run with `make test-slow`."""
 
 
 @pytest.mark.parametrize("name", recipe.names())
@@ -51,9 +40,8 @@ def test_every_recipe_is_made_of_jobs(name, tmp_path):
     assert not wanted.scales["paper"].less
 
 
-@pytest.mark.parametrize(
-    "name", [name if name in TRIED else pytest.param(name, marks=pytest.mark.slow) for name in recipe.names()]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("name", recipe.names())
 def test_a_recipe_runs_and_is_presented(name, tmp_path, capsys, started):
     thesis.main([name, "--scale", "smoke", "--out", str(tmp_path)])
     said = capsys.readouterr().err
@@ -125,6 +113,7 @@ def test_a_run_that_a_killed_command_left_behind_is_waited_for(tmp_path, started
     assert "waits for the run" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_the_first_seed_of_a_tuned_recipe_searches_the_best_arm(tmp_path, started):
     job = small(20)[0].settings
     arms = {str(rate): {"optimizer": {"lr": rate}} for rate in (1e-8, 1e-7, 1e-6, 0.01, 0.3)}
@@ -149,6 +138,7 @@ def test_a_tuned_recipe_avoids_arms_that_diverge_or_are_good_with_one_seed_only(
     assert [row["seed"] for row in rows if row["arm"] == "0.008"] == [0, 1, 2]
 
 
+@pytest.mark.slow
 def test_a_run_with_other_settings_is_trained_anew(tmp_path, started, capsys):
     place = recipe_runs.Workplace(tmp_path, tmp_path, None)
     for steps, commands in ((20, 1), (20, 1), (30, 2)):
@@ -166,6 +156,7 @@ def test_a_run_with_other_settings_is_trained_anew(tmp_path, started, capsys):
     assert recipe_runs.run([task], "accuracy", place) == [old], "records without settings are valid"
 
 
+@pytest.mark.slow
 def test_a_recipe_without_its_data_is_skipped(tmp_path, capsys, monkeypatch):
     monkeypatch.setattr(synthetic_files, "write", lambda folder: folder)
     names = ["table_5_2", "figure_a_2", "figure_2_6"]
@@ -193,6 +184,7 @@ def test_an_unknown_recipe_or_missing_results_are_reported_in_one_line(tmp_path,
     assert not (tmp_path / "runs").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", [[], ["list"], ["LIST"]])
 def test_all_names_are_listed(words, capsys):
     thesis.main(words)

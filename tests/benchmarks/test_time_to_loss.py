@@ -49,6 +49,7 @@ def quick(trial, folder, *arguments):
     return json.loads((folder / "out.json").read_text())
 
 
+@pytest.mark.slow
 def test_engines_train_and_a_second_start_uses_the_saved_runs(trial, tmp_path):
     document = quick(trial, tmp_path, "--phase", "tune")
     rows = document["results"]["rows"]

@@ -270,6 +270,7 @@ def test_a_mistake_in_the_file_is_named_by_line_and_key(text: str | bytes, messa
     assert mistake(text) == message
 
 
+@pytest.mark.slow
 def test_aliases_that_multiply_are_refused_quickly() -> None:
     lists = "a0: &a0 [1,1,1,1,1,1,1,1,1,1]\n"
     merges = "a0: &a0 {x: 1}\n"

@@ -1,10 +1,10 @@
 """Property tests of the loader: dumped configurations load to equal objects, and invalid text raises ConfigError."""
 
-import os
 import tempfile
 from pathlib import Path
 from typing import Any
 
+import pytest
 import yaml
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
@@ -74,8 +74,7 @@ RUN = st.builds(
     labels=st.dictionaries(TEXT, st.integers()),
 )
 
-EXAMPLES = 300 if os.environ.get("GOSGD_SLOW_TESTS") else 100
-with_a_file = settings(deadline=None, max_examples=EXAMPLES, derandomize=True)
+with_a_file = settings(deadline=None, max_examples=300, derandomize=True)
 
 
 def write(text: str, folder: str) -> Path:
@@ -84,6 +83,7 @@ def write(text: str, folder: str) -> Path:
     return path
 
 
+@pytest.mark.slow
 @with_a_file
 @given(RUN)
 def test_a_dump_loads_to_an_equal_object(config: Schema) -> None:
@@ -113,6 +113,7 @@ def loads_or_config_error(path: Path, *overrides: str) -> None:
         assert all(line.isprintable() and line for line in lines)
 
 
+@pytest.mark.slow
 @with_a_file
 @given(st.text(st.characters(codec="utf-8")) | YAML_BITS)
 @example("%YAML 1.1.1\n---\n")
@@ -133,6 +134,7 @@ def test_any_bytes_load_or_are_a_config_error(raw: bytes) -> None:
         loads_or_config_error(path)
 
 
+@pytest.mark.slow
 @with_a_file
 @given(
     st.lists(st.sampled_from(["model", "train", "extras", "labels", "steps", "name", "0", "1", "", "x"]), max_size=4),
@@ -151,6 +153,7 @@ VALUES = st.recursive(
 )
 
 
+@pytest.mark.slow
 @with_a_file
 @given(st.dictionaries(st.sampled_from(list(Schema.model_fields)), VALUES))
 def test_any_data_fits_the_schema_or_is_a_config_error(data: dict[str, Any]) -> None:

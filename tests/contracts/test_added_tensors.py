@@ -128,6 +128,7 @@ def in_turn(workers, rounds):
             worker.ask("train")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["unfrozen", "added", "changed", "outside", "kept"])
 def test_the_last_worker_ends_with_the_mean_of_an_added_tensor(team, kind):
     """Without regular messages, the worker that has announced the tensor gives the other half of the mass."""

@@ -51,6 +51,7 @@ def script(tmp_path, monkeypatch) -> Path:
     return path
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at", [0, 60])
 def test_a_worker_with_an_exception_leaves_at_once_and_the_other_goes_on(script, at):
     with free_port() as port, ExitStack() as stack:
@@ -64,6 +65,7 @@ def test_a_worker_with_an_exception_leaves_at_once_and_the_other_goes_on(script,
     assert not list(root().glob("*gosgd-*"))
 
 
+@pytest.mark.slow
 def test_under_torchrun_one_worker_ends_with_the_consensus_and_an_exception_ends_the_job(script):
     options = ["--standalone", "--nproc-per-node=2", str(script)]
     with (
@@ -176,6 +178,7 @@ def test_an_optimizer_of_other_parameters_and_a_wrapped_model_are_refused():
     assert not list(root().glob("gosgd-*"))
 
 
+@pytest.mark.slow
 def test_a_model_that_is_compiled_after_it_was_attached_is_exchanged(alone):
     model = make_model("mlp")
     optimizer = torch.optim.SGD(model.parameters(), 0.01)

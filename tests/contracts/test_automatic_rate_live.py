@@ -23,6 +23,7 @@ def in_turns(job, rounds):
         job.ask("steps", 1, 0.05)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("peers", ["exponential", "adaptive"])
 def test_one_worker_reports_the_rate_and_no_mass_is_lost(team, peers):
     job = team("gosgd", 3, {"rho": "auto", "peers": peers}, worker=Listening)

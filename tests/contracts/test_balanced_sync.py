@@ -47,6 +47,7 @@ def computed(workers, step):
     return sorted(sample for at, start, stop in passes if at == step for sample in range(start, stop))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("split", "largest_pass", "parts"),
     [("equal", None, [8, 8, 8]), ([5, 2, 1], 4, [15, 6, 3]), ([0, 1, 1], 5, [0, 12, 12]), ("auto", None, None)],
@@ -71,6 +72,7 @@ def test_one_worker_trains_alone(team):
     assert job.ask("close") == [True]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("victim", [0, 2])
 @pytest.mark.parametrize("moment", ["computes", "has the sum", "commits", "has stepped"])
 def test_the_survivors_compute_the_samples_of_a_dead_worker_and_no_others_again(team, moment, victim):
@@ -84,6 +86,7 @@ def test_the_survivors_compute_the_samples_of_a_dead_worker_and_no_others_again(
     assert ask_all(survivors, "close") == [True, False]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("losers", [[0], [1, 2], [0, 1, 2]])
 def test_a_sum_that_only_some_workers_commit_is_applied_once_by_all(team, losers):
     job = team(3, PATIENT | {"split": "equal"})
@@ -126,6 +129,7 @@ def test_a_restarted_worker_and_a_further_one_get_weights_optimizer_and_schedule
     assert further.ask("stats")["workers"] == 3
 
 
+@pytest.mark.slow
 def test_a_worker_commits_its_sum_with_the_reports_that_a_new_worker_has_received(team):
     job = team(3, PATIENT | {"split": "equal"})
     first, *others = job.workers
@@ -141,6 +145,7 @@ def test_a_worker_commits_its_sum_with_the_reports_that_a_new_worker_has_receive
     assert_like(answers([*others, restarted]), one_process(10))
 
 
+@pytest.mark.slow
 def test_a_joiner_with_another_model_is_refused_and_ends_nobody_else(team):
     job = team(2, capacity=3)
     job.ask("train", 2)
@@ -154,6 +159,7 @@ def test_a_joiner_with_another_model_is_refused_and_ends_nobody_else(team):
     assert_like([job.workers[1].ask("train", 5)], one_process(5))
 
 
+@pytest.mark.slow
 def test_a_worker_with_an_unshared_scheduler_is_refused_and_spoils_nothing(team):
     job = team(1, capacity=2, shares_scheduler=False)
     (first,) = job.workers
@@ -168,6 +174,7 @@ def test_a_worker_with_an_unshared_scheduler_is_refused_and_spoils_nothing(team)
     assert_like([first.answer()], one_process(10))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("frozen", "moment"), [(0, "computes"), (1, "has the sum")])
 def test_a_frozen_worker_is_left_behind_and_joins_again(team, frozen, moment):
     job = team(2)
@@ -213,6 +220,7 @@ def test_a_worker_that_misses_the_last_note_of_another_does_not_report_a_second_
     assert not second.answer()
 
 
+@pytest.mark.slow
 def test_a_worker_that_runs_but_does_not_end_its_step_is_left_behind(team):
     job = team(2)
     other, hanging = job.workers
@@ -227,6 +235,7 @@ def test_a_worker_that_runs_but_does_not_end_its_step_is_left_behind(team):
     assert_like(answers(job.workers), one_process(9))
 
 
+@pytest.mark.slow
 def test_the_others_go_on_when_a_worker_leaves(team):
     job = team(3)
     job.ask("train", 3)
@@ -237,6 +246,7 @@ def test_the_others_go_on_when_a_worker_leaves(team):
     assert ask_all(others, "close") == [True, False]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("failure", [out_of_gpu_memory, out_of_host_memory])
 def test_a_worker_that_runs_out_of_memory_repeats_its_part_in_smaller_passes(team, failure):
     job = team(2, PATIENT | {"split": [3, 1]})
@@ -254,6 +264,7 @@ def test_a_gradient_that_changes_after_it_was_sent_is_sent_again(team):
     assert_like(job.ask("train", 3), one_process(3, reentrant=True))
 
 
+@pytest.mark.slow
 def test_weights_that_have_drifted_apart_become_equal_again(team):
     job = team(2)
     job.ask("train", 2)
@@ -262,6 +273,7 @@ def test_weights_that_have_drifted_apart_become_equal_again(team):
     assert np.array_equal(*job.ask("train", 101))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("no_sync", [True, False])
 def test_a_loop_with_its_own_batches_gets_the_mean_gradient_of_the_living(team, no_sync):
     job = team(3)

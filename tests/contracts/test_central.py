@@ -66,6 +66,7 @@ def test_synchronous_easgd_is_its_matrix(team, workers, tau, order):
     np.testing.assert_allclose(last.ask("vector"), state[0], rtol=1e-5, atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("order", "hosts"), [("after_step", False), ("before_gradient", False), ("after_step", True)])
 def test_asynchronous_easgd_is_its_matrices_in_the_order_in_which_workers_move(team, order, hosts):
     options = {"tau": 2, "alpha": 0.4, "order": order, "mode": "async"}
@@ -118,6 +119,7 @@ def test_downpour_is_its_matrices_in_the_order_in_which_workers_move(team, hosts
     np.testing.assert_allclose(last.ask("vector"), whole, rtol=1e-5, atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hosts", HOSTS)
 def test_moves_of_workers_at_the_same_time_lose_nothing(team, hosts):
     """Elastic moves preserve the sum of w~ and all workers, and are atomic."""
@@ -133,6 +135,7 @@ def test_moves_of_workers_at_the_same_time_lose_nothing(team, hosts):
     job.last(job.ask("close"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hosts", HOSTS)
 def test_every_accumulated_update_arrives_once(team, hosts):
     job = team("downpour", 3, options={"n_fetch": 1, "n_push": 1}, hosts=hosts)
@@ -286,6 +289,7 @@ def test_a_resumed_run_replays_from_the_central_variable_it_resumed_with(team, t
     assert max(one.relative for one in replay.deviations) <= 1e-5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("row", ["easgd_async", "downpour", "easgd_hosts", "downpour_hosts"])
 def test_a_run_whose_server_and_workers_are_killed_ends_where_its_matrices_say(team, tmp_path, row):
     """The server is killed twice, the second time with a worker that restarts before the server."""

@@ -43,6 +43,7 @@ def in_turn(workers, rounds, lr=0.0):
             worker.ask("steps", 1, lr)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "options"), [("gosgd", {"rho": 0, "blocks": 2}), ("async_diloco", {"period": 1000}), ("none", {})]
 )

@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("method", "options"), [("persyn", {"tau": 1}), ("gosgd", {"rho": 0.0}), ("async_diloco", {})])
 def test_every_workers_first_local_step_counts(team, method, options):
     job = team(method, 2, options, spread=1.0)

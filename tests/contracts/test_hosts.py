@@ -35,10 +35,7 @@ ON_GPU = [
 ]
 
 
-MIXED = pytest.param(MixedHosts, marks=pytest.mark.slow)
-
-
-@pytest.fixture(params=[Hosts, HostsWithDevices, MIXED, *ON_GPU], ids=lambda kind: kind.kind)
+@pytest.fixture(params=[Hosts, HostsWithDevices, MixedHosts, *ON_GPU], ids=lambda kind: kind.kind)
 def hosts(request):
     """Creates jobs on several hosts and ends their members after the test."""
     made = []
@@ -58,6 +55,7 @@ def runs(members, seconds, pause_s=0.001):
         member.begin("run", seed, seconds, None, pause_s)
 
 
+@pytest.mark.slow
 def test_messages_pass_in_order_and_the_ledger_holds_at_every_instant(hosts):
     job = hosts(3)
     here, there, beside = job.found()
@@ -87,6 +85,7 @@ def test_messages_pass_in_order_and_the_ledger_holds_at_every_instant(hosts):
     assert sum(ask_all([here, there, beside], "torn_messages")) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hosts", [Hosts], ids=lambda kind: kind.kind, indirect=True)
 def test_who_leaves_gives_its_mass_to_a_worker_of_its_own_host(hosts):
     """Otherwise all weights of a host would cross the network at the end of a job."""
@@ -97,6 +96,7 @@ def test_who_leaves_gives_its_mass_to_a_worker_of_its_own_host(hosts):
     assert sum(ask_all(members, "mass")) == TOTAL
 
 
+@pytest.mark.slow
 def test_nobody_waits_for_a_member_elsewhere_that_stands_still(hosts):
     job = hosts(2)
     here, there = job.found(patience=10)
@@ -110,6 +110,7 @@ def test_nobody_waits_for_a_member_elsewhere_that_stands_still(hosts):
     assert job.ledger().balanced
 
 
+@pytest.mark.slow
 def test_a_death_is_proven_by_those_who_share_the_host_and_mail_returns(hosts):
     job = hosts(3)
     _, there, beside = job.found()
@@ -132,6 +133,7 @@ def test_a_death_is_proven_by_those_who_share_the_host_and_mail_returns(hosts):
     assert job.ledger().balanced
 
 
+@pytest.mark.slow
 def test_a_host_that_is_gone_is_out_of_reach_until_a_newer_member_tells_what_was_read(hosts):
     job = hosts(3, where=[0, 0, 1], capacity=3)
     here, beside, there = job.found()
@@ -154,6 +156,7 @@ def test_a_host_that_is_gone_is_out_of_reach_until_a_newer_member_tells_what_was
     assert (ledger.balanced, ledger.in_flight) == (True, 0)
 
 
+@pytest.mark.slow
 def test_mail_to_a_host_whose_memory_is_gone_is_never_merged_twice(hosts):
     job = hosts(2, hosts=3, where=[0, 1])
     here, there = job.found()
@@ -173,7 +176,7 @@ def test_mail_to_a_host_whose_memory_is_gone_is_never_merged_twice(hosts):
 
 
 @pytest.mark.skipif(bool(why_no_network()), reason=why_no_network())
-@pytest.mark.parametrize("hosts", [Hosts, MIXED], ids=lambda kind: kind.kind, indirect=True)
+@pytest.mark.parametrize("hosts", [Hosts, MixedHosts], ids=lambda kind: kind.kind, indirect=True)
 @pytest.mark.parametrize("seconds", [7.0, *map(float, os.environ.get("GOSGD_CUTS_S", "").split())])
 @pytest.mark.slow
 def test_parts_heal_by_themselves_after_a_link_was_cut(hosts, seconds):

@@ -55,7 +55,8 @@ class Counter(Worker):
         return {member: view.status(member).steps_made for member in view.all_members()}
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 4))])
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(4))
 def test_every_packet_is_added_once_whenever_its_sender_is_killed(team, seed):
     generator = random.Random(seed)
     job = team("async_diloco", WORKERS, {"period": 1}, worker=Counter, model=Cells)

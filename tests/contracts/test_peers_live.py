@@ -9,6 +9,7 @@ from support.workers import Worker
 from gosgd.gossip.queue.mass import TOTAL
 
 
+@pytest.mark.slow
 def test_adaptive_gossip_keeps_its_rate_and_everybody_hears_of_it(team):
     job = team("gosgd", 4, {"rho": 0.2, "peers": "adaptive"})
     job.ask("start")

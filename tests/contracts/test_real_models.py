@@ -9,6 +9,8 @@ import torch
 from support.real_models import CausalTransformer
 from support.workers import Worker
 
+pytestmark = pytest.mark.slow
+
 
 class LanguageModelWorker(Worker):
     """Trains a causal transformer to count."""

@@ -38,6 +38,7 @@ def test_three_live_workers_end_where_their_matrices_say(team, tmp_path, name, k
     np.testing.assert_allclose(replay.state[row], last.ask("vector"), rtol=1e-5, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_a_run_in_blocks_in_which_a_worker_was_killed_and_came_back_replays_as_well(team, tmp_path):
     job = team("gosgd", 3, {"rho": 0.5, "blocks": 3}, trace=tmp_path)
     job.ask("start")

@@ -10,6 +10,7 @@ from support.workers import Impatient
 from gosgd.gossip.queue.mass import TOTAL, share_out
 
 
+@pytest.mark.slow
 def test_a_finished_worker_answers_those_that_still_train(team):
     job = team("gosgd", 3, {"rho": 0.5})
     job.ask("start")
@@ -34,6 +35,7 @@ def test_a_finished_worker_answers_those_that_still_train(team):
     assert job.last(outcomes).ask("mass") == TOTAL
 
 
+@pytest.mark.slow
 def test_a_worker_in_a_long_pause_passes_mass_on_and_follows_the_others(team):
     job = team("gosgd", 4, {"rho": 0.5})
     job.ask("start")

@@ -38,6 +38,7 @@ def deliver_all(members):
             member.ask("remove_dead")
 
 
+@pytest.mark.slow
 def test_nothing_is_lost_below_capacity(cluster):
     here, there = cluster(2).found()
     for _ in range(50):
@@ -106,6 +107,7 @@ def test_the_pool_grows_when_a_silent_peer_pins_its_only_slot(cluster):
     assert other.ask("torn_messages") == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_the_ledger_is_an_equality_after_every_operation_and_every_death(cluster, seed):
     job = cluster(3, capacity=3, slots=2)
@@ -139,6 +141,7 @@ def test_the_ledger_is_an_equality_after_every_operation_and_every_death(cluster
     assert sum(ask_all(list(job.members.values()), "torn_messages")) == 0
 
 
+@pytest.mark.slow
 def test_the_ledger_is_an_equality_while_members_push_at_each_other(cluster):
     job = cluster(3, dimension=256)
     members = job.found()
@@ -154,6 +157,7 @@ def test_the_ledger_is_an_equality_while_members_push_at_each_other(cluster):
     assert sum(ask_all(members, "torn_messages")) == 0
 
 
+@pytest.mark.slow
 def test_all_leave_at_once_and_one_holds_everything(cluster):
     job = cluster(4)
     members = job.found()
@@ -254,6 +258,7 @@ def test_mail_to_a_predecessor_is_not_read_by_its_successor(cluster):
     assert again.ask("poll") == 1
 
 
+@pytest.mark.slow
 def test_mail_of_a_member_that_lived_and_died_unnoticed_is_read(cluster):
     """A member can be stopped for longer than the lifetime of several members on another rank."""
     job = cluster(3)
@@ -292,6 +297,7 @@ def test_a_closed_member_counts_as_dead(cluster):
     assert here.ask("remove_dead") == [Member(1, 0)]
 
 
+@pytest.mark.slow
 def test_parts_that_cannot_reach_each_other_go_on_apart_and_meet_again(cluster):
     job = cluster(4)
     here, there, beyond, _ = job.found()

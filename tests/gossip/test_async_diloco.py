@@ -66,6 +66,7 @@ def few_looks(monkeypatch):
     monkeypatch.setattr(peer_exchange, "_STAY_PERIOD_S", 0.05)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("late_events", [False, True])
 def test_the_model_moves_by_one_update_for_each_step_of_the_job_whatever_the_speeds(monkeypatch, late_events):
     if late_events:  # as on a GPU
@@ -85,6 +86,7 @@ def test_the_model_moves_by_one_update_for_each_step_of_the_job_whatever_the_spe
     torch.testing.assert_close(results[0][1], torch.full((SIZE,), sum(steps) / 4), rtol=1e-3, atol=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("copies_per_s", "options", "period", "bits"),
     [
@@ -112,6 +114,7 @@ def test_the_automatic_period_and_bits_follow_the_link(copies_per_s, options, pe
         assert simulated_job(4, train) == [(pytest.approx(period, rel=0.1), bits, 0)] * 4
 
 
+@pytest.mark.slow
 def test_a_worker_joins_over_a_full_link_although_the_others_keep_only_one_copy_of_packets(monkeypatch):
     monkeypatch.setattr(shared_base, "_SMALLEST_LOG", 0)
     size = 8 * SIZE
@@ -150,6 +153,7 @@ def test_a_host_that_could_launch_many_steps_in_advance_keeps_the_period_and_its
             assert idle_s < 0.001
 
 
+@pytest.mark.slow
 def test_a_period_that_the_link_cannot_carry_is_lengthened_with_a_warning(caplog):
     def train(job):
         exchange = started(job, period=1)
@@ -163,6 +167,7 @@ def test_a_period_that_the_link_cannot_carry_is_lengthened_with_a_warning(caplog
     assert caplog.text.count("the link cannot carry period=1,") == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pause_steps", [30, 200])
 def test_a_worker_that_pauses_gets_the_packets_or_after_a_long_time_the_base(monkeypatch, caplog, pause_steps):
     monkeypatch.setattr(shared_base, "_SMALLEST_LOG", 0)
@@ -203,6 +208,7 @@ def until_worker_1_asks_for_the_base(job):
     return exchange
 
 
+@pytest.mark.slow
 def test_a_worker_that_still_waits_for_the_base_after_its_last_step_ends_with_the_final_model(monkeypatch):
     monkeypatch.setattr(shared_base, "_SMALLEST_LOG", 0)
 
@@ -216,6 +222,7 @@ def test_a_worker_that_still_waits_for_the_base_after_its_last_step_ends_with_th
     assert results[1][1].mean() == pytest.approx((84 + 4) / 2, abs=1.5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wakes", [False, True])
 def test_a_worker_trains_on_with_its_own_base_while_the_only_one_that_could_replace_it_is_frozen(monkeypatch, wakes):
     monkeypatch.setattr(shared_base, "_SMALLEST_LOG", 0)
@@ -241,6 +248,7 @@ def test_a_worker_trains_on_with_its_own_base_while_the_only_one_that_could_repl
         assert results[1][1].mean() > 24 / 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("both_yield", [False, True])
 def test_workers_that_were_split_for_long_go_on_with_one_base(monkeypatch, both_yield):
     monkeypatch.setattr(shared_base, "_SMALLEST_LOG", 0)
@@ -283,6 +291,7 @@ def test_a_worker_alone_trains_exactly_and_gives_its_base_to_one_that_joins():
     torch.testing.assert_close(results[1][1], 25 * update)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("late_events", [False, True])
 def test_diverged_weights_reach_no_packet_and_are_replaced_by_the_base(monkeypatch, late_events):
     if late_events:
@@ -327,6 +336,7 @@ def test_a_parameter_of_a_narrower_dtype_follows_the_base():
         assert torch.equal(weight, torch.full_like(weight, 8.0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stays", [(False, False, False), (False, True, True), (True, True, False)])
 def test_exactly_one_worker_holds_the_updates_of_all_whoever_leaves_early(stays):
     def train(job):
@@ -350,6 +360,7 @@ def test_a_worker_leaves_at_once_although_the_others_keep_sending(caplog):
     assert "have not read" not in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hanging", [0, 2])
 def test_a_worker_that_hangs_until_the_others_have_left_does_not_hold_the_final_model(hanging):
     def train(job):
@@ -377,6 +388,7 @@ def test_founders_that_resume_begin_with_the_weights_of_the_first():
     assert_one_model(simulated_job(2, train))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "stored", "orthogonal"),
     [
@@ -433,6 +445,7 @@ def test_a_trace_is_refused(tmp_path):
         exchange.record(tmp_path, updates=False)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())
 def test_hosts_that_join_leave_and_are_lost_end_with_one_base_and_read_no_published_weights(monkeypatch):
     monkeypatch.setenv("UCX_TLS", "tcp")

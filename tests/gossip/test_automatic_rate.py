@@ -139,6 +139,7 @@ def test_both_workers_of_a_pair_use_the_same_interval_and_a_slow_host_slows_only
     assert intervals == {(0, 1): fast, (1, 0): fast, (0, 2): slow, (2, 0): slow, (1, 2): slow, (2, 1): slow}
 
 
+@pytest.mark.slow
 def test_hosts_with_one_worker_each_use_most_of_a_link_on_which_a_message_takes_many_steps():
     size = 8 * 4096
     bytes_per_s = 0.04 * 4 * size

@@ -80,6 +80,7 @@ def add_all(base, packets):
         base.add(block, packet)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("device", DEVICES)
 @pytest.mark.parametrize(
     ("rule", "planes"),

@@ -1,5 +1,6 @@
 """Channels under every interleaving of their loads and stores, with a crash at every point."""
 
+import pytest
 from explorer import Explorer
 from model_transport import TAPE, ModelTransport, Scenario
 
@@ -119,6 +120,7 @@ def test_a_restarted_receiver_gets_no_fragment_that_was_meant_for_its_predecesso
     assert 1 in report.outcomes
 
 
+@pytest.mark.slow
 def test_a_reader_survives_that_another_frees_the_slots_of_a_dead_sender():
     programs = {A: [meet, write, flush], B: [meet, poll], C: [meet, remove_dead]}
     assert explore(programs, 3, blocks=2, slots=4, mortal=frozenset({A})).outcomes == {0, 1}

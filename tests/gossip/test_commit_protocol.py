@@ -45,14 +45,13 @@ def explore(scenario, process=Process):
     return report
 
 
-@pytest.mark.parametrize(
-    "name",
-    [pytest.param(name, marks=pytest.mark.slow if one is WHILE_ONE_JOINS else ()) for name, one in SCENARIOS.items()],
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("name", SCENARIOS)
 def test_every_living_member_applies_every_step_once(name):
     assert len(explore(SCENARIOS[name]).actions) > 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("scenario", "lasting"), LASTING)
 def test_the_majority_trains_while_a_fault_lasts_and_all_do_after_it(scenario, lasting):
     report = explore(scenario)

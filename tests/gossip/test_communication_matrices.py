@@ -97,6 +97,7 @@ def test_a_move_in_place_is_its_matrix_applied(move, seed):
     np.testing.assert_allclose(state, definition(move) @ before, atol=1e-12)
 
 
+@pytest.mark.slow
 @given(st.lists(moves, min_size=1, max_size=6), st.integers(0, 1000))
 def test_later_matrices_stand_on_the_left(sequence, seed):
     before = random_state(seed)
@@ -124,6 +125,7 @@ def test_an_average_keeps_the_sum(chosen, seed):
     np.testing.assert_allclose(state.sum(0), before.sum(0), atol=1e-12)
 
 
+@pytest.mark.slow
 @given(several.filter(lambda chosen: 0 not in chosen), st.floats(0.01, 0.5), st.integers(0, 1000))
 def test_elastic_moves_keep_the_sum_of_workers_and_center(chosen, alpha, seed):
     before = random_state(seed)
@@ -132,6 +134,7 @@ def test_elastic_moves_keep_the_sum_of_workers_and_center(chosen, alpha, seed):
     np.testing.assert_allclose(state.sum(0), before.sum(0), atol=1e-12)
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(rows, rows, st.booleans()), max_size=30), st.integers(0, 1000))
 def test_pushes_and_merges_keep_mass_and_the_weighted_sum(events, seed):
     """Over any schedule of pushes, with messages in flight for any time: sum lambda and sum lambda w."""

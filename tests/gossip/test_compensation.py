@@ -54,6 +54,7 @@ def test_the_mass_of_a_dead_worker_does_not_raise_the_learning_rate_of_the_other
     assert speed_of_first_worker(die) == pytest.approx(1, abs=0.03)
 
 
+@pytest.mark.slow
 def test_the_mass_of_a_stopped_worker_does_not_raise_the_learning_rate_of_the_others():
     def stop(exchange):
         if exchange.job.rank == 3:
@@ -62,6 +63,7 @@ def test_the_mass_of_a_stopped_worker_does_not_raise_the_learning_rate_of_the_ot
     assert speed_of_first_worker(stop) == pytest.approx(1, abs=0.03)
 
 
+@pytest.mark.slow
 def test_workers_that_join_without_mass_do_not_change_the_learning_rate():
     assert speed_of_first_worker(lambda exchange: False, capacity=7) == pytest.approx(1, abs=0.03)
 
@@ -91,10 +93,12 @@ def own_loop(update, **options):
     return max(simulated_job(4, train))
 
 
+@pytest.mark.slow
 def test_the_optimizer_of_a_loop_that_does_not_name_it_is_found():
     assert own_loop(lambda model, optimizer: optimizer.step()) == pytest.approx(1, abs=0.045)
 
 
+@pytest.mark.slow
 def test_an_optimizer_of_another_model_is_left_alone():
     other, other_optimizer = weight_and_optimizer()
 
@@ -106,6 +110,7 @@ def test_an_optimizer_of_another_model_is_left_alone():
     assert other.weight.item() == 4 * 200
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("compensate", "warnings"), [(True, 4), (False, 0)])
 def test_a_loop_without_an_optimizer_is_warned_once(caplog, compensate, warnings):
     assert own_loop(lambda model, optimizer: model.weight.data.add_(1), compensate=compensate) < 0.9

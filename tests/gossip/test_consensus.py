@@ -35,6 +35,7 @@ def test_the_error_of_many_workers_needs_no_copy_of_all_their_weights():
     assert largest.elements == 100
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dimension", [100, 4096, 20_001, 100_000], ids=["all", "all blocks", "with a tail", "sampled"])
 @pytest.mark.parametrize("workers", [2, 8])
 def test_the_estimate_is_right_over_random_vectors(dimension, workers):

@@ -161,12 +161,14 @@ def test_a_packet_that_has_reached_one_survivor_reaches_all_once():
     assert outcomes == {(packets, 0, 0) for packets in (0, 1, 2)}
 
 
+@pytest.mark.slow
 def test_all_send_and_any_one_dies():
     program = [send, exchange]
     outcomes = DeliveryExplorer({A: program, B: program, C: [*program, remove_dead, exchange]}, 3).run().outcomes
     assert outcomes == {(2, 0, 0), (3, 0, 0)}
 
 
+@pytest.mark.slow
 def test_a_member_joins_while_packets_are_sent_and_its_sponsor_may_die():
     programs = {
         A: [meet, exchange, exchange],

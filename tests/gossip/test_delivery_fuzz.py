@@ -86,6 +86,7 @@ def run(members, generator, events, splits):
             members.now += 100  # a sponsor is given up
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_no_packet_of_a_survivor_is_lost_or_added_twice_while_the_logs_have_room(seed):
     with contextlib.ExitStack() as stack:
@@ -98,6 +99,7 @@ def test_no_packet_of_a_survivor_is_lost_or_added_twice_while_the_logs_have_room
         assert sum(map(len, base)) > 50
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_all_arrive_at_one_base_when_the_logs_are_too_short_for_the_gaps(seed):
     with contextlib.ExitStack() as stack:

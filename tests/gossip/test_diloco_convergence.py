@@ -45,6 +45,7 @@ def final_error(seed, workers, steps, **options):
     return simulated_job(workers, train)[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("orthogonalize", [False, True])
 @pytest.mark.parametrize(("seed", "workers", "period"), [(0, 2, 6), (1, 2, 30), (2, 3, 12), (3, 4, 40), (4, 6, 8)])
 def test_the_model_reaches_the_minimum_of_a_random_quadratic_problem(caplog, seed, workers, period, orthogonalize):
@@ -52,11 +53,13 @@ def test_the_model_reaches_the_minimum_of_a_random_quadratic_problem(caplog, see
     assert "swings" not in caplog.text
 
 
+@pytest.mark.slow
 def test_it_does_so_on_a_slow_link_although_one_block_has_all_weights():
     with SimulatedLinks(4, bytes_per_s=200).in_use():
         assert final_error(6, workers=4, steps=700) < 0.02
 
 
+@pytest.mark.slow
 def test_a_regression_whose_bias_must_move_much_further_than_its_weights_converges():
     generator = torch.Generator().manual_seed(0)
     inputs = torch.randn(4000, 512, generator=generator)

@@ -32,6 +32,7 @@ def prompt_updates(monkeypatch):
     monkeypatch.setattr(f"{REMOTE}.host_joining.ABSENCE_S", 0.5)
 
 
+@pytest.mark.slow
 def test_a_host_learns_the_position_of_the_job_when_no_founder_is_left():
     with elastic_job(founders=2, capacity=6) as job:
         founders = job.start("A", 0, 1)
@@ -86,6 +87,7 @@ def footprint(job, worker):
     }
 
 
+@pytest.mark.slow
 def test_members_that_have_come_and_gone_leave_nothing_behind():
     with elastic_job(founders=1, capacity=3) as job:
         (first,) = job.start("A", 0)
@@ -167,6 +169,7 @@ def ledger_of(worker):
     return audit(worker.transport, worker.job.directory.founders)
 
 
+@pytest.mark.slow
 def test_one_worker_of_every_host_ends_with_the_consensus_and_a_balanced_ledger():
     with elastic_job(founders=2, capacity=6, rho=0.0) as job:
         lost = job.start("A", 0, 1)
@@ -204,6 +207,7 @@ def test_a_worker_that_has_left_learns_that_an_unread_message_to_it_was_taken_ba
         until(lambda: announced().taken_back)
 
 
+@pytest.mark.slow
 def test_the_hosts_agree_on_a_final_model_if_the_last_worker_is_lost_with_it():
     with elastic_job(founders=1, capacity=3) as job:
         (last,) = job.start("A", 0)
@@ -218,6 +222,7 @@ def test_the_hosts_agree_on_a_final_model_if_the_last_worker_is_lost_with_it():
         assert torch.equal(others[0].flat.vector, others[1].flat.vector)
 
 
+@pytest.mark.slow
 def test_one_copy_of_the_weights_crosses_the_link_for_all_workers_of_a_new_host():
     with elastic_job(founders=2, capacity=5, blocks=8, rho=0.0) as job:
         founders = [*map(job.build, "AB", range(2))]

@@ -81,6 +81,7 @@ def found(transport, mass: int, merge: Merged) -> MessageQueue:
     return MessageQueue(transport, mass, lambda slot, message_id: None, merge)
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(st.lists(junk, min_size=1, max_size=3))
 @example([{control_words.STATE: State.GONE, control_words.announcement(0): control_words.pack(1, 1)}])

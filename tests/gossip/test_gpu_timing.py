@@ -24,18 +24,21 @@ def run(timing, rho, blocks=1, bus="pcie", simulated_bytes=100e6):
     return on_simulated_devices(Case(timing, options, steps=120, bus=bus, simulated_bytes=simulated_bytes))
 
 
-@pytest.mark.parametrize("blocks", [pytest.param(1, marks=pytest.mark.slow), 8])
-@pytest.mark.parametrize("rho", [pytest.param(0.1, marks=pytest.mark.slow), 1, "auto"])
+@pytest.mark.slow
+@pytest.mark.parametrize("blocks", [1, 8])
+@pytest.mark.parametrize("rho", [0.1, 1, "auto"])
 @pytest.mark.parametrize("timing", TIMINGS)
 def test_the_consensus_moves_as_far_as_with_ddp(timing, rho, blocks):
     assert run(timing, rho, blocks).move == pytest.approx(1, abs=0.045)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("timing", "low", "high"), [(CPU, 1.4, 1.7), ("never-waits", 0.7, 0.9)])
 def test_without_compensation_the_move_depends_on_the_timing(timing, low, high):
     assert low < on_simulated_devices(Case(timing, {"rho": 3, "compensate": False}, steps=60)).move < high
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("timing", [CPU, "never-waits"])
 @pytest.mark.parametrize("peers", ["exponential", "uniform"])
 def test_the_consensus_moves_as_far_with_unequal_workers(timing, peers):
@@ -43,22 +46,26 @@ def test_the_consensus_moves_as_far_with_unequal_workers(timing, peers):
     assert on_simulated_devices(case).move == pytest.approx(1, abs=0.045)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bus", BUSES)
 @pytest.mark.parametrize("timing", GPU_TIMINGS)
 def test_the_exchange_does_not_leave_the_gpu_idle(timing, bus):
     assert run(timing, "auto", 8, bus).idle < 0.01
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("timing", GPU_TIMINGS)
 def test_a_host_that_runs_ahead_skips_few_pushes(timing):
     assert run(timing, 1).messages > 0.75
 
 
 @pytest.mark.parametrize(("rho", "slots"), [(0.1, 4), (1, 16), ("auto", 16)])
+@pytest.mark.slow
 def test_no_slot_is_added_for_messages_that_wait_for_a_gpu(rho, slots):
     assert [worker.slots for worker in run("never-waits", rho, 8).workers] == [slots] * 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("bus", "message_s"), [("nvlink", 0.0025), ("pcie", 0.0205), ("host", 0.0405)])
 def test_the_automatic_rate_measures_real_merges_and_leaves_them_out_of_the_step(bus, message_s):
     for worker in run("never-waits", "auto", 8, bus, LARGE).workers:

@@ -4,6 +4,7 @@ import subprocess
 import sys
 from types import SimpleNamespace
 
+import pytest
 import torch.distributed as dist
 from support.remote_objects import PATIENCE_S
 
@@ -37,6 +38,7 @@ print("closed")
 """
 
 
+@pytest.mark.slow
 def test_an_operation_that_gloo_does_not_end_keeps_nobody_waiting():
     done = subprocess.run([sys.executable, "-c", STUCK], capture_output=True, text=True, timeout=PATIENCE_S)
     assert (done.returncode, done.stdout) == (0, "closed\n"), done.stderr

@@ -138,6 +138,7 @@ def test_who_made_the_directory_and_leaves_early_does_not_keep_it(environment):
         assert other.ask("close") is True
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["gosgd", "persyn"])
 def test_workers_that_come_late_meet_without_a_launcher(environment, method):
     """As under srun or mpirun: rank 0 serves the store, and must keep it until the last worker has connected."""

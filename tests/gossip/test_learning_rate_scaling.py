@@ -129,6 +129,7 @@ def test_an_optimizer_that_sets_its_own_learning_rate_is_left_alone_with_a_warni
     assert caplog.text.count("sets its own learning rate") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.torch.jit.script_method. is deprecated")
 def test_a_compiled_step_is_scaled(caplog):
     """The compiled code hands back an equal learning rate, not the same object."""

@@ -1,7 +1,5 @@
 """Mass ledger: balanced after all operations and deaths, at any time."""
 
-import os
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -66,7 +64,8 @@ events = st.lists(
 )
 
 
-@settings(max_examples=150 if os.environ.get("GOSGD_SLOW_TESTS") else 50)
+@pytest.mark.slow
+@settings(max_examples=150)
 @given(events, st.integers(1, 3))
 def test_every_share_is_accounted_for_after_any_sequence_of_transfers_and_deaths(events, slots):
     job = Job(slots=slots)

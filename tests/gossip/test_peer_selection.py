@@ -15,6 +15,7 @@ def test_nobody_is_chosen_among_nobody(name):
     assert CHOOSERS[name]([], 0, 0, random.Random(0)) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(CHOOSERS))
 @given(st.sets(st.integers(1, 40), min_size=1), st.integers(0, 1000), st.integers(0, 99))
 def test_one_of_the_offered_ranks_is_chosen(name, ranks, sent, seed):

@@ -81,16 +81,19 @@ def test_one_slot_is_never_reused_before_it_was_read():
     assert explore({A: mine, B: [meet, poll, poll, poll]}, 2, slots=1).ends > 10
 
 
+@pytest.mark.slow
 def test_mass_is_accounted_for_when_one_of_three_members_in_a_ring_dies():
     programs = {A: [meet, push(1), poll, remove_dead], B: [meet, push(2), poll], C: [meet, push(0), poll]}
     assert explore(programs, 3, crashes=1).states > 10_000
 
 
+@pytest.mark.slow
 def test_mass_is_accounted_for_when_the_receiver_of_two_senders_dies():
     programs = {A: [meet, push(1), remove_dead], B: [meet, poll, poll], C: [meet, push(1), remove_dead]}
     assert explore(programs, 3, crashes=1).ends > 10
 
 
+@pytest.mark.slow
 def test_the_pool_grows_at_any_moment_while_one_slot_is_pinned_and_comes_back():
     """B reads late or dies while A's only slot is in use; A continues with a new slot, or skips the message."""
     mine = [meet, push(1), push(2), push(2), remove_dead, push(2)]
@@ -98,11 +101,13 @@ def test_the_pool_grows_at_any_moment_while_one_slot_is_pinned_and_comes_back():
     assert explore(programs, 3, crashes=1, slots=1, mortal=frozenset({B, C})).states > 1000
 
 
+@pytest.mark.slow
 def test_two_receivers_of_one_copy_read_it_or_die_at_any_moment():
     programs = {A: [meet, push_one_copy, push_one_copy, remove_dead], B: [meet, poll], C: [meet, poll]}
     assert explore(programs, 3, crashes=1).states > 1000
 
 
+@pytest.mark.slow
 def test_two_receivers_read_both_blocks_from_one_copy_of_each():
     programs = {A: [meet, push_one_copy], B: [meet, poll], C: [meet, poll]}
     assert explore(programs, 3, crashes=0, blocks=2, slots=3).states > 1000
@@ -113,6 +118,7 @@ def test_mass_is_accounted_for_when_members_are_unreachable_for_a_while():
     assert explore(programs, 2, crashes=1, cut=True).ends > 10
 
 
+@pytest.mark.slow
 def test_a_restarted_member_does_not_touch_its_predecessors_mail_and_is_fed():
     mine = [meet, push(1), meet, push(1), poll, meet, push(1)]
     programs = {A: mine, B: [meet, push(0), poll], B1: join(3)}
@@ -127,6 +133,7 @@ def test_a_restarted_member_dies_again_while_it_is_fed():
     assert explore(programs, 2, **options).ends > 10
 
 
+@pytest.mark.slow
 def test_mail_returns_from_whole_lives_that_went_by_unnoticed():
     """A is stopped while B and its successor run and die, with or without reading A's message or sending one."""
     mine = [meet, push(1), meet, push(1), meet, push(1)]
@@ -136,12 +143,14 @@ def test_mail_returns_from_whole_lives_that_went_by_unnoticed():
     assert ("fed",) in report.outcomes
 
 
+@pytest.mark.slow
 def test_mass_is_accounted_for_when_a_joiner_or_one_of_its_two_senders_dies():
     feeder = [meet, feed, remove_dead]
     report = explore({A: feeder, B: feeder, C: join(2)}, 2, crashes=1, born_later=frozenset({C}))
     assert {("fed",), ("hungry",), ()} <= report.outcomes
 
 
+@pytest.mark.slow
 def test_a_joiner_that_is_killed_while_two_feed_it_and_the_next_one_is_fed():
     feeder = [meet, feed, meet, feed]
     programs = {A: feeder, B: [meet, feed, remove_dead], C: join(1), C1: join(1)}
@@ -198,6 +207,7 @@ def test_a_member_that_joins_again_keeps_its_mass_and_is_fed_although_it_has_rea
     assert {("active",), ("joining",)} <= explore(programs, 2, crashes=1, steps_made=1).outcomes
 
 
+@pytest.mark.slow
 def test_when_everybody_leaves_exactly_one_member_ends_with_everything():
     def end(ends, ledger):
         results = tuple(one.outcome for one in ends.values())
@@ -234,6 +244,7 @@ def test_a_joiner_is_active_once_it_has_both_blocks():
     assert {("active",), ("joining",), ()} <= outcomes
 
 
+@pytest.mark.slow
 def test_two_leave_at_once_and_one_of_them_dies():
     report = explore({A: [meet, push(1), *leave(4)], B: leave(4)}, 2, crashes=1)
     assert {("last",), ("gone",), ("gone", "last")} <= report.outcomes

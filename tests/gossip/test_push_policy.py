@@ -66,6 +66,7 @@ def train(members, policies, merges=1, slow=1, rounds=500):
     return sum(queue.counters.sent for queue in members) / sum(steps), held / shares
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("slow", [1, 5])
 @pytest.mark.parametrize("workers, rho, merges", [(2, 0.1, 1), (5, 0.1, 1), (2, 0.1, 2), (5, 0.1, 2), (5, 0.4, 2)])
 def test_proportional_pushes_keep_their_rate_and_leave_no_mass_with_a_slow_worker(workers, rho, merges, slow):
@@ -77,6 +78,7 @@ def test_proportional_pushes_keep_their_rate_and_leave_no_mass_with_a_slow_worke
     assert 0.6 / workers < held < 1.2 / workers
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("merges", [1, 2])
 @pytest.mark.parametrize("rho, least", [(1.0, 0.97), (2.5, 2.4), (4.0, 3.8), (7.0, 6.2)])
 @pytest.mark.parametrize("kind, peers", [(ProportionalPushes, "exponential"), (RandomPushes, "uniform")])

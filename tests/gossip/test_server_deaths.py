@@ -67,6 +67,7 @@ def served(job):
         yield everybody, again
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("move", ["push", "pull"])
 def test_a_server_that_is_killed_at_any_time_loses_no_move_and_makes_none_twice(served, job, move):
     (_, *workers), again = served

@@ -150,6 +150,7 @@ def test_peers_of_a_ring_of_an_exponential_graph_and_of_ones_own():
         simulate(GoSGDConfig(rho=1.0, peers=lambda *_: 7), Settings(5, 1, 3))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("delivery", "ratio"), [("instant", 0.7), ("queued", 0.8)])
 @pytest.mark.parametrize("rho", [0.1, 0.4])
 def test_adaptive_peers_hold_the_workers_closer_for_the_same_messages(rho, delivery, ratio):
@@ -160,6 +161,7 @@ def test_adaptive_peers_hold_the_workers_closer_for_the_same_messages(rho, deliv
     assert level < ratio * (usual - 3 * spread)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("clock", ["round", "tick"])
 def test_mass_accumulates_at_a_slow_worker_with_uniform_peers_only(clock):
     """A worker that is five times slower would hold five twelfths of the mass of eight."""
@@ -182,6 +184,7 @@ def test_the_sequence_of_other_workers_equals_the_list_without_one(workers, data
     assert all((worker in others) == (worker in expected) for worker in range(-1, 40))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("clock", ["round", "tick"])
 @pytest.mark.parametrize("config", [c for c in CONFIGS if not isinstance(c, NoneConfig)], ids=str)
 def test_every_method_minimises_a_quadratic_loss(config, clock):
@@ -208,6 +211,7 @@ def test_before_gradient_takes_the_elastic_move_at_the_weights_before_the_update
         np.testing.assert_allclose(simulation.weights, expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delivery", ["instant", "queued"])
 @pytest.mark.parametrize(
     "config",

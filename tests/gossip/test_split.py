@@ -60,6 +60,7 @@ LARGE_CHANGES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("before", "after"), LARGE_CHANGES)
 @pytest.mark.parametrize(("noise", "steps", "excess"), [(0, 2, 1.03), (0.05, 2, 1.1), (0.1, 3, 1.25)])
 def test_the_split_follows_a_large_change(before, after, noise, steps, excess):
@@ -94,6 +95,7 @@ def test_single_outliers_change_nothing(costs, factor):
     assert changes(made) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("noise", [0.05, 0.1, 0.2, 0.3])
 def test_equal_workers_keep_equal_parts(noise):
     made = Job([1] * 4, noise=noise).steps(3000)
@@ -117,6 +119,7 @@ def test_a_speed_that_drifts_is_followed_among_few_sizes():
     assert 10 < changes(made) < 80 and len(sizes) <= 24 and all(size % 32 == 0 for size in sizes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("overhead", [4, 16, 64, 256])
 @pytest.mark.parametrize("largest_pass", [None, 64])
 @pytest.mark.parametrize("costs", [[1, 1, 1, 1.3], [1, 1, 1, 2], [1, 1, 2, 5]])

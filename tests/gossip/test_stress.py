@@ -50,6 +50,7 @@ def frozen_ledger(job: Processes):
     return ledger
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("dimension", "fewest"), [(4096, 200), (1_000_000, 10)])
 def test_no_message_is_torn_and_no_share_lost_at_full_speed(processes, dimension, fewest, tmp_path):
     job = processes(4, dimension=dimension)
@@ -78,6 +79,7 @@ def test_no_message_is_torn_and_no_share_lost_at_full_speed(processes, dimension
     assert members[outcomes.index(True)].ask("mass") == TOTAL
 
 
+@pytest.mark.slow
 def test_members_killed_at_random_instants_with_forked_children_alive(processes, tmp_path):
     job = processes(4, dimension=20_000)
     generator = random.Random(11)

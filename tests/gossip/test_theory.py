@@ -33,6 +33,7 @@ EXACT = [
 EXACT_IN_ROUNDS = [EASGDConfig(alpha=0.3, tau=3, mode="async"), DownpourConfig(n_fetch=3, n_push=2)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("clock", ["round", "tick"])
 def test_simulated_means_are_the_expected_ones(clock):
     configs = EXACT + (EXACT_IN_ROUNDS if clock == "round" else [])
@@ -139,6 +140,7 @@ def test_the_stationary_error_of_a_long_period_has_its_closed_form():
     assert level.value == pytest.approx((M - 1) * (u + (tau - 1) / 2))
 
 
+@pytest.mark.slow
 def test_gosgd_is_simulated_because_nothing_exact_is_known():
     assert expected_error.expected(GoSGDConfig(rho=0.4), 8, 10, 5) is None
     for delivery, promised in (("instant", 28), ("queued", 36)):
@@ -153,6 +155,7 @@ def test_a_large_ring_settles_too_slowly_for_a_simulation():
     assert expected_error.stationary(GoSGDConfig(rho=0.4, peers="ring"), 64) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("clock", ["round", "tick"])
 def test_messages_sent_are_those_that_costs_names(clock):
     configs = [*EXACT, *EXACT_IN_ROUNDS, FullySyncConfig(), GoSGDConfig(rho=0.3)]

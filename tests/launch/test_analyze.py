@@ -75,6 +75,7 @@ def test_it_prints_a_table_and_writes_figures_and_pictures(finished, capsys, mon
         assert (finished / "analysis" / name).read_bytes().startswith(b"\x89PNG")
 
 
+@pytest.mark.slow
 def test_the_samples_are_of_all_classes_if_the_files_are_sorted_by_class(tmp_path, capsys):
     """As in a folder of images."""
     y = np.repeat([0, 1], 50)
@@ -102,6 +103,7 @@ def test_parts_and_layers_can_be_chosen_and_it_can_be_repeated(finished, capsys)
     assert sorted(path.name for path in (finished / "analysis").iterdir()) == ["analysis.json"]
 
 
+@pytest.mark.slow
 def test_links_in_the_run_of_another_user_are_not_followed(finished, tmp_path, capsys):
     (tmp_path / "mine").write_text("mine")
     (finished / "analysis").mkdir()
@@ -147,6 +149,7 @@ def test_a_model_with_extra_state_has_initial_weights(finished, tmp_path):
     assert step == 0
 
 
+@pytest.mark.slow
 def test_mistakes_are_told_in_one_or_two_lines(finished, capsys, tmp_path):
     assert "expected a run directory" in refused(capsys, tmp_path / "nowhere")
     assert "--only: got 'vecca', expected some of scores,modes,binary,information" in refused(

@@ -13,6 +13,7 @@ from gosgd.launch.tools.report.run_reader import read_all
 LINE = r"rho auto: \S+ messages per step, limited by the (cost of a message|number of peers); a step takes \S+ m?s"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shard", [1, 2])
 def test_a_job_says_once_what_limits_its_rate_and_records_the_rate(job, capsys, shard):
     (job / "slowly").touch()  # no worker makes all steps before another has made its first
@@ -26,6 +27,7 @@ def test_a_job_says_once_what_limits_its_rate_and_records_the_rate(job, capsys, 
         assert "rate" in dict(pictures(read_all([job / "run"])))
 
 
+@pytest.mark.slow
 def test_explain_says_which_rate_it_assumes(job, capsys):
     assert main(["explain", "small.yaml", "exchange.rho=auto", "--workers", "2", "--json"]) == 0
     figures = json.loads(capsys.readouterr().out)
@@ -34,6 +36,7 @@ def test_explain_says_which_rate_it_assumes(job, capsys):
     assert "the figures are for its first rate, 1" in figures["assumption"]
 
 
+@pytest.mark.slow
 def test_consensus_simulates_the_first_rate_and_measures_the_chosen_one(job, capsys):
     sizes = ["--workers", "2", "--dim", "10", "--steps", "40", "--repeats", "2"]
     assert main(["consensus", "--rhos", "auto", "--methods", "gosgd", "--real", *sizes]) == 0

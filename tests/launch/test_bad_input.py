@@ -132,6 +132,7 @@ def test_shared_memory_that_is_not_there_is_refused(job, capsys, monkeypatch):
     assert "which does not exist; set GOSGD_SHM_DIR" in refuse(job, capsys, "small.yaml")
 
 
+@pytest.mark.slow
 def test_the_command_itself_ends_with_code_2_and_without_a_traceback(job):
     done = subprocess.run(
         [sys.executable, "-m", "gosgd", "train", "small.yaml", "exchange.roh=0.1"],
@@ -144,6 +145,7 @@ def test_the_command_itself_ends_with_code_2_and_without_a_traceback(job):
     assert re.fullmatch(r"gosgd: .*exchange\.roh: got an unknown key.*did you mean 'rho'\?\n", done.stderr)
 
 
+@pytest.mark.slow
 def test_under_torchrun_rank_0_says_it_once_and_every_rank_ends_with_code_2_whatever_the_locale(job):
     ascii_only = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
     name = "ö" * 150  # 300 bytes

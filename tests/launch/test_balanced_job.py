@@ -81,6 +81,7 @@ def assert_same(found, expected, tolerance=2e-5):
     torch.testing.assert_close(found, expected, rtol=0, atol=tolerance)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings",
     [
@@ -101,6 +102,7 @@ def test_unequal_parts_and_accumulation_give_the_model_of_one_process(job, setti
     assert ["loss" in line for line in last] == [True, True, False]
 
 
+@pytest.mark.slow
 def test_a_language_model_with_muon_is_that_of_one_process(job):
     settings = ["model={name: gpt, layers: 1, heads: 2, width: 16}", "data.context=16", "optimizer.schedule.warmup=2"]
     (job / "text.txt").write_text("".join(f"line {number} of {number * number}\n" for number in range(3000)))
@@ -109,13 +111,15 @@ def test_a_language_model_with_muon_is_that_of_one_process(job):
     assert_same(found, one_process(job, "gpt", 12, *settings), tolerance=2e-3)
 
 
-@pytest.mark.parametrize("option", ["train.precision=fp16", pytest.param("train.compile=true", marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("option", ["train.precision=fp16", "train.compile=true"])
 def test_loss_scaling_and_compilation_work_on_workers_with_and_without_samples(job, option):
     found = train(job, "small.yaml", "split", option, "train.steps=10", RATIO, "--workers=3", "data.batch_size=8")
     same_precision = [option] if "precision" in option else []
     assert_same(found, one_process(job, "small.yaml", 24, "train.steps=10", *same_precision), tolerance=1e-3)
 
 
+@pytest.mark.slow
 def test_batch_statistics_and_regularizers_that_compare_samples_train(job):
     regularizers = (
         "regularizers=[{name: reve}, {name: edm, groups: 4}, {name: mutual_information, exchange_critic: true}]"
@@ -152,6 +156,7 @@ def test_kills_a_stop_and_a_resume_with_other_workers_do_not_change_the_model(jo
     assert job_directories() == []
 
 
+@pytest.mark.slow
 def test_a_stream_is_read_in_whole_batches_also_after_a_resume(job, monkeypatch):
     (job / "more_parts.py").write_text(MORE_PARTS)
     data = "data={name: 'more_parts:stream', classes: 2}"
@@ -161,6 +166,7 @@ def test_a_stream_is_read_in_whole_batches_also_after_a_resume(job, monkeypatch)
     assert_same(found, one_process(job, "own.yaml", 16, data, "train.steps=30"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loader_workers", [0, 1])
 def test_a_worker_reads_only_its_own_samples_of_a_dataset(job, loader_workers):
     (job / "more_parts.py").write_text(MORE_PARTS)
@@ -172,12 +178,14 @@ def test_a_worker_reads_only_its_own_samples_of_a_dataset(job, loader_workers):
     assert_same(found, one_process(job, "own.yaml", 48, *settings))
 
 
+@pytest.mark.slow
 def test_a_worker_that_only_slows_the_others_gets_no_samples_and_the_job_says_so(job):
     (job / "more_parts.py").write_text(MORE_PARTS)
     train(job, "own.yaml", "own", "model={name: 'more_parts:Slow'}", BALANCED, "data.batch_size=2", "train.steps=20")
     assert lines(job / "runs/own/workers/1/metrics.jsonl")[0]["exchange"]["part"] == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("setting", "message"),
     [

@@ -122,6 +122,7 @@ def test_jobs_that_are_too_short_are_not_compared_and_the_home_directory_may_be_
     assert f"--out: got {job}/out, which is not empty" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_sigterm_ends_the_comparison_although_the_job_exits_with_code_0(job, capsys):
     """A job ends with exit code 0 after SIGTERM, but there are no results to compare."""
     (job / "slowly").touch()
@@ -173,6 +174,7 @@ def test_workers_that_are_all_started_anew_are_followed_from_where_they_go_on():
     assert [rank for rank, _, _ in injector.down] == [0]
 
 
+@pytest.mark.slow
 @given(
     st.integers(2, 20),
     st.floats(5, 500),
@@ -211,6 +213,7 @@ def test_the_metrics_of_a_comparison_equal_those_computed_by_hand():
     assert (found["accuracy"], found["accuracy_undisturbed"]) == (0.9, 0.9)
 
 
+@pytest.mark.slow
 def test_a_job_that_fails_in_its_first_step_is_given_up_with_its_log(job, capsys):
     failing = ["model={name: 'parts:Failing', how: bug}", "run.restarts=1"]
     assert main(["chaos", "own.yaml", *failing, "--duration", "20s", "--kill-every", "5s", "--out", "out"]) == 1

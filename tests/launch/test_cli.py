@@ -23,6 +23,7 @@ def run(*arguments: str, stdout=subprocess.PIPE, **options) -> subprocess.Comple
     return subprocess.run(command, text=True, stdout=stdout, stderr=subprocess.PIPE, check=False, **given)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("unbuffered", ["", "1"])  # without a buffer `print` fails, as with a long output
 def test_a_closed_output_pipe_is_no_failure_but_a_full_disk_is(unbuffered):
     given = {"env": BUFFERED | {"PYTHONUNBUFFERED": unbuffered}}
@@ -47,6 +48,7 @@ def test_a_full_disk_is_named_and_keeps_no_part_of_a_file(capsys, command):
     assert out.startswith("consensus error") == (command[0] == "consensus")
 
 
+@pytest.mark.slow
 def test_a_job_trains_with_closed_streams_few_file_descriptors_and_an_ascii_locale(job):
     """Closed standard streams, a low limit of open files, ignored SIGCHLD and an ASCII locale."""
 

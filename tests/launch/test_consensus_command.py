@@ -81,6 +81,7 @@ def test_seed_and_variance_scale_and_repeat_the_figures(here, capsys):
     assert larger["runs"][0]["mean"] == pytest.approx(four_times, rel=1e-4)
 
 
+@pytest.mark.slow
 def test_a_long_simulation_is_sampled_at_a_stride_that_divides_no_period(here, capsys):
     found = document(capsys, "--clock", "tick", "--steps", "9000", "--rhos", "0.2", "--repeats", "1")["runs"]
     steps = found[0]["steps"]
@@ -149,6 +150,7 @@ def test_a_live_process_that_dies_between_two_calls_is_named():
             pool.call("close")
 
 
+@pytest.mark.slow
 def test_ctrl_c_ends_live_processes_and_gives_shared_memory_back(here):
     before = job_directories()
     process = subprocess.Popen(

@@ -22,6 +22,7 @@ def refusal(folder, capsys, arguments):
     return err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", [SLURM, KUBERNETES], ids=["slurm", "kubernetes"])
 @pytest.mark.parametrize("code", ["000A", "000D", "0000", "0009", "001B", "007F", "0085", "2028", "2029"])
 def test_a_run_directory_with_a_control_character_is_refused(job, capsys, command, code):

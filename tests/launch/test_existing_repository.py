@@ -9,6 +9,8 @@ from launching import environment, job_directories
 from support.commands import Command
 from support.interpreters import torchrun_with_new_interpreters
 
+pytestmark = pytest.mark.slow
+
 FILES = {
     "configs/__init__.py": "WIDTH = 24\n",
     "trainers.py": "def batches(x, y, size):\n    while True:\n        yield from zip(x.split(size), y.split(size))\n",
@@ -97,7 +99,6 @@ def test_a_loop_of_its_own_trains_under_torchrun(repository):
     assert job_directories() == []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("run", [alone, under_torchrun])
 def test_its_model_trains_with_the_command(repository, run):
     assert "consensus model on held-out data" in run(repository, "-m", "gosgd", "train", "job.yaml")

@@ -31,6 +31,7 @@ def roughly(monkeypatch):
     monkeypatch.setattr(expected_error, "_SIMULATED_REPEATS", 2)
 
 
+@pytest.mark.slow
 def test_gossip_is_explained(job, capsys):
     figures = explained(capsys, "--workers", "4", "exchange={method: gosgd, rho: 0.1}")
     matrix = np.array(figures["exchange"])
@@ -63,6 +64,7 @@ def net():
 """
 
 
+@pytest.mark.slow
 def test_frozen_weights_need_memory_although_they_are_not_exchanged(job, capsys, roughly):
     (job / "adapter.py").write_text(ADAPTER)
     memory = explained(capsys, "model={name: 'adapter:net'}")["memory"]
@@ -71,6 +73,7 @@ def test_frozen_weights_need_memory_although_they_are_not_exchanged(job, capsys,
     assert memory["optimizer"] == 2 * memory["gradients"], "an optimizer that needs real tensors is estimated"
 
 
+@pytest.mark.slow
 def test_memory_is_listed_by_component_and_a_job_that_does_not_fit_is_refused(job, capsys, monkeypatch, roughly):
     memory = explained(capsys, "optimizer={name: adam, lr: 0.001}")["memory"]
     weights, trained = memory["weights"], memory["gradients"]
@@ -109,6 +112,7 @@ def test_every_method_is_explained(job, capsys, roughly, exchange, gap, error):
     assert figures["this"]["grows"] == (exchange == "{method: none}")
 
 
+@pytest.mark.slow
 def test_the_text_output_shows_the_matrix_and_abbreviates_a_large_one(job, capsys, roughly):
     assert main(["explain", "small.yaml", "--workers", "12"]) == 0
     text = capsys.readouterr().out
@@ -118,6 +122,7 @@ def test_the_text_output_shows_the_matrix_and_abbreviates_a_large_one(job, capsy
     assert "(simulated)" in text
 
 
+@pytest.mark.slow
 def test_a_schedule_of_the_users_own_is_explained_and_a_wrong_one_refused(job, capsys, roughly):
     (job / "own_matrices.py").write_text(
         "import numpy as np\n\n\ndef good(step, workers):\n    return np.full((workers, workers), 1 / workers)\n\n\n"

@@ -145,6 +145,7 @@ def test_a_process_is_a_child_in_a_session_of_its_own_with_its_own_files(server,
     assert (tmp_path / "err").read_text() == "seen\n"
 
 
+@pytest.mark.slow
 def test_its_exit_code_is_what_it_returns_what_it_fails_with_or_what_kills_it(server, tmp_path):
     until(lambda: server.ready)
     assert code_of(server.start(start(tmp_path, "return"))) == 7
@@ -158,6 +159,7 @@ def test_its_exit_code_is_what_it_returns_what_it_fails_with_or_what_kills_it(se
     assert code_of(pid) == -signal.SIGKILL
 
 
+@pytest.mark.slow
 def test_processes_are_forked_without_a_new_interpreter_and_start_in_the_same_state(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(str(tmp_path))
     monkeypatch.setattr(fork_server_module, "_IMPORTS", (*fork_server_module._IMPORTS, "gate"))
@@ -308,6 +310,7 @@ def points():
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["fork", "spawn"])
 def test_programs_that_the_users_code_starts_get_the_users_python_path(job, monkeypatch, method):
     monkeypatch.setenv(METHOD, method)

@@ -24,6 +24,7 @@ from gosgd.launch.tools.report.run_reader import read_all
 pytestmark = pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(bool(why_no_network()), reason=why_no_network())
 def test_a_job_ends_on_the_hosts_that_have_joined_although_its_first_host_is_killed(host):
     with network(4) as net:
@@ -128,6 +129,7 @@ def test_a_host_whose_rank_was_given_away_while_it_was_silent_joins_again(host, 
     c.trains((1, 1))
 
 
+@pytest.mark.slow
 def test_a_host_that_does_not_fit_ends_with_one_line_and_the_job_goes_on(host, address, monkeypatch, capsys):
     a, b = host("a"), host("b")
     a.begin(address, "--workers", "1", "train.steps=1000000", "run.max_workers=2")

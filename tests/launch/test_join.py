@@ -56,6 +56,7 @@ def test_a_worker_joins_a_running_job_and_another_is_taken_out_of_it(job, capfd)
     assert job_directories() == []
 
 
+@pytest.mark.slow
 def test_those_that_joined_go_on_when_the_founders_are_stopped_and_write_the_end(job, capfd, monkeypatch):
     monkeypatch.setattr(run_directory, "_SAVE_TIMEOUT_S", 0.2)
     (job / "slowly").touch()
@@ -104,6 +105,7 @@ def refused(capsys, *arguments: str) -> str:
     return capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_an_invalid_join_is_refused_in_one_line(job, capsys, announced):
     said = refused(capsys, "--join", "nowhere")
     assert said == "gosgd: --join: got nowhere, expected the run directory of a job that is running\n"
@@ -129,6 +131,7 @@ def test_an_invalid_join_is_refused_in_one_line(job, capsys, announced):
         assert "got run, whose job torchrun has started" in refused(capsys, "--join", "run")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("exchange", ["{method: fully_sync}", "{method: none}", "{method: downpour}"])
 def test_methods_whose_workers_cannot_be_joined_say_so(capsys, announced, exchange):
     announced(f"exchange={exchange}")

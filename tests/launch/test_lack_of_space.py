@@ -63,6 +63,7 @@ def run(folder, arguments, variables, program=gosgd):
         return process.wait(), process.output(1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("program", "arguments", "model"),
     [
@@ -145,6 +146,7 @@ def train_and_fill(job, folder, *overrides, **variables):
     return run(job, ["train", "own.yaml", model, "train.steps=40", *overrides], environment() | variables)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("exchange", ["{method: persyn, tau: 2}", "{method: downpour}", "{method: none}"])
 def test_a_yaml_job_saves_its_model_although_shared_memory_has_filled_up(job, exchange):
     with disk(20_000) as folder:
@@ -156,6 +158,7 @@ def test_a_yaml_job_saves_its_model_although_shared_memory_has_filled_up(job, ex
     assert not json.loads((job / "runs/own/final/summary.json").read_text())["interrupted"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("exchange", ["{method: persyn, tau: 10}", "{method: gosgd}"])
 def test_a_job_whose_disk_has_filled_up_before_the_final_model_fails(job, exchange):
     with disk(4000) as folder:

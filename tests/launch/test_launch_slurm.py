@@ -232,6 +232,7 @@ def test_the_other_nodes_save_and_release_the_job_if_the_batch_host_fails(slurm,
     assert actions == {"cancelled" if finished else "requeued": "7\n"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "expected"),
     [

@@ -8,6 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 from launching import environment, job_directories, kill_all, processes, started, steps_made, until
 from support.interpreters import run_in_fork
 from support.lock_holder import Holder
@@ -87,6 +88,7 @@ def test_orphans_of_killed_workers_do_not_stay_in_a_container():
     assert os.waitstatus_to_exitcode(os.waitpid(process, 0)[1]) == 7
 
 
+@pytest.mark.slow
 def test_a_job_whose_terminal_is_closed_saves_and_ends(job):
     """The workers have loader processes, and writing to the terminal fails."""
     (job / "slowly").touch()

@@ -59,6 +59,7 @@ def test_only_code_that_runs_and_data_that_is_read_are_compared(tmp_path, monkey
     assert len(said.splitlines()) == bool(expected)
 
 
+@pytest.mark.slow
 @needs_nixl
 def test_a_host_with_another_script_is_refused_unless_the_user_names_it(host, address):
     a, b = host("a"), host("b")
@@ -75,6 +76,7 @@ def test_a_host_with_another_script_is_refused_unless_the_user_names_it(host, ad
     assert "warning: this host has other code" in b.errors()
 
 
+@pytest.mark.slow
 @needs_nixl
 def test_a_host_with_other_labels_is_warned(host, address):
     a, b = host("a"), host("b")

@@ -86,6 +86,7 @@ def test_every_option_of_torchrun_is_known_in_every_spelling():
             assert (getattr(given, action.dest), given.script) == ("1", ["train.py", "-t", "--nnodes=2"])
 
 
+@pytest.mark.slow
 def test_a_command_for_one_node_runs_and_its_workers_can_meet_at_a_free_port(job):
     said = run(job, "--standalone --nnodes=1 --nproc_per_node 2 --max-restarts=1 -t 3 --rdzv_id=7 --module train meet")
     assert said.count("without effect in this job: --rdzv-id, --tee; the logs of all workers are in the run") == 1
@@ -96,6 +97,7 @@ def test_a_command_for_one_node_runs_and_its_workers_can_meet_at_a_free_port(job
     assert stored_options(job)["restarts"] == 1
 
 
+@pytest.mark.slow
 def test_a_script_has_the_variables_of_torchrun_and_counts_its_restarts(job):
     (job / "train.py").write_text(VARIABLES)
     options = "--nproc-per-node=2 --max-restarts=2 --role=learner train.py"
@@ -117,6 +119,7 @@ def test_the_options_of_later_versions_of_torchrun_are_known():
     assert parse(["run", "--log-line-prefix-template", "${rank}: ", "train.py"]).script == ["train.py"]
 
 
+@pytest.mark.slow
 def test_variables_are_options_too_and_an_installed_command_runs(job):
     (job / "train").write_text(f"#!{sys.executable}\n{SCRIPT}")
     (job / "train").chmod(0o755)
@@ -127,11 +130,13 @@ def test_variables_are_options_too_and_an_installed_command_runs(job):
     assert stored_options(job)["workers"] == 1
 
 
+@pytest.mark.slow
 def test_torchrun_gives_the_workers_their_devices(job):
     run(job, "--nproc-per-node=2 --virtual-local-rank train.py", CUDA_VISIBLE_DEVICES="6,7")
     assert [one["CUDA_VISIBLE_DEVICES"] for one in seen(job)] == ["6", "7"]
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())
 def test_a_command_for_two_nodes_runs_with_all_options_of_gosgd(job, host, address):
     def start_node(node):

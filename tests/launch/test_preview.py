@@ -70,6 +70,7 @@ def test_text_is_shown_from_its_beginning_and_cannot_control_the_terminal(capsys
     assert r"⟦é\x1b[2Jabc⟧" in page(capsys, *job).out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["chats", "documents", "one document"])
 def test_only_the_beginning_of_a_large_corpus_is_read(kind, tokenizer, capsys, monkeypatch):
     monkeypatch.setattr(beginning, "_MOST_CHARACTERS", 2000)

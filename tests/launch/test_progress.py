@@ -42,20 +42,16 @@ def test_the_line_has_the_mean_training_loss_of_this_job(job, capsys, monkeypatc
         directory.remove()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "override",
     [
         "exchange.method=gosgd",
         "exchange={method: fully_sync}",
-        *(
-            pytest.param(one, marks=pytest.mark.slow)
-            for one in (
-                "exchange={method: downpour}",
-                "exchange={method: async_diloco}",
-                "train.shard=2",
-                "train.replicate=2",
-            )
-        ),
+        "exchange={method: downpour}",
+        "exchange={method: async_diloco}",
+        "train.shard=2",
+        "train.replicate=2",
     ],
 )
 def test_the_loss_before_the_first_step_is_that_of_the_initial_weights(job, capsys, override):

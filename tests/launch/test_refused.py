@@ -3,11 +3,13 @@
 import os
 import signal
 
+import pytest
 from launching import job_directories, meanwhile, pid_of, steps_made, until
 from support.commands import main
 from support.run_files import lines, summary_of
 
 
+@pytest.mark.slow
 def test_a_worker_that_comes_back_with_another_model_is_given_up_and_the_others_end_well(job, capsys):
     parts, events = job / "parts.py", job / "run" / "events.jsonl"
 

@@ -31,6 +31,7 @@ class Net(nn.Module):
 """
 
 
+@pytest.mark.slow
 def test_recorded_events_lead_to_the_final_weights_exactly(job, capsys):
     (job / "shaky.py").write_text(SHAKY)
     where = train(job, "events", "model={name: 'shaky:Net'}", "optimizer.schedule={name: cosine, warmup: 5}")
@@ -62,6 +63,7 @@ def test_stored_updates_lead_to_the_final_weights_unless_the_trace_was_tampered_
         assert said in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_gradients_that_were_averaged_can_be_trained_again_with_plain_sgd_only(job, capsys):
     where = train(job, "events", "exchange={method: fully_sync, trace: events}")
     assert main(["replay", where, "--json"]) == 0

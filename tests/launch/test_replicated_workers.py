@@ -19,6 +19,7 @@ def train(*arguments: str) -> None:
     assert main(["train", "small.yaml", *SIZES, *arguments]) == 0
 
 
+@pytest.mark.slow
 def test_a_replicated_worker_equals_one_process_also_if_it_resumes_with_another_size(job):
     given = ["--workers=1", "train.grad_accum_steps=2", "train.clip=0.5", "run.eval_every=5", "run.log_every=5"]
     given += ["regularizers=[{name: mean_square, weight: 0.01}]"]
@@ -87,6 +88,7 @@ class Recorded(nn.Sequential):
 """
 
 
+@pytest.mark.slow
 def test_constant_buffers_stay_and_a_resume_does_not_pickle_the_optimizer(job):
     (job / "own_models.py").write_text(MODELS)
     given = ["train", "own.yaml", "model.name=own_models:Constant", "optimizer={name: adam, lr: 0.01}", "--workers=1"]
@@ -99,6 +101,7 @@ def test_constant_buffers_stay_and_a_resume_does_not_pickle_the_optimizer(job):
     assert final["mask"].tolist() == [torch.finfo(torch.float32).min] * 2
 
 
+@pytest.mark.slow
 def test_replicated_workers_average_gradients_and_buffers_under_torchrun(job):
     (job / "own_models.py").write_text(MODELS)
     given = ["own.yaml", "model.name=own_models:Statistics", "train.steps=10", "exchange={method: fully_sync}"]
@@ -110,12 +113,13 @@ def test_replicated_workers_average_gradients_and_buffers_under_torchrun(job):
     assert job_directories() == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "exchange",
     [
         "{method: gosgd, rho: 0.5, blocks: 2}",
-        pytest.param("{method: async_diloco, period: 5}", marks=pytest.mark.slow),
-        pytest.param("{method: downpour}", marks=pytest.mark.slow),
+        "{method: async_diloco, period: 5}",
+        "{method: downpour}",
     ],
 )
 def test_the_processes_of_a_worker_compute_with_the_same_weights(job, exchange):

@@ -115,6 +115,7 @@ def test_only_keys_that_differ_are_listed(finished):
     assert flatten({"a": {"b": 1}, "c": [{"name": "x"}], "d": [1, 2]}) == {"a.b": 1, "c.0.name": "x", "d": [1, 2]}
 
 
+@pytest.mark.slow
 def test_a_run_that_has_not_ended_is_reported_with_what_is_there(finished, tmp_path):
     going = tmp_path / "going"
     shutil.copytree(finished[0], going, ignore=shutil.ignore_patterns("final", "report*", "metrics.jsonl"))
@@ -142,6 +143,7 @@ def test_a_worker_that_died_before_its_first_line_is_in_the_plot_of_faults(finis
     pyplot.close(figure)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["report.html", "report-mass.png"])
 def test_links_in_the_run_of_another_user_are_not_followed(finished, tmp_path, capsys, name):
     shutil.copytree(finished[0], tmp_path / "theirs", ignore=shutil.ignore_patterns("report*"))
@@ -215,6 +217,7 @@ def test_lines_are_read_in_the_order_of_time_and_damaged_ones_left_out(tmp_path)
     assert read_lines(tmp_path / "none") == []
 
 
+@pytest.mark.slow
 def test_a_run_that_diverged_before_its_first_line_is_reported(finished, tmp_path):
     shutil.copytree(finished[0], tmp_path / "diverged", ignore=shutil.ignore_patterns("report*"))
     for path in (tmp_path / "diverged/workers").glob("*/metrics.jsonl"):
@@ -224,6 +227,7 @@ def test_a_run_that_diverged_before_its_first_line_is_reported(finished, tmp_pat
     assert not (tmp_path / "diverged/report-training.png").exists()
 
 
+@pytest.mark.slow
 def test_the_split_of_a_batch_is_drawn_with_a_worker_that_has_no_samples(job):
     pytest.importorskip("matplotlib")
     from gosgd.launch.tools.report import charts

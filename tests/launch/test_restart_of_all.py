@@ -4,6 +4,7 @@ import os
 import re
 import signal
 
+import pytest
 from launching import PARTS, job_directories, meanwhile, pid_of, processes, steps_made, under_torchrun, until
 from support.commands import main
 from support.remote_objects import in_new_process, reaped
@@ -34,6 +35,7 @@ def resumed_steps(job, attempt: str) -> list[int]:
     return [int(step) for log in logs for step in re.findall(r"resumes from step (\d+) of worker", log.read_text())]
 
 
+@pytest.mark.slow
 def test_all_workers_of_a_collective_job_are_restarted_together_from_their_newest_common_checkpoint(job, capsys):
     def kill() -> None:
         until(lambda: steps_made(0) > 25 and steps_made(1) > 25)
@@ -69,6 +71,7 @@ def test_no_other_job_can_take_the_run_directory_while_all_workers_restart(job):
         assert not other.ask("locked")
 
 
+@pytest.mark.slow
 def test_torchrun_restarts_all_and_they_go_on_from_their_newest_common_checkpoint(job):
     """Rank 0 is killed, which created the shared memory and the process group."""
 
@@ -100,6 +103,7 @@ def test_torchrun_restarts_all_and_they_go_on_from_their_newest_common_checkpoin
     check_result(job)
 
 
+@pytest.mark.slow
 def test_a_gossip_job_whose_workers_all_die_continues_near_its_last_checkpoint(job):
     def kill() -> None:
         until(lambda: steps_made(0) > 40 and steps_made(1) > 40)
@@ -129,6 +133,7 @@ class Forgetful(torch.optim.SGD):
 """
 
 
+@pytest.mark.slow
 def test_a_worker_that_fails_while_it_resumes_still_continues_from_its_checkpoint(job):
     (job / "parts.py").write_text(PARTS + FORGETFUL)
     command = ["train", "own.yaml", "optimizer={name: 'parts:Forgetful', lr: 0.1}", f"run.dir={job}/run", "--workers=1"]

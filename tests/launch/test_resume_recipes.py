@@ -66,9 +66,8 @@ PREPARATIONS = {
 """Functions that write the files of a recipe, and return the keys that make it small."""
 
 
-@pytest.mark.parametrize(
-    "recipe", [pytest.param(name, marks=[pytest.mark.slow] * (name != "digits")) for name in recipes()]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("recipe", recipes())
 def test_a_recipe_is_resumed_by_its_own_command_line(recipe, capsys, request):
     def train(steps):
         """Return the messages of one start."""

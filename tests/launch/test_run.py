@@ -87,12 +87,14 @@ def test_a_killed_first_worker_returns_and_all_end_with_the_saved_consensus(job)
     assert "script train.py" in (job / "runs/train/report.html").read_text()
 
 
+@pytest.mark.slow
 def test_the_model_is_saved_although_its_holder_dies_after_the_training(job):
     code, _, error = run(job, after="if exchange.holds_consensus:\n    die_once('killed')")
     assert code == 0, error
     assert torch.load("model.pt") == torch.load("worker-1.pt")[0]
 
 
+@pytest.mark.slow
 def test_a_signal_saves_the_consensus_and_a_resumed_job_continues_from_it(job):
     during = "Path(f'step-{RANK}').touch() if exchange.steps > 3 else None; time.sleep(0.005)"
     with start(job, during=during, epochs=10**6) as process:
@@ -109,6 +111,7 @@ def test_a_signal_saves_the_consensus_and_a_resumed_job_continues_from_it(job):
     assert min(int(path.read_text()) for path in job.glob("first-*")) >= stopped["steps"]
 
 
+@pytest.mark.slow
 def test_a_worker_joins_the_job_of_a_script(job):
     during = """
         Path(f"step-{RANK}").touch()
@@ -124,6 +127,7 @@ def test_a_worker_joins_the_job_of_a_script(job):
     assert torch.load("worker-2.pt")[0] == torch.load("model.pt")
 
 
+@pytest.mark.slow
 def test_a_script_for_torchrun_finds_its_rank_and_its_barriers_wait(job):
     before = """
 dist.init_process_group("nccl")
@@ -147,6 +151,7 @@ dist.destroy_process_group()
     assert code == 0, error
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("parts", "expected_code", "message"),
     [
@@ -221,6 +226,7 @@ with gosgd.attach(model, optimizer, rho=0.5) as exchange:
 """
 
 
+@pytest.mark.slow
 def test_the_worker_that_evaluates_sets_the_learning_rate_and_the_end_for_all(job):
     (job / "train.py").write_text(EARLY_STOPPING)
     with Command(job, ["run", "--workers", "2", "train.py"], environment()) as process:

@@ -50,6 +50,7 @@ def start_node(folder, room, address, node, *words, program=torchrun, **variable
     return Command(folder, [*options, "-m", "gosgd", "run", *words], environment() | variables, program)
 
 
+@pytest.mark.slow
 def test_a_script_under_torchrun_survives_the_death_of_a_worker(job):
     (job / "train.py").write_text(SCRIPT)
     with start_torchrun(job, "-m", "gosgd", "run", "train.py", "end") as process:
@@ -64,6 +65,7 @@ def test_a_missing_script_under_torchrun_is_reported_once(job):
         assert process.output(1).count("gosgd: got the script missing.py") == 1
 
 
+@pytest.mark.slow
 @needs_nixl
 def test_a_script_under_torchrun_on_two_hosts_survives_the_death_of_a_worker(job, host, address):
     (job / "train.py").write_text(SCRIPT)
@@ -77,6 +79,7 @@ def test_a_script_under_torchrun_on_two_hosts_survives_the_death_of_a_worker(job
     assert torch.load("model.pt") == pytest.approx(3, abs=0.1)
 
 
+@pytest.mark.slow
 @needs_nixl
 def test_a_host_that_joins_gets_the_command_of_the_script_and_saves_the_model_too(tmp_path, host, address):
     a, b = host("a"), host("b")
@@ -113,6 +116,7 @@ with gosgd.attach(model, optimizer, rho=0.5) as exchange:
 """
 
 
+@pytest.mark.slow
 @needs_nixl
 def test_a_script_resumes_on_a_host_that_has_left_the_job(host, address):
     a, b = host("a"), host("b")
@@ -133,6 +137,7 @@ def test_a_script_resumes_on_a_host_that_has_left_the_job(host, address):
     assert step > 30
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("logs", [[], ["--log-dir=/dev/null"]], ids=["with logs", "without"])
 def test_one_child_supervises_although_torchrun_gives_all_the_local_rank_0(job, logs):
     (job / "train.py").write_text(SCRIPT + "Path(f'device-{exchange.me.rank}').write_text(os.environ[sys.argv[2]])")
@@ -145,6 +150,7 @@ def test_one_child_supervises_although_torchrun_gives_all_the_local_rank_0(job, 
     assert [(job / f"device-{rank}").read_text() for rank in (0, 1)] == ["6", "7"]
 
 
+@pytest.mark.slow
 @needs_nixl
 @pytest.mark.parametrize(
     ("words", "version", "said"),
@@ -181,6 +187,7 @@ def torchrun_without_the_other_node(arguments):
     return torchrun(arguments)
 
 
+@pytest.mark.slow
 @needs_nixl
 def test_hosts_of_a_script_under_torchrun_need_no_shared_folder(job, host, address):
     if subprocess.run(["unshare", "--mount", "true"], capture_output=True, check=False).returncode:

@@ -9,6 +9,8 @@ from support.commands import ROOT, gosgd
 from support.interpreters import torchrun
 from support.run_files import lines
 
+pytestmark = pytest.mark.slow
+
 SCRIPT = str(ROOT / "tests/support/trainer_scripts.py")
 LAUNCHERS = {
     "gosgd": (gosgd, ["run", "--workers", "2", "--run-dir", "run"]),

@@ -107,6 +107,7 @@ def check_saved_consensus(folder, shared):
     assert weights.pop() == pytest.approx(3, abs=0.2)
 
 
+@pytest.mark.slow
 def test_without_restarts_the_survivor_takes_all_samples_and_rank_0_saves_in_the_end(job):
     during = "if rank == 0 and epoch == 1 and once('killed'):\n    os.kill(os.getpid(), signal.SIGKILL)"
     error = run(job, "--restarts", "0", during=during)
@@ -134,6 +135,7 @@ def test_a_stopped_worker_is_left_behind_and_catches_up(job):
     check_saved_consensus(job, job)
 
 
+@pytest.mark.slow
 def test_a_job_continues_after_a_signal_where_it_was(job):
     write_script(job, during="if epoch == 2 and not (shared / 'again').exists():\n    time.sleep(0.2)")
     with start(job) as process:
@@ -163,6 +165,7 @@ elif epoch == 1:
 """
 
 
+@pytest.mark.slow
 def test_a_worker_that_joins_takes_samples_and_saves_nothing(job):
     write_script(job, during=GUEST)
     with start(job) as first:
@@ -177,6 +180,7 @@ def test_a_worker_that_joins_takes_samples_and_saves_nothing(job):
     check_saved_consensus(job, job)
 
 
+@pytest.mark.slow
 @needs_nixl
 def test_a_host_that_joins_takes_samples(tmp_path, host, address):
     a, b = host("a"), host("b")
@@ -193,6 +197,7 @@ def test_a_host_that_joins_takes_samples(tmp_path, host, address):
     assert (b.folder / "runs/train/checkpoints/consensus.safetensors").exists()
 
 
+@pytest.mark.slow
 @needs_nixl
 @pytest.mark.parametrize("victim", [None, 0])
 def test_two_hosts_under_torchrun_share_samples_collectives_and_the_consensus(job, host, address, victim):
@@ -211,12 +216,14 @@ def test_two_hosts_under_torchrun_share_samples_collectives_and_the_consensus(jo
     check_saved_consensus(job, job)
 
 
+@pytest.mark.slow
 def test_the_run_directory_has_the_consensus_although_the_script_converts_and_exports_its_model(job):
     run(job, after="torch.jit.script(model.module)\nmodel.module.double()")
     vector = load_file(job / "runs/train/checkpoints/consensus.safetensors")["vector"]
     assert vector[0].item() == torch.load("model.pt")
 
 
+@pytest.mark.slow
 def test_weights_that_the_script_loads_between_epochs_stay(job):
     after = """
 model.module.load_state_dict({"weight": torch.tensor([[-5.0]])})
@@ -229,6 +236,7 @@ for rows in loader:
     assert torch.load("model.pt") == -5
 
 
+@pytest.mark.slow
 def test_a_loop_without_an_optimizer_exchanges_too(job):
     before = """
 for step in range(30):
@@ -250,11 +258,13 @@ def test_a_script_that_does_not_train_runs_as_under_torchrun(job):
     assert len(notes(job, "evaluated")) == 2
 
 
+@pytest.mark.slow
 def test_an_error_of_one_rank_after_the_training_ends_the_job(job):
     error = run(job, code=1, after="assert rank == 1, 'cannot save'")
     assert error.count("AssertionError: cannot save") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("parts", "message"),
     [
@@ -287,6 +297,7 @@ def test_a_message_beside_a_progress_bar_reaches_the_terminal(job):
     assert run(job, before=before).splitlines() == ["accuracy 0.9"]
 
 
+@pytest.mark.slow
 def test_all_ranks_have_the_same_moving_average_after_an_epoch(job):
     before = "average = torch.optim.swa_utils.AveragedModel(model.module)"
     run(
@@ -299,6 +310,7 @@ def test_all_ranks_have_the_same_moving_average_after_an_epoch(job):
     assert 2 < mean < torch.load("model.pt")
 
 
+@pytest.mark.slow
 def test_a_restarted_script_can_repeat_its_links_and_copies_and_continues_its_log(job):
     before = "import shutil\nlog = open('log', 'w') if rank == 0 else None"
     during = """
@@ -322,6 +334,7 @@ def test_a_restarted_script_can_repeat_its_links_and_copies_and_continues_its_lo
         assert (job / name).read_text().split() == ["0", "1", "2", "2", "3"]  # both processes train in epoch 2
 
 
+@pytest.mark.slow
 def test_a_rank_that_leaves_its_loop_early_warns_if_the_user_has_insisted(job):
     before = """
 for rows in DataLoader(range(200), 4, sampler=DistributedSampler(range(200), shuffle=False)):
@@ -335,6 +348,7 @@ sys.exit()
     assert "has left its loop before the end of epoch 0" in run(job, "--steps", "by-speed", before=before)
 
 
+@pytest.mark.slow
 def test_a_script_that_resumes_after_its_last_epoch_saves_the_model_of_the_job(job):
     before = """
 if Path("snapshot.pt").exists():
@@ -348,6 +362,7 @@ if Path("snapshot.pt").exists():
     assert json.loads((job / "runs/train/final/summary.json").read_text())["steps"] == 100
 
 
+@pytest.mark.slow
 def test_a_model_that_is_added_to_a_running_training_is_exchanged(job):
     after = """
 first = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
@@ -362,12 +377,14 @@ note(added=first.module.weight.item())
     assert len({note["added"] for note in notes(job, "added")}) == 1
 
 
+@pytest.mark.slow
 def test_the_error_of_a_worker_that_is_restarted_reaches_the_terminal(job):
     error = run(job, during="if rank == 1 and epoch == 1 and once('raised'):\n    raise KeyError('of the user')")
     assert error.count("KeyError: 'of the user'") == error.count("restart 1 of") == 1
     assert "mass" not in error and "samples/s" not in error  # the job does not know them
 
 
+@pytest.mark.slow
 def test_a_restarted_script_returns_to_the_folder_that_it_has_named_by_its_start(job):
     before = "folder = Path(f'outputs/{rank}-{os.getpid()}')\nfolder.mkdir(parents=True)\nos.chdir(folder)"
     during = "Path('first').touch() if epoch == 0 else None\n"
@@ -377,6 +394,7 @@ def test_a_restarted_script_returns_to_the_folder_that_it_has_named_by_its_start
     assert list(job.glob("outputs/*/model.pt")) == [job / f"outputs/0-{first}/model.pt"]
 
 
+@pytest.mark.slow
 def test_a_worker_that_is_refused_for_another_model_overwrites_no_file(job):
     before = """
 if os.environ.get("GUEST"):
@@ -394,6 +412,7 @@ torch.save(bool(os.environ.get("GUEST")), "written.pt")
     assert torch.load(job / "written.pt") is False
 
 
+@pytest.mark.slow
 def test_a_signal_ends_a_job_in_order_although_its_steps_gather(job):
     during = "dist.all_gather([x.clone(), x.clone()], x)\ntime.sleep(0.02 * (1 + rank))"
     write_script(job, during=during + "\nif epoch == 3:\n    time.sleep(1)")

@@ -32,6 +32,7 @@ def test_a_sharded_worker_equals_a_whole_one_also_if_it_resumes_with_other_shard
     assert job_directories() == []
 
 
+@pytest.mark.slow
 def test_muon_orthogonalizes_whole_matrices_in_a_sharded_worker(job):
     given = ["model.hidden=[17, 17, 17]", "optimizer={name: muon, lr: 0.01}", "train.clip=1", "--workers=1"]
     train(*given, "train.steps=6", "run.dir=whole")
@@ -48,6 +49,7 @@ def net(shape, classes):
 """
 
 
+@pytest.mark.slow
 def test_frozen_weights_and_the_central_variable_are_restored_with_other_shards(job):
     (job / "adapter.py").write_text(ADAPTER)
     given = ["train", "own.yaml", "model.name=adapter:net", "exchange={method: easgd, beta: 0.5, tau: 5}"]
@@ -85,6 +87,7 @@ class Net(nn.Module):
 """
 
 
+@pytest.mark.slow
 def test_a_process_of_a_language_model_computes_its_part_of_a_batch_also_in_evaluations(job):
     (job / "language.py").write_text(LANGUAGE_MODEL)
     (job / "letters.txt").write_text("abcdefghij" * 100)
@@ -94,6 +97,7 @@ def test_a_process_of_a_language_model_computes_its_part_of_a_batch_also_in_eval
     assert json.loads((job / "runs" / "small" / "final" / "summary.json").read_text())["diverged"] is False
 
 
+@pytest.mark.slow
 def test_sharded_workers_average_their_gradients_under_torchrun(job):
     given = [*SIZES, "train.steps=10", "exchange={method: fully_sync}"]
     under_torchrun("small.yaml", *given, "run.dir=whole")

@@ -57,6 +57,7 @@ def test_the_launcher_has_all_save_and_exits_0(job):
     assert one == other > 20
 
 
+@pytest.mark.slow
 def test_all_workers_save_when_every_process_of_a_login_session_gets_two_signals(job):
     """As from systemd, also before a reboot. Workers need their loader processes and the server to end their step."""
     (job / "slowly").touch()
@@ -115,6 +116,7 @@ def test_ctrl_c_before_anything_is_made_leaves_no_run_directory_behind(job):
     assert not (job / "run").exists()
 
 
+@pytest.mark.slow
 def test_a_signal_to_one_worker_of_a_collective_job_stops_them_all_in_good_order(job):
     (job / "slowly").touch()
     with started(job, "train", "own.yaml", *SLOW, f"run.dir={job}/run") as process:
@@ -141,6 +143,7 @@ def test_nobody_waits_for_a_worker_that_is_taken_out_before_it_began(job, monkey
     assert job_directories() == []
 
 
+@pytest.mark.slow
 def test_a_worker_that_cannot_write_its_last_checkpoint_is_named(job):
     (job / "slowly").touch()
     with started(job, "train", "own.yaml", f"run.dir={job}/run") as process:
@@ -152,6 +155,7 @@ def test_a_worker_that_cannot_write_its_last_checkpoint_is_named(job):
     assert re.findall(r"worker (\d) failed with exit code 74 before it had saved", err) == ["0"]
 
 
+@pytest.mark.slow
 def test_a_worker_that_does_not_leave_in_time_is_killed_and_named(job):
     (job / "slowly").touch()
     with started(job, "train", "own.yaml", "run.grace_s=1", f"run.dir={job}/run") as process:
@@ -164,6 +168,7 @@ def test_a_worker_that_does_not_leave_in_time_is_killed_and_named(job):
     assert job_directories() == []
 
 
+@pytest.mark.slow
 def test_workers_under_torchrun_are_restarted_alone_and_save_and_exit_0(job):
     """The workers do not wait for each other. The signal goes to them, because torchrun does not handle SIGUSR2."""
     (job / "slowly").touch()
@@ -195,6 +200,7 @@ class Stateless(torch.optim.SGD):
 """
 
 
+@pytest.mark.slow
 def test_a_worker_that_fails_while_it_saves_is_named_and_the_exit_code_is_not_0(job):
     (job / "parts.py").write_text(PARTS + STATELESS)
     (job / "slowly").touch()

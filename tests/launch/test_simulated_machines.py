@@ -51,6 +51,7 @@ class Breaks(nn.Linear):
 '''
 
 
+@pytest.mark.slow
 def test_a_job_for_the_cpu_leaves_cuda_alone(job):
     (job / "sitecustomize.py").write_text(
         "import torch\n"
@@ -65,6 +66,7 @@ def test_a_job_for_the_cpu_leaves_cuda_alone(job):
     assert process.returncode == 0
 
 
+@pytest.mark.slow
 def test_a_worker_with_a_cuda_error_goes_on_with_messages_in_host_memory(job, capsys):
     (job / "breaking.py").write_text(BREAKS)
     assert main(["train", "own.yaml", "model.name=breaking:Breaks", "train.steps=50", f"run.dir={job}/run"]) == 0
@@ -76,6 +78,7 @@ def test_a_worker_with_a_cuda_error_goes_on_with_messages_in_host_memory(job, ca
     assert [line["event"] for line in lines(job / "run" / "events.jsonl")] == ["failure", "restart"]
 
 
+@pytest.mark.slow
 def test_a_job_that_does_not_fit_into_dev_shm_uses_the_temporary_directory(job):
     """A Docker container has 64 MiB of /dev/shm."""
     if subprocess.run(["unshare", "--mount", "true"], capture_output=True, check=False).returncode:

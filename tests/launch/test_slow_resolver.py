@@ -39,6 +39,7 @@ def use_a_store(arguments):
     return 0
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(bool(why_none()), reason=why_none())
 def test_a_store_is_reached_although_the_resolver_is_slow(tmp_path):
     with network(1) as net:

@@ -9,6 +9,8 @@ from support.commands import gosgd
 
 from gosgd.launch.supervisor import stalls
 
+pytestmark = pytest.mark.slow
+
 MODEL = """
 import os, time
 from pathlib import Path

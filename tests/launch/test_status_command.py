@@ -112,6 +112,7 @@ def check_divided_batch(status, job, parts):
     return found
 
 
+@pytest.mark.slow
 def test_workers_that_divide_a_batch_show_their_parts_and_the_step_of_the_job(job, status, capsys, monkeypatch):
     (job / "slowly").touch()
     with started(job, "train", *BALANCED) as command:
@@ -139,6 +140,7 @@ def test_workers_that_divide_a_batch_show_their_parts_and_the_step_of_the_job(jo
     assert found["steps"] == 2 * int(step) == 2 * max(one["steps"] for one in workers(found))
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())
 def test_the_address_of_workers_that_divide_a_batch_shows_the_step_of_the_job(job, status, address, monkeypatch):
     monkeypatch.setenv("GOSGD_SECRET", "the secret of this job")

@@ -20,6 +20,7 @@ def run_dir(job) -> str:
     return f"run.dir={job}/run"
 
 
+@pytest.mark.slow
 def test_ctrl_c_ends_all_and_the_run_can_be_resumed(job, capsys):
     """The workers have loader processes, which must run until the workers have saved."""
     (job / "slowly").touch()
@@ -71,6 +72,7 @@ def test_a_killed_worker_is_restarted_alone_and_rejoins(job, capsys):
     assert job_directories() == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("exchange", ["{method: gosgd, rho: 0.5}", "{method: downpour}"])
 def test_no_worker_or_server_outlives_a_supervisor_that_is_killed(job, exchange):
     (job / "slowly").touch()
@@ -94,6 +96,7 @@ def test_a_stuck_worker_ends_after_the_grace_period_when_its_supervisor_is_kille
         until(lambda: len(remove_stale()) == 1)  # as at the start of the next job
 
 
+@pytest.mark.slow
 def test_a_worker_that_fails_too_often_ends_the_job_with_the_reason(job, capsys):
     failing = "model={name: 'parts:Failing', how: bug, at: 5}"
     assert main(["train", "own.yaml", failing, "run.restarts=1", "--workers", "1", run_dir(job)]) == 1
@@ -111,6 +114,7 @@ def test_a_worker_that_fails_too_often_ends_the_job_with_the_reason(job, capsys)
     assert job_directories() == []
 
 
+@pytest.mark.slow
 def test_one_failure_ends_a_collective_job_without_restarts_and_names_the_worker_that_failed_first(job, capsys):
     def kill() -> None:
         until(lambda: steps_made(0) > 20 and steps_made(1) > 20)

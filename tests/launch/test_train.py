@@ -30,6 +30,7 @@ def table_of(text: str) -> dict[str, str]:
     return dict(re.findall(r"^  (\S.*?)  +(\S.*)$", text, re.MULTILINE))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["none", "gosgd", "persyn", "fully_sync"])
 def test_two_workers_train_on_digits_with_every_method(job, capsys, method):
     tau = ["exchange.tau=5"] if method == "persyn" else []
@@ -81,6 +82,7 @@ end_process(3)
 """
 
 
+@pytest.mark.slow
 def test_a_worker_joins_its_threads_and_runs_exit_handlers_but_skips_finalization():
     done = subprocess.run([sys.executable, "-c", LEAVES], stdout=subprocess.PIPE, text=True, check=False)
     assert (done.returncode, done.stdout.splitlines()) == (3, ["a thread's work", "at the end"])
@@ -120,6 +122,7 @@ def contents(folder: Path) -> dict[Path, bytes]:
     return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
+@pytest.mark.slow
 def test_a_finished_run_is_found_by_its_configuration_and_keeps_its_files(job, capsys):
     """It was trained in runs/small and then moved."""
     assert main(["train", "small.yaml", "train.steps=20"]) == 0
@@ -144,6 +147,7 @@ def test_a_finished_run_is_found_by_its_configuration_and_keeps_its_files(job, c
     assert capsys.readouterr().out.endswith("into runs/small\n")
 
 
+@pytest.mark.slow
 def test_torchrun_does_not_continue_a_run_that_its_first_start_could_not_replace(job):
     assert main(["train", "small.yaml", "train.steps=20", "run.dir=run"]) == 0
     before = contents(job / "run")
@@ -154,6 +158,7 @@ def test_torchrun_does_not_continue_a_run_that_its_first_start_could_not_replace
     assert contents(job / "run") == before
 
 
+@pytest.mark.slow
 def test_torchrun_continues_a_run_although_it_was_refused_before_it_began(job, monkeypatch):
     """At the first start its configuration is not there yet."""
     errors = job / "log" / "attempt" / "0" / "error.json"
@@ -168,6 +173,7 @@ def test_torchrun_continues_a_run_although_it_was_refused_before_it_began(job, m
     assert codes == [2, 0, 0]
 
 
+@pytest.mark.slow
 def test_a_run_with_longer_steps_is_finished_after_as_many_epochs(job):
     def finished(*overrides):
         return make_plan(read("small.yaml", ["run.dir=run", *overrides]), "auto").is_finished()
@@ -299,6 +305,7 @@ def test_the_table_is_aligned_and_shows_a_dash_for_what_there_is_not(tmp_path):
     assert len({re.match(r"  \S.*?  +(?=\S)", row).end() for row in rows}) == 1
 
 
+@pytest.mark.slow
 def test_one_worker_needs_no_launcher_and_shows_a_bar_on_a_terminal(job):
     """Also on a terminal that reports 0 columns, as on some build machines."""
     mine, theirs = os.openpty()
@@ -340,6 +347,7 @@ def points():
 """
 
 
+@pytest.mark.slow
 def test_an_evaluation_that_takes_longer_than_a_collective_operation_may_ends_no_job(job):
     (job / "slow.py").write_text(SLOW_TEST_SET)
     data = "data={name: 'slow:points', batch_size: 16, eval_batch_size: 1}"

@@ -180,6 +180,7 @@ def test_three_hosts_go_on_when_one_dies_and_meet_again_when_one_was_cut_off(job
     assert (job / "run" / "final" / "model.safetensors").exists()
 
 
+@pytest.mark.slow
 @needs_network
 @pytest.mark.parametrize(
     "exchange", ["{method: fully_sync}", "{method: persyn, tau: 5}", "{method: easgd, beta: 0.8, tau: 5}"]
@@ -229,6 +230,7 @@ def test_async_diloco_trains_across_hosts_and_one_of_them_evaluates_the_base(job
     assert len(steps) == len(set(steps)) > 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("exchange", ["{method: fully_sync}", "{method: persyn, tau: 50}"])
 def test_a_signal_to_one_host_stops_the_workers_of_all_at_the_same_step(job, cluster, exchange):
     (job / "hosts.yaml").write_text(JOB)
@@ -310,6 +312,7 @@ def test_three_hosts_train_with_a_server_on_the_first_and_no_move_is_lost_or_mad
     assert lines(job / "run" / "server" / "metrics.jsonl")[-1]["version"] == made + 1, "and one last fetch"
 
 
+@pytest.mark.slow
 @needs_nixl
 def test_the_loss_of_the_stores_host_stops_new_joins_only_and_the_others_say_so(job, cluster):
     (job / "hosts.yaml").write_text(JOB)
@@ -331,6 +334,7 @@ HIDDEN = "import sys; sys.modules['nixl'] = None"
 HASTY = "from gosgd.gossip.membership import signed_records; signed_records._INVALID_S = 0.5"
 
 
+@pytest.mark.slow
 @needs_nixl
 @pytest.mark.parametrize(
     ("changes", "variables", "said"),

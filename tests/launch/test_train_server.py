@@ -58,6 +58,7 @@ def test_two_workers_train_on_digits_with_a_central_variable(job, exchange):
     assert job_directories() == []
 
 
+@pytest.mark.slow
 def test_the_server_starts_and_ends_with_a_job_under_torchrun(job):
     under_torchrun("small.yaml", DOWNPOUR, f"run.dir={job}/run")
     assert summary_of(job)["accuracy"] > 0.4
@@ -89,6 +90,7 @@ def test_a_killed_worker_is_restarted_alone_and_goes_on_from_the_central_variabl
     assert job_directories() == []
 
 
+@pytest.mark.slow
 def test_a_killed_server_is_restarted_and_nothing_is_lost_with_it(job, capsys):
     """The server is killed twice, the second time with a worker, which restarts before the server."""
 
@@ -127,6 +129,7 @@ def test_a_killed_server_is_restarted_and_nothing_is_lost_with_it(job, capsys):
     assert job_directories() == []
 
 
+@pytest.mark.slow
 def test_a_job_whose_server_is_killed_ends_at_once_with_one_clear_line_if_it_is_to(job, capsys):
     def kill() -> None:
         until(lambda: steps_made(0) > 20 and steps_made(1) > 20)
@@ -145,6 +148,7 @@ def test_a_job_whose_server_is_killed_ends_at_once_with_one_clear_line_if_it_is_
     assert job_directories() == []
 
 
+@pytest.mark.slow
 def test_ctrl_c_ends_all_and_the_run_can_be_resumed(job, capsys):
     (job / "slowly").touch()
     with started(job, "train", "own.yaml", DOWNPOUR, *SLOW, f"run.dir={job}/run") as process:

@@ -194,6 +194,7 @@ def test_activations_are_collected_in_evaluation_mode_with_positions_spread():
     assert torch.allclose(found["3"], model(x)) and rows(x).shape == (36, 1)
 
 
+@pytest.mark.slow
 def test_the_information_plane_tells_a_layer_that_knows_the_label_from_one_that_forgot_it():
     model, (x, y) = network(), points(800)
     with torch.no_grad():
@@ -208,6 +209,7 @@ def test_the_information_plane_tells_a_layer_that_knows_the_label_from_one_that_
         InformationPlane(model, {"0": model[0]}, x[:3], y[:3], classes=2)
 
 
+@pytest.mark.slow
 def test_pictures_are_drawn(tmp_path):
     torch.manual_seed(0)
     plot_modes(

@@ -318,6 +318,7 @@ def test_under_autocast_statistics_are_float32(kind):
     assert losses[0] == pytest.approx(losses[1], rel=0.05)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [Shade, MeanSquare, VarianceConstancy])
 def test_a_compiled_model_is_seen_as_well(kind):
     found = []

@@ -74,6 +74,7 @@ def test_pairs_are_the_diagonal_and_all_others():
     assert others.tolist() == [1, 2, 3, 4, 6, 7, 8, 9, 11, 12, 13, 14]
 
 
+@pytest.mark.slow
 def test_correlated_gaussians_have_their_closed_form_information():
     rho, generator = 0.9, torch.Generator().manual_seed(0)
 
@@ -130,6 +131,7 @@ def test_the_object_is_the_bound_of_the_noisy_representation_and_ascends_afterwa
         assert any(not torch.equal(now, then) for now, then in zip(critic.parameters(), before, strict=True))
 
 
+@pytest.mark.slow
 def test_the_critic_climbs_while_the_model_stands_still_and_the_model_then_brings_it_down():
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(5, 4), nn.Linear(4, 3))

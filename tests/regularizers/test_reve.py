@@ -286,6 +286,7 @@ def test_evaluation_adds_nothing_and_changes_nothing():
     assert reve.state_dict() == {"_extra_state": {"batches": 0, "basis": None}}
 
 
+@pytest.mark.slow
 def test_half_precision_and_compilation_give_the_same_loss():
     model, x, y = network(), torch.randn(K, 5), torch.arange(K) % C
     reve = Reve(model, variance=0.0)

@@ -127,6 +127,7 @@ def test_averages_follow_algorithm_5_and_the_loss_uses_those_before_the_batch(fo
                 np.testing.assert_allclose(mine.numpy(), right, rtol=1e-10)
 
 
+@pytest.mark.slow
 def test_a_dead_neuron_leaves_finite_averages():
     model = nn.Sequential(nn.Linear(2, 1), nn.ReLU(), nn.Linear(1, 2))
     nn.init.constant_(model[0].bias, -50.0)

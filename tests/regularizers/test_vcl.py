@@ -62,6 +62,7 @@ def test_two_equal_modes_cost_the_least():
     assert 1.2 * least < min(losses.values()), losses
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("p", "separates"), [(0.12, False), (0.5, True), (0.3, True)])
 def test_descent_joins_a_rare_cluster_and_separates_frequent_ones(p, separates):
     """Theorem 2: a unit on two Gaussians turns towards their difference for p above 0.2113, away from it below."""

@@ -27,6 +27,7 @@ def test_build_accepts_a_sharded_server():
     assert len(caught) == 1
 
 
+@pytest.mark.slow
 def test_the_command_line_warns_in_one_line(tmp_path):
     settings = ["exchange.server=sharded", "train.steps=5", "run.tensorboard=false"]
     with Command(tmp_path, ["train", "digits_downpour", *settings, "--workers=1"], environment()) as process:

@@ -68,6 +68,7 @@ def has_ended(pid):
     return process_state(pid) in "Z"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("setting", "complaint"), [("exchange.rho=-1", "exchange.rho: got -1"), ("model.fail=true", "got a batch")]
 )

@@ -106,6 +106,7 @@ def torchrun_with_the_hook(arguments):
     return torchrun(arguments)
 
 
+@pytest.mark.slow
 def test_torchrun_starts_the_old_entry_point(tmp_path):
     settings = ["digits", "train.epochs=1", "run.tensorboard=false", "--resume", "auto"]
     arguments = ["--standalone", "--nproc-per-node=2", "-m", "launch.train", *settings]
@@ -117,6 +118,7 @@ def test_torchrun_starts_the_old_entry_point(tmp_path):
     assert json.loads((tmp_path / "runs/digits/final/summary.json").read_text())["workers"] == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("build", ["build_wheel", "build_editable"])
 def test_an_installation_activates_the_hook_without_importing_anything_else(tmp_path, build):
     project = tmp_path / "project"

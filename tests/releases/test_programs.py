@@ -41,25 +41,26 @@ def results(folder):
     return [json.loads(path.read_text()) for path in sorted(folder.glob("found-*.json"))]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("launcher", "name", "saved"),
     [
         ("torchrun", "3d812c8/library_use.py", None),
         ("torchrun", "3d812c8/accelerate_loop.py", None),
         ("torchrun", "3d812c8/train_lightning.py", "final.ckpt"),
-        pytest.param("torchrun", "3d812c8/train_gpt2.py", "out/model.safetensors", marks=pytest.mark.slow),
+        ("torchrun", "3d812c8/train_gpt2.py", "out/model.safetensors"),
         ("gosgd", "0.2.0/library_use.py", None),
         ("gosgd", "0.2.0/accelerate_loop.py", None),
         ("gosgd", "0.2.0/my_script.py", "model.pt"),
         ("torchrun", "0.2.0/my_script.py", "model.pt"),
         ("gosgd", "0.2.0/train_lightning.py", "final.ckpt"),
-        pytest.param("gosgd", "0.2.0/train_gpt2.py", "out/model.safetensors", marks=pytest.mark.slow),
+        ("gosgd", "0.2.0/train_gpt2.py", "out/model.safetensors"),
         ("gossip", "0.3.0/my_script.py", "model.pt"),
         ("gossip", "0.3.0/train_lightning.py", "final.ckpt"),
-        pytest.param("gossip", "0.3.0/train_gpt2.py", "out/model.safetensors", marks=pytest.mark.slow),
+        ("gossip", "0.3.0/train_gpt2.py", "out/model.safetensors"),
         ("gosgd", "0.4.0/my_script.py", "model.pt"),
         ("gosgd", "0.4.0/train_lightning.py", "final.ckpt"),
-        pytest.param("gosgd", "0.4.0/train_gpt2.py", "out/model.safetensors", marks=pytest.mark.slow),
+        ("gosgd", "0.4.0/train_gpt2.py", "out/model.safetensors"),
     ],
 )
 def test_a_program_of_the_manual_learns_and_saves(tmp_path, launch, launcher, name, saved):
@@ -81,6 +82,7 @@ def test_a_loop_with_attach_learns(launch):
     assert float(re.search(r"consensus of 2 workers, loss of the last batch (.*)", output)[1]) < 0.5  # of 1.4 at first
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("trainer", ["transformers", "lightning"])
 def test_a_trainer_with_a_callback_completes_its_schedule(tmp_path, launch, trainer):
     launch("gosgd", "0.2.0/trainer_scripts.py", trainer)
@@ -89,6 +91,7 @@ def test_a_trainer_with_a_callback_completes_its_schedule(tmp_path, launch, trai
     assert (first["step"], first["rate"]) == (second["step"], second["rate"]) == (80, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("launcher", "words"),
     [
@@ -107,6 +110,7 @@ def test_all_workers_end_with_the_same_trained_model(tmp_path, launch, launcher,
     assert found[0]["loss"] < 0.5  # an untrained model has 0.7 or more
 
 
+@pytest.mark.slow
 def test_a_trainer_resumes_with_the_checkpoints_of_all_workers(tmp_path, launch):
     """Release 0.2.0 has written the folder, with `torchrun --nproc-per-node=2 trainer_variants.py begin`."""
     out = Path(shutil.copytree(PROGRAMS / "0.2.0/out", tmp_path / "out"))

@@ -37,6 +37,7 @@ def write_files(folder, template):
         (folder / f"{name}.json").write_text(json.dumps(rows))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("template", "file", "context"), HASHES)
 def test_the_batches_are_those_of_the_release(template, file, context, tmp_path, monkeypatch):
     templates = installed_templates()

@@ -61,6 +61,7 @@ def test_the_final_model_is_loaded(name):
     torch.testing.assert_close(dict(model.state_dict()), stored, rtol=0, atol=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("release", RELEASES)
 def test_a_run_is_analysed_with_its_checkpoints(release, capsys):
     pytest.importorskip("matplotlib")

@@ -65,11 +65,8 @@ def assert_same_state(stored, rank):
     torch.testing.assert_close({name: found[name] for name in expected}, expected, rtol=0, atol=0)
 
 
-def slow_unless_gossip(name):
-    return pytest.param(name, marks=() if name.endswith("/gosgd") else pytest.mark.slow)
-
-
-@pytest.mark.parametrize("name", [slow_unless_gossip(name) for name in RUNS if name not in DILOCO_RUNS])
+@pytest.mark.slow
+@pytest.mark.parametrize("name", [name for name in RUNS if name not in DILOCO_RUNS])
 def test_a_run_continues_with_its_weights_optimizer_step_mass_and_central_variable(name):
     run = copy_of(name)
     files = [newest_checkpoint(run, rank) for rank in (0, 1)]
@@ -97,6 +94,7 @@ def test_a_run_continues_with_its_weights_optimizer_step_mass_and_central_variab
     assert lines(run / "workers/0/metrics.jsonl")[: len(earlier_lines)] == earlier_lines
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", DILOCO_RUNS)
 def test_a_run_of_async_diloco_continues_with_its_weights_optimizers_and_step(name):
     run = copy_of(name)
@@ -117,6 +115,7 @@ def test_a_run_of_async_diloco_continues_with_its_weights_optimizers_and_step(na
     assert "orthogonalize: false" in (run / "config.resolved.yaml").read_text()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in WITH_SERVER if name.startswith("8fae1bd")])
 def test_a_snapshot_in_parts_is_used_if_it_is_newer_than_the_checkpoints(name):
     """The job was killed after its snapshot, and before its last checkpoints."""
@@ -133,6 +132,7 @@ def test_a_snapshot_in_parts_is_used_if_it_is_newer_than_the_checkpoints(name):
     assert snapshots.newest(run / "checkpoints/server", about.dimension, about.fingerprint).version == version + moves
 
 
+@pytest.mark.slow
 def test_without_a_snapshot_the_newest_central_variable_of_the_checkpoints_is_used():
     run = copy_of("8fae1bd/downpour")
     shutil.rmtree(run / "checkpoints/server")
@@ -151,6 +151,7 @@ def test_a_snapshot_with_a_damaged_part_is_skipped_with_a_warning(caplog):
     assert f"{part} is skipped: its checksum is wrong" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["8fae1bd/gosgd", "8fae1bd/gosgd_total", "3d812c8/gosgd"])
 def test_a_finished_run_is_not_trained_again(name, capsys):
     run = copy_of(name)

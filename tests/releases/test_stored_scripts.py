@@ -15,6 +15,7 @@ from gosgd.launch.tools.report.page import render
 from gosgd.launch.tools.report.run_reader import read_all
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SCRIPT_RUNS)
 def test_a_script_continues_with_its_weights_and_step(name, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -37,6 +38,7 @@ def test_status_and_report_read_the_run_of_a_script(name, capsys):
     assert "script train.py" in render(read_all([STORED / name]), [])
 
 
+@pytest.mark.slow
 def test_a_script_with_balanced_sync_continues_with_its_optimizer_state(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     shutil.copy(STORED / "train_with_ddp.py", tmp_path)

@@ -45,6 +45,7 @@ def resumed(config, *overrides, workers=None):
     return make_plan(read(config, overrides, workers), "run").run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", RUNS)
 def test_resuming_by_the_name_of_the_recipe_changes_only_the_overrides(name, capsys):
     recipe = yaml.safe_load((copy_of(name) / "config.yaml").read_text())["name"]
@@ -106,6 +107,7 @@ def test_another_recipe_sets_its_keys(capsys):
     assert 'run: exchange.method changes from "gosgd" to "persyn"' in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_the_workers_train_with_the_stored_values_in_the_folder_of_the_recipe(capsys):
     run = Path("runs/digits")
     run.parent.mkdir()

@@ -12,6 +12,7 @@ from gosgd.launch.cli.main import main
 pytestmark = pytest.mark.filterwarnings("ignore:server. sharded is deprecated")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in RUNS if any((STORED / name).glob("trace/*"))])
 def test_a_trace_is_replayed_to_the_final_weights(name, capsys):
     assert main(["replay", str(STORED / name), "--json"]) == 0

@@ -24,8 +24,8 @@ class Run:
 
     def __init__(self, folder, with_libraries):
         self.folder, self.work, self.notes_folder = folder, folder / "work", folder / "notes"
-        self.work.mkdir()
-        self.notes_folder.mkdir()
+        self.work.mkdir(exist_ok=True)
+        self.notes_folder.mkdir(exist_ok=True)
         self.output = ""
         self._with_libraries = with_libraries
         self._starts = 0

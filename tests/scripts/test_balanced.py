@@ -90,33 +90,35 @@ def test_unequal_parts_give_the_result_of_torchrun(run, with_torchrun, traits):
     assert set(sizes(run, 0)) == {24, 4} and set(sizes(run, 1)) == {8, 4}, run.output  # the last batch is short
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("traits", ["scaler", "hook=fp16"])
 def test_unequal_parts_work_in_low_precision(run, with_torchrun, traits):
     train(run, traits, THREE_TO_ONE if "hook" in traits else ["--steps", "equal"])
     check_same_files(run, with_torchrun(traits), tolerance=0.01 if "hook" in traits else 1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("traits", "reason"),
     [
         ("no_loader", "the loop does not take one batch of torch's DataLoader"),
         ("gather", "the step calls torch.distributed.all_gather"),
-        slow("loss=root", r"the loss is not a plain mean or sum over the batch \(it ends with Sqrt\)"),
-        slow("loss=pairs", "the loss compares the samples of a batch with each other"),
-        slow("loss=mixed", "the loss is neither a mean nor a sum"),
+        ("loss=root", r"the loss is not a plain mean or sum over the batch \(it ends with Sqrt\)"),
+        ("loss=pairs", "the loss compares the samples of a batch with each other"),
+        ("loss=mixed", "the loss is neither a mean nor a sum"),
         ("fixed", "the script has raised RuntimeError with another size of the batch"),
-        slow("own_data", "the ranks do not draw from the same data set"),
-        slow("hook=own", "DDP has a communication hook of the script"),
+        ("own_data", "the ranks do not draw from the same data set"),
+        ("hook=own", "DDP has a communication hook of the script"),
         ("loss=normalized", "the loss is neither a mean nor a sum"),
-        slow("loss=over_features", "the loss is neither a mean nor a sum"),
+        ("loss=over_features", "the loss is neither a mean nor a sum"),
         ("loss=later_root", "the loss is not a plain mean or sum"),
-        slow("loss=later_sum", "the loss has got another term"),
+        ("loss=later_sum", "the loss has got another term"),
         ("drops_short", "the loop does not train on a batch of another size"),
-        slow("ends_at_short", "the loop does not train on a batch of another size"),
+        ("ends_at_short", "the loop does not train on a batch of another size"),
         ("twice", "the loop does not take one batch of torch's DataLoader"),
-        slow("evaluates_with_graph", "the loop makes forward passes with gradients on several batches"),
-        slow("penalizes_gradient", "the loss contains a gradient"),
-        slow("gathers_epoch", "the script gathers a row for each of its samples"),
+        ("evaluates_with_graph", "the loop makes forward passes with gradients on several batches"),
+        ("penalizes_gradient", "the loss contains a gradient"),
+        ("gathers_epoch", "the script gathers a row for each of its samples"),
     ],
 )
 def test_the_parts_stay_equal_where_others_could_change_the_result(run, with_torchrun, traits, reason):
@@ -126,27 +128,32 @@ def test_the_parts_stay_equal_where_others_could_change_the_result(run, with_tor
     assert "CutBatchError" not in run.output
 
 
+@pytest.mark.slow
 def test_the_terminal_says_that_a_mean_by_a_count_of_its_own_is_not_that_of_ddp(run):
     train(run, "loss=class_weights", THREE_TO_ONE)
     assert run.output.count("so the model differs slightly from DDP's") == 1, run.output
 
 
+@pytest.mark.slow
 def test_a_loop_that_leaves_at_its_first_smaller_batch_starts_again_with_equal_parts(run, with_torchrun):
     train(run, "ends_at_short slow=0.02")
     check_same_files(run, with_torchrun("ends_at_short"))
 
 
+@pytest.mark.slow
 def test_a_loop_whose_update_depends_on_its_part_gets_equal_parts_and_one_model(run):
     train(run, "by_samples", THREE_TO_ONE)
     assert "equal parts, because the ranks make different updates" in run.output
     torch.testing.assert_close(result(run, "result-1.pt"), result(run), rtol=0, atol=0)
 
 
+@pytest.mark.slow
 def test_a_loop_that_ends_by_its_own_count_of_samples_fails(run):
     train(run, "budget=300", THREE_TO_ONE, code=1)
     assert "the script has ended on rank 0 after 7 steps" in run.output and "--steps equal" in run.output
 
 
+@pytest.mark.slow
 def test_a_fast_worker_gets_more_samples_and_the_terminal_says_so(run, with_torchrun):
     train(run, "slow=0.02 processes=1")
     check_same_files(run, with_torchrun("processes=1"))
@@ -162,18 +169,21 @@ def test_a_fast_worker_gets_more_samples_and_the_terminal_says_so(run, with_torc
     assert (summary["method"], summary["steps"]) == ("balanced_sync", 33)
 
 
+@pytest.mark.slow
 def test_equal_parts_can_be_asked_for_and_keep_batch_normalization_as_it_is(run, with_torchrun):
     train(run, "batch_norm slow=0.002", ["--steps", "equal"])
     torch.testing.assert_close(result(run), result(with_torchrun("batch_norm")))
     assert set(sizes(run, 0)) == {16, 4}
 
 
+@pytest.mark.slow
 def test_running_out_of_memory_in_a_larger_batch_costs_no_sample(run, with_torchrun):
     train(run, "slow=0.02 memory=20")
     check_same_files(run, with_torchrun(""))
     assert "rank 0 has run out of memory with" in run.output
 
 
+@pytest.mark.slow
 def test_groups_of_processes_are_ranks_like_any_other(run, with_torchrun):
     train(run, "", ["--group-size", "2", "--exchange", "split=[3,3,1,1]"])
     check_same_files(run, with_torchrun("", ranks=4))
@@ -182,13 +192,15 @@ def test_groups_of_processes_are_ranks_like_any_other(run, with_torchrun):
 # ---- as under torchrun
 
 
-@pytest.mark.parametrize("traits", ["join", slow("zero"), slow("hook=power")])
+@pytest.mark.slow
+@pytest.mark.parametrize("traits", ["join", "zero", "hook=power"])
 def test_ddp_that_gosgd_cannot_follow_runs_as_under_torchrun(run, with_torchrun, traits):
     train(run, traits)
     check_same_files(run, with_torchrun(traits))
     assert run.output.count("the script runs as under torchrun and gains nothing") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["by hand", "fsdp", "spawn"])
 def test_a_script_without_ddp_runs_as_under_torchrun(run, tmp_path_factory, with_libraries, way):
     ddp = Run(tmp_path_factory.mktemp("torchrun"), with_libraries)
@@ -198,6 +210,7 @@ def test_a_script_without_ddp_runs_as_under_torchrun(run, tmp_path_factory, with
     assert run.output.count("the script runs as under torchrun and gains nothing") == 1
 
 
+@pytest.mark.slow
 def test_a_death_ends_a_script_without_ddp(run):
     run.under_gosgd(WITHOUT_DDP, ["dies"], code=1, method=None)
     assert "worker 1 was killed by SIGKILL; the script runs as under torchrun" in run.output
@@ -230,6 +243,7 @@ def test_a_restarted_rank_takes_the_whole_state_of_the_others(run, with_torchrun
         ]
 
 
+@pytest.mark.slow
 def test_the_others_take_the_samples_of_a_dead_rank(run):
     train(run, "die=1:5", ["--restarts", "0"])
     assert set(sizes(run, 0)[8:]) == {32, 4}, run.output
@@ -237,6 +251,7 @@ def test_the_others_take_the_samples_of_a_dead_rank(run):
     assert "rank 1: " in run.output and "1 death" in run.output
 
 
+@pytest.mark.slow
 def test_rank_0_saves_the_final_model_although_it_has_missed_the_end(run):
     train(run, "die=0:5", ["--restarts", "0"])
     with run.output_on_failure():
@@ -245,7 +260,8 @@ def test_rank_0_saves_the_final_model_although_it_has_missed_the_end(run):
         assert distance(result(run), {"model": result(run, "epoch-1.pt")}) > 0
 
 
-@pytest.mark.parametrize("traits", ["die=0:14 gather", slow("die=1:14 gather late")])
+@pytest.mark.slow
+@pytest.mark.parametrize("traits", ["die=0:14 gather", "die=1:14 gather late"])
 def test_a_step_that_needs_all_ranks_waits_for_the_restart(run, traits):
     train(run, traits)
     with run.output_on_failure():
@@ -253,6 +269,7 @@ def test_a_step_that_needs_all_ranks_waits_for_the_restart(run, traits):
         torch.testing.assert_close(result(run, "result-1.pt"), result(run), rtol=0, atol=0)
 
 
+@pytest.mark.slow
 def test_a_worker_joins_a_job_with_short_epochs_and_the_result_stays_that_of_torchrun(run, with_torchrun):
     def join():
         until(lambda: run.notes("forward", 0))
@@ -270,12 +287,14 @@ def test_a_worker_joins_a_job_with_short_epochs_and_the_result_stays_that_of_tor
     torch.testing.assert_close(result(run), result(with_torchrun(traits)))
 
 
+@pytest.mark.slow
 def test_the_losses_of_repeated_steps_are_those_of_matching_targets(run):
     train(run, "die=0:27 rows=320 logs gather")
     repeated = json.loads((run.work / "losses-0.json").read_text())[23:27]
     assert max(repeated) < 0.8  # an untrained model has 1.1, and a trained one with other targets more
 
 
+@pytest.mark.slow
 def test_the_job_starts_again_if_all_ranks_die(run, with_torchrun):
     train(run, "die=0:14,1:14", ["--checkpoint-every", "0.001"])
     check_same_files(run, with_torchrun(""))
@@ -298,6 +317,7 @@ def test_a_stopped_job_resumes_with_its_whole_state(run, with_torchrun, traits):
     assert "got 3 ranks, expected 2 as in" in run.output
 
 
+@pytest.mark.slow
 def test_a_resumed_rank_0_writes_the_files_of_the_steps_that_it_has_missed(run):
     options = ["--run-dir", str(run.folder / "run-0"), "--resume", "auto", "--restarts", "0"]
     traits = "die=0:14 stop=1:25 best=1"
@@ -311,6 +331,7 @@ def test_a_resumed_rank_0_writes_the_files_of_the_steps_that_it_has_missed(run):
     ]
 
 
+@pytest.mark.slow
 def test_a_resumed_job_warns_if_it_lacks_the_weights_of_an_evaluation(run):
     options = ["--run-dir", str(run.folder / "run-0"), "--resume", "auto"]
     train(run, "stop=0:14,1:14", options)

@@ -10,6 +10,8 @@ from safetensors.torch import load_file
 from script_runs import Run
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
+pytestmark = pytest.mark.slow
+
 ALL = "../distributed/all_operations"
 SUMS = ["all_reduce", "all_reduce_coalesced", "reduce"]
 NEED_A_RANK = [
@@ -55,7 +57,6 @@ def in_threes(place, death, names):
     return [pytest.param(place, death, part, id="-".join([place, *part])) for part in parts]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("place", "death", "names"),
     [

@@ -8,14 +8,16 @@ from cases.shared.problem import BATCH
 from script_cases import CASES
 from script_runs import LOSS_TOLERANCE, files, held_out_loss
 
+pytestmark = pytest.mark.slow
+
 NAMES = ["loop_epochs", "loop_fixed_range", "accelerate_epochs", "trainer_epochs", "lightning_epochs"]
 PLACES = {"inside_epoch": "2:3", "before_save": "end"}
 FEW_ROWS = 4 * BATCH
 """Rows of an epoch that may be lost or repeated: those of an unfinished update, and those read in advance."""
 
 
-@pytest.mark.parametrize("place", ["inside_epoch", pytest.param("before_save", marks=pytest.mark.slow)])
-@pytest.mark.parametrize("rank", [0, pytest.param(1, marks=pytest.mark.slow)], ids="rank{}".format)
+@pytest.mark.parametrize("place", ["inside_epoch", "before_save"])
+@pytest.mark.parametrize("rank", [0, 1], ids="rank{}".format)
 @pytest.mark.parametrize("name", NAMES)
 def test_the_job_survives_a_death(name, rank, place, run, with_ddp):
     case, ddp = CASES[name], with_ddp(name)
@@ -31,7 +33,7 @@ def test_the_job_survives_a_death(name, rank, place, run, with_ddp):
         check_earlier_files(case, run)
 
 
-@pytest.mark.parametrize("death", ["0:2:3", *(pytest.param(one, marks=pytest.mark.slow) for one in ("1:2:3", "0:end"))])
+@pytest.mark.parametrize("death", ["0:2:3", "1:2:3", "0:end"])
 @pytest.mark.parametrize("name", NAMES)
 def test_balanced_sync_ends_with_the_loss_of_ddp_after_a_death(name, death, run, with_ddp):
     case, ddp = CASES[name], with_ddp(name)

@@ -1,6 +1,6 @@
 """An unchanged script gives its user the same results under `gosgd run` as under torchrun.
 
-One case runs with `GOSGD_SLOW_TESTS=1 pytest tests/scripts/test_differential.py -k loop_epochs`.
+One case runs with `pytest tests/scripts/test_differential.py -k loop_epochs`.
 """
 
 import json
@@ -16,8 +16,8 @@ LEAD_EPOCH = 1
 LARGEST_STEP = 2 * BATCH
 CONVERGED = 0.8
 """Upper bound of a trained model's loss. An untrained one has about 1.1."""
-QUICK = ("loop_epochs", "loop_fixed_range", "accelerate_epochs", "trainer_epochs", "lightning_epochs")
-"""One case for each library and mode. The others are slow."""
+QUICK = ("loop_epochs", "trainer_epochs", "lightning_epochs")
+"""The cases of `make test`."""
 DEPEND_ON_PARTS = {"loop_frozen_batch_norm"}
 NEED_EQUAL_PARTS = {
     *("loop_gan", "loop_buckets", "loop_fixed_range", "loop_gather", "loop_stream", "loop_overlapping_shares"),

@@ -8,6 +8,8 @@ from script_runs import Run
 from support.commands import Command, environment
 from support.remote_objects import until
 
+pytestmark = pytest.mark.slow
+
 SCRIPT, STEPS = "../balanced/one_worker", 100
 LIBRARIES = ["lightning", "transformers"]
 

@@ -4,6 +4,8 @@ import pytest
 import torch
 from script_runs import Run, files
 
+pytestmark = pytest.mark.slow
+
 SCRIPT = "../balanced/own_checkpoints"
 
 

@@ -10,6 +10,7 @@ from support.commands import main
 from test_differential import check_metrics, check_results, check_samples
 
 
+@pytest.mark.slow
 def test_equal_steps_can_be_asked_for(run, with_ddp):
     run.under_gosgd("loop_one_cycle", options=["--steps", "equal"])
     with run.output_on_failure():
@@ -21,6 +22,7 @@ def test_equal_steps_can_be_asked_for(run, with_ddp):
         ]
 
 
+@pytest.mark.slow
 def test_the_first_lines_name_the_obstacle_and_the_user_may_insist(run, with_ddp):
     run.under_gosgd("loop_mean_over_loader")
     assert "divides a sum over the loop by `len(loader)`, not by its own count" in run.output
@@ -31,11 +33,13 @@ def test_the_first_lines_name_the_obstacle_and_the_user_may_insist(run, with_ddp
     assert "steps: by speed, as asked" in run.output
 
 
+@pytest.mark.slow
 def test_nobody_can_insist_on_what_is_impossible(run):
     run.under_gosgd("loop_gather", options=["--steps", "by-speed"])
     assert "steps: equal, because the loop calls torch.distributed.all_gather" in run.output
 
 
+@pytest.mark.slow
 def test_the_exchange_can_have_another_method(run, with_ddp):
     run.under_gosgd("loop_epochs", options=["--exchange", "period=2"], method="async_diloco")
     with run.output_on_failure():
@@ -61,6 +65,7 @@ def test_a_wrong_option_is_refused_before_anything_is_written(tmp_path, monkeypa
     assert not (tmp_path / "runs").exists()
 
 
+@pytest.mark.slow
 def test_one_group_of_two_processes_is_ddp(run, with_ddp):
     run.under_gosgd("loop_one_cycle", options=["--workers", "1", "--group-size", "2"])
     expected = torch.load(with_ddp("loop_one_cycle").work / "model.pt")
@@ -87,6 +92,7 @@ def test_two_groups_of_two_processes_have_the_results_of_four_ranks(run, tmp_pat
             assert len(run.notes("batch", 0)) == len(run.notes("batch", 1))
 
 
+@pytest.mark.slow
 def test_local_steps_say_that_the_model_differs_and_warn_of_sparse_gradients(run):
     run.under_gosgd("../balanced/train", ["sparse", "epochs=1"], method="async_diloco")
     assert run.output.count("so the model will differ from DDP's") == 1

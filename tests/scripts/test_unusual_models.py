@@ -4,6 +4,8 @@ import pytest
 from safetensors.torch import load_file
 from test_collectives import results
 
+pytestmark = pytest.mark.slow
+
 SCRIPT = "../distributed/unusual_models"
 
 
@@ -30,7 +32,6 @@ def test_a_communication_hook_serves_within_a_group_and_is_otherwise_reported(ru
 
 
 @pytest.mark.parametrize("size", [1, 2])
-@pytest.mark.slow
 def test_a_compiled_step_of_the_optimizer_traces_no_exchange(run, size):
     run.under_gosgd(SCRIPT, ["compiled step"], options=["--workers", str(2 // size), "--group-size", str(size)])
     first, second = results(run)

@@ -9,6 +9,8 @@ import torch
 from script_runs import Run
 from support.commands import ROOT
 
+pytestmark = pytest.mark.slow
+
 SCRIPT = "../balanced/trainer"
 TWO_TO_ONE = ["--exchange", "split=[2,1]"]
 PATHS = {"PYTHONPATH": os.pathsep.join([str(ROOT), str(ROOT / "tests")])}

@@ -39,6 +39,7 @@ def collate(samples):
     return {"x": Graphs(features), "labels": torch.tensor([sample["labels"] for sample in samples])}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("stop", "dataset", "accelerator"),
     [

@@ -138,6 +138,7 @@ def test_changes_reach_all_other_hosts_in_their_order(job):
         assert [board.get(name) for name in [*names, "state"]] == [name.encode() for name in [*names, "new"]]
 
 
+@pytest.mark.slow
 def test_a_late_host_gets_the_history_of_a_dead_author_in_its_order(job):
     author, _ = job.start(0, job.a), job.start(1, job.b)
     names = [f"record-{number * 37 % 1200}" for number in range(1200)]
@@ -173,6 +174,7 @@ def test_a_restarted_receiver_gets_what_it_has_missed_and_nothing_is_queued_mean
     assert job.b.get("state") == job.b.get("again") == b"new"
 
 
+@pytest.mark.slow
 def test_a_stopped_receiver_is_replaced_and_applies_no_old_changes_when_it_continues(job):
     stopped, sender = job.start(0, job.b), job.start(2, job.a)
     deliver(sender, "first", job.b)
@@ -188,6 +190,7 @@ def test_a_stopped_receiver_is_replaced_and_applies_no_old_changes_when_it_conti
     assert job.b.get("state") == b"new"
 
 
+@pytest.mark.slow
 def test_heartbeats_pass_a_large_record_and_queued_replacements_are_sent_once(job):
     link = job.narrow_link_to(job.start(0, job.b))
     sender = job.start(1, job.a)
@@ -206,6 +209,7 @@ def test_heartbeats_pass_a_large_record_and_queued_replacements_are_sent_once(jo
     assert link.carried < 8 * LARGE + 1_000_000
 
 
+@pytest.mark.slow
 def test_changes_beyond_the_limit_of_the_queue_arrive_in_their_order(job):
     link = job.narrow_link_to(job.start(0, job.b))
     sender = job.start(1, job.a)
@@ -249,6 +253,7 @@ def test_a_record_arrives_whole_after_a_cut_in_its_middle(job):
     until(lambda: [path.name for path in job.b.folder.iterdir()] == ["large"])
 
 
+@pytest.mark.slow
 def test_neither_side_holds_a_large_record_in_memory(job):
     job.a.put("large", bytes(16 * LARGE))
     link = job.narrow_link_to(receiver := job.start(0, job.b))

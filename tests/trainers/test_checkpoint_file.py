@@ -68,6 +68,7 @@ PLAIN = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(what=PLAIN)
 @settings(max_examples=60)
 def test_plain_values_come_back_with_their_types(tmp_path_factory, what):

@@ -111,6 +111,7 @@ def test_smaller_training_sets_are_part_of_larger_ones():
     assert torch.bincount(labels).tolist() == [10] * 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loader_workers", [0, 2])
 @settings(max_examples=8, deadline=None)
 @given(before=st.integers(0, 25), seed=st.integers(0, 1000), sampling=st.sampled_from(["independent", "sharded"]))
@@ -132,6 +133,7 @@ def test_a_resume_goes_on_exactly(loader_workers, before, seed, sampling):
     assert same(take(resumed, 12), expected)
 
 
+@pytest.mark.slow
 def test_loader_processes_give_the_same_batches_and_end_with_the_stream():
     options = {"name": "digits", "batch_size": 16, "augment": {"crop": 6, "flip": True}}
     plain, read = built(**options), built(**options, loader_workers=2)

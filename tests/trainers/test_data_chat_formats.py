@@ -70,6 +70,7 @@ FORMATS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", FORMATS)
 def test_the_loss_is_on_the_answer_given_the_question_in_every_kind_of_file(name):
     row, expected = FORMATS[name]
@@ -205,6 +206,7 @@ TOOL_PARTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", TOOL_PARTS)
 def test_tool_calls_and_results_in_parts_give_the_text_of_the_same_messages_of_openai(name):
     tool, call, result = TOOL_PARTS[name]

@@ -37,6 +37,7 @@ def trained(data):
     return re.findall(r"\[\[(.*?)\]\]", shown(data)[0], re.DOTALL)
 
 
+@pytest.mark.slow
 def test_a_tool_call_is_in_the_loss_and_its_result_is_not(template_of):
     data = read([FORMS["tool call and answer"].row], template_of("qwen3"))
     call, answer = trained(data)
@@ -46,6 +47,7 @@ def test_a_tool_call_is_in_the_loss_and_its_result_is_not(template_of):
     assert not data.warnings
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["reasoning in the content", "reasoning in a key"])
 @pytest.mark.parametrize("name", ["qwen3_thinking_2507", "qwen3_5_nothink", "qwen3_8"])
 def test_reasoning_is_in_the_loss(name, form, template_of):
@@ -186,6 +188,7 @@ def test_the_tokens_of_an_earlier_version_are_not_used(monkeypatch):
     assert trained(read("chats.jsonl")) == ["A1</s>", "A2</s>"]
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize(
     "row",
@@ -218,6 +221,7 @@ def assert_explained(templates):
     assert [case for case in cases if case[2] in (chat_templates.SILENT, chat_templates.UNEXPLAINED)] == []
 
 
+@pytest.mark.slow
 def test_each_difference_from_trl_has_a_reason_for_common_templates():
     assert_explained({name: trl_template(name) for name in ("gemma4", "gptoss", "llama3_1", "qwen3_8", "phi3")})
 
@@ -235,6 +239,7 @@ def test_each_difference_from_trl_has_a_reason_for_all_its_templates():
     assert_explained(chat_templates.installed_templates())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["gemma4", "gptoss", "muse_glimmer", "llama3_1", "deepseekv3"])
 def test_without_marks_the_same_tokens_are_found_as_with_them(name):
     marked = trl_template(f"{name}_training")

@@ -92,6 +92,7 @@ def test_a_function_may_return_data_that_is_ready():
     assert sizes(built("ready", samples=70))[0] == 70
 
 
+@pytest.mark.slow
 def test_loader_processes_draw_reproducible_noise_and_end():
     where = {"rank": 0, "world_size": 2, "seed": 5}
     data = built("Noisy", batch_size=4, loader_workers=2)
@@ -127,6 +128,7 @@ def test_an_evaluation_that_is_abandoned_leaves_no_process():
     assert not loader_processes()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("workers", "persistent"), [(0, False), (2, False), (2, True)])
 def test_a_loader_with_a_sampler_of_its_own_draws_its_own_order(workers, persistent):
     data = built("loaders", classes=4, workers=workers, persistent=persistent)
@@ -224,6 +226,7 @@ def test_a_stream_that_shuffles_itself_is_told_the_epoch():
     assert [int(x[0, 0]) for x, _ in take(stream, 21)][::10] == [0, 1, 2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loader_workers", [0, 2])
 @pytest.mark.parametrize("splits", ["nobody", "dataset", "loader"])
 def test_workers_and_their_loader_processes_share_the_samples_of_a_stream(splits, loader_workers):

@@ -38,6 +38,7 @@ def peak_of(function):
         tracemalloc.stop()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("data", "name", "start", "repeated"),
     [
@@ -60,6 +61,7 @@ def test_a_record_of_3_gb_is_refused_before_it_is_read(data, name, start, repeat
     assert peak_of(refused) < 8 * LARGEST_RECORD
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "small_rows", "place"),
     [("a.parquet", 0, "rows 1 to 1"), ("a.parquet", 300, "row 301"), ("a.arrow", 5, "row 6")],
@@ -78,6 +80,7 @@ def test_deep_nesting_is_refused(levels):
         built(name="text", path="a.jsonl")
 
 
+@pytest.mark.slow
 def test_records_at_the_limits_are_read():
     assert len(list(records_in('{"a": ' * DEEPEST_NESTING + "1" + "}" * DEEPEST_NESTING))) == 1
     text = "a" * (LARGEST_RECORD - 2)
@@ -86,6 +89,7 @@ def test_records_at_the_limits_are_read():
         list(records_in(f'"{text}a"'))
 
 
+@pytest.mark.slow
 def test_an_array_on_one_line_may_exceed_the_limit_and_is_not_held_in_memory():
     records = records_in(json.dumps([{"text": "a" * 10_000}] * 4000))
     places = []

@@ -40,6 +40,7 @@ UNUSED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", UNUSED)
 def test_a_column_with_text_that_is_not_used_is_named_in_every_kind_of_file(name):
     row, expected = UNUSED[name]

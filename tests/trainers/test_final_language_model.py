@@ -54,6 +54,7 @@ def from_pretrained(folder):
     return transformers.AutoModelForCausalLM.from_pretrained(folder, use_kernels=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("overrides", "prompt"),
     [
@@ -89,6 +90,7 @@ def test_a_model_of_the_user_needs_its_run_but_not_its_data(capsys):
     assert "expected the run directory" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_weights_of_an_earlier_release_are_sampled_without_their_data(capsys):
     train(*LORA)
     expected = sample(capsys, "run", "Ask 3?")
@@ -103,6 +105,7 @@ def test_weights_of_an_earlier_release_are_sampled_without_their_data(capsys):
     assert sample(capsys, "run", "Ask 3?", "--as=beginning").startswith("Ask 3?")
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*(tie_word_embeddings|tied).*")  # of peft
 @pytest.mark.parametrize("targets", ["null", "[q_proj, lm_head]", "[embed_tokens]"])
 def test_a_merged_model_computes_what_base_and_adapter_do(targets, capsys):
@@ -150,6 +153,7 @@ def test_a_classifier_of_transformers_is_not_sampled_as_a_language_model(capsys)
     assert "with a LlamaForSequenceClassification, expected a causal language model" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("marker", ["<|stop|>", "<|start|>"], ids=["several tokens", "a special token"])
 def test_an_answer_stops_at_the_marker_with_which_the_template_ends_it(marker, capsys):
     Path("own.jinja").write_text("{% for m in messages %}{{ m.content }}" + marker + "\n{% endfor %}")

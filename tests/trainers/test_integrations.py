@@ -33,6 +33,7 @@ def with_callback(page):
     return script.replace(before, f"{imports}\n{after}")
 
 
+@pytest.mark.slow
 def test_the_callbacks_gossip_under_torchrun_and_all_workers_end_with_the_consensus(tmp_path, with_libraries):
     scripts = [tmp_path / name for name in ("accelerate/loop.py", "gpt2/train.py", "lightning/train.py")]
     for script in scripts:
@@ -60,6 +61,7 @@ def test_the_callbacks_gossip_under_torchrun_and_all_workers_end_with_the_consen
             np.testing.assert_array_equal(np.load(place / f"{file}.npy"), np.load(place / "saved-0.npy"))
 
 
+@pytest.mark.slow
 def test_lightning_may_start_the_processes_and_average_weights(tmp_path, with_libraries):
     said = with_libraries(tmp_path, started_by_lightning, [str(ROOT / "tests/support/lightning_twice.py")])
     assert int(re.search(r"sent (\d+)", said)[1]) > 0
@@ -72,12 +74,14 @@ def with_uneven_streams(folder, with_libraries, *arguments):
     return [json.loads((folder / f"found-{rank}.json").read_text()) for rank in range(2)]
 
 
+@pytest.mark.slow
 def test_a_rank_with_a_longer_stream_goes_on_reducing_without_the_other(tmp_path, with_libraries):
     longer, shorter = with_uneven_streams(tmp_path, with_libraries)
     assert (longer["steps"], shorter["steps"]) == (24, 8)
     assert longer["weight"] == shorter["weight"]
 
 
+@pytest.mark.slow
 def test_sigterm_ends_a_rank_of_lightning_at_its_next_step(tmp_path, with_libraries):
     longer, shorter = with_uneven_streams(tmp_path, with_libraries, "signal")
     assert (longer["steps"], shorter["steps"]) == (24, 3)

@@ -35,6 +35,7 @@ TOTALS = st.integers(1, 2000)
 STEPS = st.integers(0, 5000)
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @given(config=CONFIGS, total=TOTALS, steps=st.lists(STEPS, min_size=2, max_size=8))
 def test_factor_depends_on_the_step_alone_and_stays_in_range(config, total, steps):
@@ -44,6 +45,7 @@ def test_factor_depends_on_the_step_alone_and_stays_in_range(config, total, step
     assert all(build(config)(step, total) == factors[step] for step in reversed(steps))
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @given(config=CONFIGS, total=TOTALS, step=STEPS)
 def test_factor_never_rises_after_the_warm_up(config, total, step):
@@ -51,6 +53,7 @@ def test_factor_never_rises_after_the_warm_up(config, total, step):
     assert schedule(config.warmup + step + 1, total) <= schedule(config.warmup + step, total)
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @given(warmup=st.integers(1, 500), total=TOTALS, floor=st.floats(0.001, 1), step=STEPS)
 def test_warm_up_is_a_straight_line_that_meets_the_full_rate(warmup, total, floor, step):
@@ -62,6 +65,7 @@ def test_warm_up_is_a_straight_line_that_meets_the_full_rate(warmup, total, floo
         assert schedule(warmup, total) == pytest.approx(1)
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @given(milestones=st.lists(st.integers(1, 2000), min_size=1, max_size=5), gamma=st.floats(0.1, 1), step=STEPS)
 def test_multistep_counts_the_milestones_behind(milestones, gamma, step):

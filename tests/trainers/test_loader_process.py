@@ -6,6 +6,7 @@ import subprocess
 import sys
 from functools import partial
 
+import pytest
 from support.remote_objects import PATIENCE_S
 from torch.utils.data import DataLoader
 
@@ -33,5 +34,6 @@ def test_a_loader_process_loads_on_after_signals_that_come_together():
         signal.signal(signal.SIGTERM, before)
 
 
+@pytest.mark.slow
 def test_a_script_ends_although_it_still_has_a_loader_process():
     assert subprocess.run([sys.executable, "-c", STREAM], timeout=PATIENCE_S, check=False).returncode == 0

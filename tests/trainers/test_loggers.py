@@ -158,6 +158,7 @@ def wandb_records(path):
     return {"name": run.display_name, "group": run.run_group, "config": config, "history": history}
 
 
+@pytest.mark.slow
 def test_weights_and_biases_has_a_group_for_the_job_and_a_run_for_each_series(tmp_path, monkeypatch):
     with offline("wandb", tmp_path, monkeypatch, WANDB_MODE="offline", WANDB_ERROR_REPORTING="false") as process:
         identity, runs = process.ask("wandb")
@@ -178,6 +179,7 @@ def test_a_sweep_of_weights_and_biases_has_one_run_for_each_job(tmp_path, monkey
     assert next(lines).step == 1, "the worker has sent nothing"
 
 
+@pytest.mark.slow
 def test_mlflow_continues_the_run_of_a_series_when_the_job_is_resumed(tmp_path, monkeypatch):
     store = {"MLFLOW_TRACKING_URI": str(tmp_path / "mlflow"), "MLFLOW_ALLOW_FILE_STORE": "true"}
     with offline("mlflow", tmp_path, monkeypatch, MLFLOW_DISABLE_TELEMETRY="true", **store) as process:
@@ -216,6 +218,7 @@ def test_the_folder_that_a_package_has_made_is_not_the_package(tmp_path, monkeyp
         loggers.check(["wandb"])
 
 
+@pytest.mark.slow
 def test_tensorboard_does_not_import_tensorflow(tmp_path, monkeypatch):
     """Its import takes seconds in every worker, and is not needed to write files."""
     (tmp_path / "tensorflow.py").write_text("raise SystemExit('imported')\n")

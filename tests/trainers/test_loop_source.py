@@ -78,6 +78,7 @@ def obstacle_of(tmp_path, source):
     return found[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "source",
     [

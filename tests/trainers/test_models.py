@@ -39,6 +39,7 @@ def batch(shape, size=8):
     return torch.randn(size, *shape), torch.arange(size) % 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "activation", "normalization"),
     list(itertools.product(SMALL, get_args(Activation), get_args(Normalization))),
@@ -78,6 +79,7 @@ def test_gpt_has_the_size_of_gpt_2_and_sees_no_later_tokens():
     assert not torch.allclose(before[:, 4:], after[:, 4:])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SMALL)
 def test_the_seed_decides_the_weights(name):
     config = MODELS.config(name)(activation="maxmin", **SMALL[name])
@@ -201,6 +203,7 @@ def test_the_first_loss_is_near_that_of_guessing():
         assert abs(functional.cross_entropy(model(inputs), targets).item() - 2.303) < 0.5, name
 
 
+@pytest.mark.slow
 def test_cnn_learns_at_a_learning_rate_of_a_tenth():
     torch.manual_seed(1)
     model = build(MODELS.config("cnn")(), (1, 8, 8), 4)

@@ -56,12 +56,14 @@ def test_gradients_agree_with_finite_differences():
     assert torch.autograd.gradcheck(MaxMin(), (x,))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.parametrize("name", WITH_ACTIVATION)
 def test_maxmin_has_the_parameters_of_its_relu_twin(name, shape):
     assert count(name, shape, activation="maxmin") == pytest.approx(count(name, shape), rel=0.02)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "options"),
     [

@@ -177,6 +177,7 @@ def test_a_model_that_gives_no_tensor_in_training_is_refused(tmp_path):
         local.step(0)
 
 
+@pytest.mark.slow
 def test_a_compiled_model_trains_as_the_plain_one(tmp_path, monkeypatch):
     monkeypatch.setattr(
         torch, "compile", partial(torch.compile, backend="aot_eager")

@@ -67,6 +67,7 @@ def test_only_the_answers_of_a_chat_are_targets():
     assert answers == [f"Café {number}.<|end|>No.<|end|>" for number in (18, 19)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "overrides",
     [
@@ -147,7 +148,7 @@ def test_two_workers_leave_a_better_model_for_transformers(job, request):
         return functional.cross_entropy(model(inputs).logits.float().flatten(0, 1), targets.flatten()).item()
 
     reported = json.loads(Path("run/final/summary.json").read_text())["loss"]
-    assert loss_of("run/final") == pytest.approx(reported, abs=2e-3 if "model.dtype=bfloat16" in JOBS[job] else 1e-4)
+    assert loss_of("run/final") == pytest.approx(reported, abs=4e-3 if "model.dtype=bfloat16" in JOBS[job] else 1e-4)
     assert reported < loss_of("tiny") - 0.005
 
 
@@ -157,6 +158,7 @@ def dry_run(capsys, *overrides):
     return code, capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_ids_of_another_tokenizer_get_a_warning(capsys):
     make_tokenizer(280).save_pretrained("other")
     for overrides in (

@@ -23,6 +23,7 @@ def train(steps, resume, **options):
     return trainer.pop_callback(GossipCallback)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("saved", "resumed"), [("total", "each"), ("each", "total"), ("total", "total")])
 def test_a_restored_callback_joins_the_job_as_the_script_asks(tmp_path, monkeypatch, saved, resumed):
     monkeypatch.chdir(tmp_path)

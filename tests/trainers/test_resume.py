@@ -101,6 +101,7 @@ def signal_at(monkeypatch, at: int, number: int) -> None:
     monkeypatch.setattr(LocalTrainer, "step", stepping)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS)
 def test_a_run_stopped_by_a_signal_goes_on_to_the_bit(source, monkeypatch, method):
     exchange = f"exchange={METHODS[method]}"
@@ -113,6 +114,7 @@ def test_a_run_stopped_by_a_signal_goes_on_to_the_bit(source, monkeypatch, metho
     assert torch.equal(whole, parts)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS)
 def test_muon_goes_on_to_the_bit_after_a_signal(source, monkeypatch, method):
     optimizer = "optimizer={name: muon, lr: 0.01, decay: weights, schedule: {name: cosine, warmup: 2}}"
@@ -126,6 +128,7 @@ def test_muon_goes_on_to_the_bit_after_a_signal(source, monkeypatch, method):
     assert torch.equal(whole, parts)
 
 
+@pytest.mark.slow
 def test_regularizers_go_on_to_the_bit_after_a_signal(source, monkeypatch):
     whole, expected = alone(source, "whole", REGULARIZERS)
     with monkeypatch.context() as patch:
@@ -154,6 +157,7 @@ def test_a_worker_that_restarts_in_two_jobs_of_a_run_reads_other_samples_each_ti
     assert not torch.equal(*first)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS)
 def test_checkpoints_do_not_change_the_training(source, method):
     exchange = f"exchange={METHODS[method].replace('n_push: 1', 'n_push: 5')}"
@@ -375,6 +379,7 @@ def test_who_is_stopped_before_a_step_leaves_the_checkpoints_alone(source, monke
     assert last_steps(source.parent / "run", [0]) == [20]
 
 
+@pytest.mark.slow
 def test_workers_that_diverge_stop_at_one_step_and_each_goes_on_from_its_own(source):
     """Only one worker receives the signal; the different weights of all workers between two averages are restored."""
     given = [f"exchange={METHODS['easgd before the gradient']}", "train.steps=200"]
@@ -392,6 +397,7 @@ def test_workers_that_diverge_stop_at_one_step_and_each_goes_on_from_its_own(sou
     assert resumed == whole
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["gosgd", "easgd"])
 def test_a_job_goes_on_with_more_and_with_fewer_workers(source, method):
     folder = source.parent / "run"

@@ -65,29 +65,34 @@ def steps_in_resumed_model(source, folder, method, workers=2):
     return weights.mean().item()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["gosgd", "async_diloco", "downpour", "easgd"])
 def test_a_worker_that_left_early_takes_the_newest_weights(tmp_path, method):
     source, folder = stopped_run(tmp_path, method, (20, 20, 20), (580, 300, 300))
     assert steps_in_resumed_model(source, folder, method) == pytest.approx(300, abs=0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["gosgd", "downpour"])
 def test_a_single_worker_continues_with_the_weights_of_another_one(tmp_path, method):
     source, folder = stopped_run(tmp_path, method, (20, 20, 20), (580, 300, 300))
     assert steps_in_resumed_model(source, folder, method, workers=1) == pytest.approx(300, abs=0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["async_diloco", "fully_sync"])
 def test_a_worker_that_was_frozen_until_the_stop_does_not_pass_its_old_weights_on(tmp_path, method):
     source, folder = stopped_run(tmp_path, "async_diloco", (20, 301, 20), (580, 300, 300))
     assert steps_in_resumed_model(source, folder, method) == pytest.approx(300, abs=0.01)
 
 
+@pytest.mark.slow
 def test_async_diloco_takes_the_newest_weights_however_small_their_lead_is(tmp_path):
     source, folder = stopped_run(tmp_path, "async_diloco", (297, 297, 297), (303, 300, 300))
     assert steps_in_resumed_model(source, folder, "async_diloco") == pytest.approx(300, abs=0.01)
 
 
+@pytest.mark.slow
 def test_workers_that_stopped_together_keep_their_own_weights(tmp_path):
     source, folder = stopped_run(tmp_path, "gosgd", (298, 298, 298), (302, 300, 300))
     assert steps_in_resumed_model(source, folder, "gosgd") == pytest.approx(299, abs=0.01)

@@ -146,6 +146,7 @@ def trained(*overrides: str, steps: int = 30):
     return local.figures(), evaluate(task, model, samples.test_batches())
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:The .grad attribute of a Tensor")  # torch hides it by replacing `showwarning`
 def test_the_loss_of_a_compiled_language_model_is_compiled_too(monkeypatch):
     graphs = []
@@ -171,6 +172,7 @@ def test_label_smoothing_and_class_weights_change_only_the_training_loss():
     )
 
 
+@pytest.mark.slow
 def test_a_language_model_trains_and_continues_a_text(capsys, tmp_path):
     loaded, directory = load("text.yaml", [], Run), RunDirectory(tmp_path / "run")
     directory.prepare(loaded, workers=1)
@@ -234,6 +236,7 @@ def test_a_text_is_continued_without_a_gpu_that_has_no_room_or_is_not_wanted(cap
     assert capsys.readouterr().out == "abcccc\n"
 
 
+@pytest.mark.slow
 def test_models_of_transformers_train_on_texts_and_on_dictionaries_of_tensors():
     pytest.importorskip("transformers")
     size = "n_layer: 1, n_head: 2, n_embd: 16, vocab_size"
@@ -286,6 +289,7 @@ def test_a_gossip_job_is_over_although_its_consensus_model_cannot_be_evaluated(t
     worker.exchange.abandon()
 
 
+@pytest.mark.slow
 def test_regularizers_and_analysis_of_models_with_several_inputs(capsys):
     custom = f"data={{name: '{HERE}:Sentences', batch_size: 8}}", f"model={{name: '{HERE}:Net'}}", "train.steps=2"
     assert main.main(["train", "text.yaml", *custom, "regularizers=[{name: vcl}]", "run.dir=run"]) == 0

@@ -77,6 +77,7 @@ def start(size, folder, role, dtype, channels_last):
     return action, 0 if role == "frozen" else size  # the vector
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("role", "dtype", "channels_last"),
     [
@@ -152,6 +153,7 @@ def saving(size, folder, role, dtype, channels_last):
     return action, 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("role", "dtype", "channels_last"),
     [
@@ -183,6 +185,7 @@ def checkpoint(size, folder, restores):
     return partial(worker._checkpoints.restore, resume=True), 2 * size + size
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restores", [False, True], ids=["written", "read"])
 def test_a_checkpoint_of_a_worker_needs_no_copy_of_the_weights(check, restores):
     check(checkpoint, restores)
