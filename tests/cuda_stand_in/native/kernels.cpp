@@ -43,6 +43,11 @@ c10::Device with_index(optional<c10::Device> device) {
   return c10::Device(kCuda, device_or_selected(device ? device->index() : -1));
 }
 
+void take_time_of_kernel(c10::Stream stream) {
+  const char* microseconds = getenv("STANDIN_KERNEL_US");
+  keep_busy(stream, (microseconds ? atof(microseconds) : 1) / 1e6);
+}
+
 // ---- kernels of our own
 
 Tensor empty(c10::IntArrayRef size, optional<at::ScalarType> type, optional<at::Layout>, optional<at::Device> device,
@@ -73,6 +78,7 @@ Tensor& copy(Tensor& to, const Tensor& from, bool non_blocking) {
   if (from._is_zerotensor()) return to.zero_();
   if (to.is_cuda()) launch_access(current_stream(to.get_device()), to, true, "copy_");
   if (from.is_cuda()) launch_access(current_stream(from.get_device()), from, false, "copy_");
+  take_time_of_kernel(current_stream((to.is_cuda() ? to : from).get_device()));
   if (from.is_cuda() && !to.is_cuda()) {
     const c10::Stream stream = current_stream(from.get_device());
     if (non_blocking && is_pinned(to.const_data_ptr())) {
@@ -134,7 +140,7 @@ class Call {
     c10::impl::ExcludeDispatchKeyGuard no_autocast(c10::autocast_dispatch_keyset);
     const auto& arguments = op_.schema().arguments();
     for (size_t index = 0; index < arguments.size(); index++) move_to_host(arguments[index], stack_[first_ + index]);
-    if (const char* microseconds = getenv("STANDIN_KERNEL_US")) keep_busy(stream_, atof(microseconds) / 1e6);
+    take_time_of_kernel(stream_);
     if (waits_) synchronize_stream(stream_, name_);
     op_.redispatchBoxed(kOnCpu, &stack_);
     for (const Operand& operand : operands_) follow_resize(operand);
