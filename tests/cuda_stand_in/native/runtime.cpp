@@ -3,6 +3,7 @@
 #include <ATen/CPUGeneratorImpl.h>
 #include <ATen/detail/CUDAHooksInterface.h>
 #include <c10/core/impl/DeviceGuardImplInterface.h>
+#include <torch/csrc/profiler/stubs/base.h>
 
 #include <atomic>
 #include <mutex>
@@ -157,6 +158,19 @@ struct Hooks final : at::CUDAHooksInterface {
   }
 };
 
+// The profiler records no times of kernels. Without these functions it would report an error for each operation.
+struct Profiler final : torch::profiler::impl::ProfilerStubs {
+  using Mark = torch::profiler::impl::ProfilerVoidEventStub;
+
+  void record(DeviceIndex*, Mark*, int64_t*) const override {}
+  float elapsed(const Mark*, const Mark*) const override { return 0; }
+  void mark(const char*) const override {}
+  void rangePush(const char*) const override {}
+  void rangePop() const override {}
+  void onEachDevice(std::function<void(int)>) const override {}
+  void synchronize() const override {}
+};
+
 }  // namespace
 
 at::Generator host_generator(const at::Generator& generator) {
@@ -167,6 +181,7 @@ at::Generator host_generator(const at::Generator& generator) {
 void register_runtime() {
   at::CUDAHooksRegistry()->Register("CUDAHooks", [](at::CUDAHooksArgs) { return std::make_unique<Hooks>(); });
   c10::impl::registerDeviceGuard(kCuda, new DeviceGuard);
+  torch::profiler::impl::registerCUDAMethods(new Profiler);
   register_allocators();
 }
 
