@@ -1,5 +1,7 @@
 """Unchanged scripts for GPUs have torchrun's result under `gosgd run`, in torchrun's memory."""
 
+import re
+
 import pytest
 import torch
 from script_jobs import Job
@@ -86,7 +88,7 @@ def test_operations_of_the_script_need_no_room_for_copies(job, with_torchrun, fu
 
 def test_a_backward_pass_that_needs_the_room_of_the_backups_gets_it(job, full):
     job.under_gosgd(full(f"view spike={3 * WEIGHT_BYTES}"), "--restarts 0")
-    assert job.output.count("all ranks start again from step 8") >= 1
+    assert set(re.findall(r"all ranks start again from step (\d+)", job.output)) == {"8"}
     check_weights(job, in_one_process(lambda step: range(2)))
 
 

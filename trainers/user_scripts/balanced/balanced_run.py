@@ -44,7 +44,6 @@ class Saved(NamedTuple):
         is_at_step: whether it is of the beginning of a step. Otherwise the script may not have stepped its schedulers.
         obstacle, limits: see `DivisionBySamples`.
         reached: the `Position.step` of each rank that was dead or behind.
-        may_back_up: False once the backups of DDP's buckets have made the script run out of memory.
     """
 
     snapshot: Snapshot
@@ -54,7 +53,6 @@ class Saved(NamedTuple):
     obstacle: str
     limits: dict[int, int]
     reached: dict[int, int]
-    may_back_up: bool = True
 
 
 class BalancedRun:
@@ -207,7 +205,6 @@ class BalancedRun:
             "obstacle": saved.obstacle,
             "limits": saved.limits,
             "reached": saved.reached,
-            "may_back_up": saved.may_back_up,
         }
         content = {"vector": vector, "began_at": self._checkpoint.run_began_at, "script": script}
         file_format.to_file(about, content).write(path)
@@ -234,7 +231,7 @@ class BalancedRun:
         state["weights"] |= {name: part.view(shape) for (name, shape), part in zip(shapes.items(), parts, strict=False)}
         snapshot = Snapshot(Position(1, 0, script["position"]), state)
         facts = (script[name] for name in ("is_at_step", "obstacle", "limits", "reached"))
-        return Saved(snapshot, about.workers, about.step, *facts)._replace(may_back_up=script.get("may_back_up", True))
+        return Saved(snapshot, about.workers, about.step, *facts)
 
     def check_ranks(self, saved: Saved) -> None:
         """Raise a `UserError` unless this job can continue from a checkpoint."""

@@ -99,7 +99,7 @@ class BalancedTraining:
         self._due = Report()
         self._stand_ins = StandInBatches(lambda: self.division.batches, self._is_far, self._smallest_size)
         self._look_at = 0.0
-        self._may_back_up = True
+        self._resumed_at: int | None = None
         self.steps = 0
         self.hook_model: DDPModel | None = None
         self.on_plain: Callable[[], None] = lambda: None
@@ -153,7 +153,7 @@ class BalancedTraining:
         if not self._model_count and (saved := self._run.read()) is not None:  # before the first batch is drawn
             self._saved = saved
             self.division.object(saved.obstacle)
-            self.division.agreed.limits, self._may_back_up = saved.limits, saved.may_back_up
+            self.division.agreed.limits, self._resumed_at = saved.limits, saved.steps
         self._model_count += 1
         self.has_updated_without_ddp = False
         if self._state is not None:
@@ -335,7 +335,8 @@ class BalancedTraining:
         if model not in step.summed:
             step.summed.append(model)
             step.with_own_buffers.append(model)
-            model.restoration.begin_pass(self._may_back_up)
+            # The step at the checkpoint may have failed for the backups. Without them it sets a peak that tells so.
+            model.restoration.begin_pass(may_back_up=self.steps != self._resumed_at)
         prepare_restore = functools.partial(model.restoration.prepare, call, is_of_hook=self.hook_model is not None)
         work = self._group.begin(call, model.defers, prepare_restore)
         if not model.defers:
@@ -603,9 +604,7 @@ class BalancedTraining:
         def read() -> Saved:
             snapshot = Snapshot(position, self.state.read(is_whole=True))
             obstacle, limits, reached = division.obstacle, division.agreed.limits, self._help.steps_of_missing()
-            return Saved(
-                snapshot, self._ranks.size, self.steps, is_at_step, obstacle, limits, reached, self._may_back_up
-            )
+            return Saved(snapshot, self._ranks.size, self.steps, is_at_step, obstacle, limits, reached)
 
         return self._run.save(position, read, list if is_final else self._help.all_kept, is_own)
 
@@ -753,7 +752,6 @@ class BalancedTraining:
         if not (self.role is Role.TRAINS or is_untrained) or self._step.is_updating:
             return False
         if is_out_of_memory(error) and any(model.restoration.has_backups for model in self.models.values()):
-            self._may_back_up = False
             return self._save_to_start_again(f"rank {self._ranks.rank} needs the memory of its gradients' backup")
         consequence = "" if isinstance(error, LostRankError) else self.division.learn_from(error)
         return bool(consequence) and self._save_to_start_again(consequence)
