@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 import torch
 from support.elastic_job import elastic_job
-from support.hosts import why_no_nixl
+from support.hosts import stand_still, why_no_nixl
 from support.remote_objects import until
 from torch.distributed import HashStore
 
@@ -115,13 +115,11 @@ def test_a_worker_whose_rank_was_given_to_another_host_ends_when_it_returns(monk
     with elastic_job(founders=1, capacity=2) as job:
         (first,) = job.start("A", 0)
         (absent,) = job.start("B", 1)
-        network = absent.transport._network
-        network._exchange = lambda now: False
-        job.workers.remove(absent)
-        job.start("C", 1)
-        for _ in range(50):
-            absent.step()
-        del network._exchange
+        with stand_still(absent.transport):
+            job.workers.remove(absent)
+            job.start("C", 1)
+            for _ in range(50):
+                absent.step()
         with pytest.raises(ReplacedError, match="the job has given its rank to another worker"):
             until(absent.answer)
         assert first.total_steps() == 0, "no weights of the job contain the steps that it has made alone"

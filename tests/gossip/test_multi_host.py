@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from support.hosts import KEY, alone, why_no_nixl
+from support.hosts import KEY, alone, stand_still, why_no_nixl
 from support.remote_objects import PATIENCE_S, until
 from support.two_hosts import D, announce, carry, meet, shown, two_hosts, vector
 from torch import nn
@@ -49,37 +49,16 @@ def sockets():
     return found
 
 
-class Still:
-    """A member that does nothing but keeps its connections, like a stopped process."""
-
-    def __init__(self, member):
-        self._progress = member._network
-
-    def __enter__(self):
-        stands = threading.Event()
-
-        def exchange(now):
-            stands.set()
-            time.sleep(0.02)
-
-        self._progress._exchange = exchange
-        assert stands.wait(PATIENCE_S)
-
-    def __exit__(self, *reason):
-        del self._progress._exchange
-
-
 def test_what_is_being_read_of_who_stands_still_keeps_its_place_until_it_has_come(hosts, monkeypatch):
     """The read cannot be cancelled: its data arrive when the sender continues."""
     monkeypatch.setattr("gosgd.gossip.transports.remote.network_thread.SILENCE_S", 0.5)
     here, there = hosts(0), hosts(1)
     meet(here, there)
-    with Still(here):
+    with stand_still(here):
         announce(there, here, 3.0)
         announced = time.monotonic()
         until(lambda: there._remote(here.me).updated_at > announced)
-        still = Still(there)
-        still.__enter__()
+        still = stand_still(there)
     until(lambda: here._remote(there.me).connection.reading)
     until(lambda: not here.reachable(there.me))
     connections = sockets()
@@ -87,7 +66,7 @@ def test_what_is_being_read_of_who_stands_still_keeps_its_place_until_it_has_com
     assert here._fetcher._buffer_for((here._remote(there.me), 0)) == 0, "its buffer may be written to at any time"
     assert here._fetcher._buffer_for((object(), 0)) == 1
     assert sockets() <= connections, "nor are there ever more connections to it"
-    still.__exit__()
+    still.close()
     until(lambda: shown(there, here))
     assert vector(there, here).tolist() == [3.0] * D
     until(lambda: here.reachable(there.me))
@@ -123,7 +102,7 @@ def test_what_a_member_says_of_itself_holds_though_the_store_tells_of_its_start_
     until(lambda: remote.address.published)
     here.add_member(first)
     until(lambda: not here._network._new_addresses)
-    with Still(here):  # the round that has taken the address is over
+    with stand_still(here):  # the round that has taken the address is over
         assert remote.address.published
 
 

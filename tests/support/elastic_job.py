@@ -9,7 +9,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
 import torch
-from support.hosts import KEY
+from support.hosts import KEY, stand_still
 from support.remote_objects import PATIENCE_S, until
 from torch import nn
 from torch.distributed import HashStore
@@ -114,7 +114,7 @@ class ElasticJob:
     def lose(self, *workers: GoSGD) -> None:
         """End workers without a word to other hosts, like a crash of their host."""
         for worker in workers:
-            worker.transport._network._exchange = lambda now: False
+            stand_still(worker.transport)
             worker.transport._network._send_final_state = lambda: None
         for worker in workers:
             worker.transport._sharing = None

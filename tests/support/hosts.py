@@ -5,10 +5,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import importlib.util
 import os
 import shutil
 import tempfile
+import threading
+import time
 from collections.abc import Sequence
 from typing import Any
 
@@ -29,6 +32,21 @@ from gosgd.gossip.transports.remote.state_updates import MemberAddress
 from gosgd.gossip.transports.vector_layout import VectorSpec
 
 KEY = b"of these tests"
+
+
+def stand_still(member: Any) -> contextlib.ExitStack:
+    """Let a member do nothing but keep its connections, like a stopped process, until the result is closed."""
+    stands = threading.Event()
+
+    def exchange(now: float) -> None:
+        stands.set()
+        time.sleep(0.02)
+
+    member._network._exchange = exchange
+    until(stands.is_set)  # a round that is under way would still send the member's next words
+    undo = contextlib.ExitStack()
+    undo.callback(delattr, member._network, "_exchange")
+    return undo
 
 
 def why_no_nixl() -> str:
