@@ -1,6 +1,7 @@
 """Runs of all releases continue where they ended."""
 
 import dataclasses
+import functools
 import os
 import shutil
 from pathlib import Path
@@ -16,27 +17,28 @@ from gosgd.gossip.parameter_server import snapshots
 from gosgd.launch.cli.main import main
 from gosgd.trainers.checkpoints.file_format import peek, read
 from gosgd.trainers.checkpoints.selection import Checkpoints
+from gosgd.trainers.local_step.balanced_step import BalancedTrainer
 from gosgd.trainers.local_step.train_step import LocalTrainer
 
 pytestmark = pytest.mark.filterwarnings("ignore:server. sharded is deprecated")
 STEPS = 16
-DILOCO_RUNS = [name for name in RUNS if name.endswith("/async_diloco")]
-"""This method cannot record a trace."""
+UNTRACED = [name for name in RUNS if name.endswith(("/async_diloco", "/balanced_sync"))]
+"""These methods cannot record a trace."""
 
 
 @pytest.fixture(autouse=True)
 def first_steps(tmp_path, monkeypatch):
     """Each worker, a fork of this process, saves its weights, optimizer and regularizers before its first step."""
     monkeypatch.chdir(tmp_path)
-    step = LocalTrainer.step
 
-    def observed(self, position):
+    def observed(self, step, position):
         if not (file := tmp_path / f"first-{os.environ['RANK']}.pt").exists():
             weights = torch.cat([weight.detach().flatten() for weight in self.bare.parameters()])
             torch.save(self.state_dict() | {"weights": weights}, file)
         step(self, position)
 
-    monkeypatch.setattr(LocalTrainer, "step", observed)
+    for trainer in (LocalTrainer, BalancedTrainer):
+        monkeypatch.setattr(trainer, "step", functools.partialmethod(observed, trainer.step))
 
 
 def resume(run):
@@ -66,7 +68,7 @@ def assert_same_state(stored, rank):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", [name for name in RUNS if name not in DILOCO_RUNS])
+@pytest.mark.parametrize("name", [name for name in RUNS if name not in UNTRACED])
 def test_a_run_continues_with_its_weights_optimizer_step_mass_and_central_variable(name):
     run = copy_of(name)
     files = [newest_checkpoint(run, rank) for rank in (0, 1)]
@@ -95,9 +97,10 @@ def test_a_run_continues_with_its_weights_optimizer_step_mass_and_central_variab
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", DILOCO_RUNS)
-def test_a_run_of_async_diloco_continues_with_its_weights_optimizers_and_step(name):
+@pytest.mark.parametrize("name", UNTRACED)
+def test_a_run_without_a_trace_continues_with_its_weights_optimizers_and_step(name):
     run = copy_of(name)
+    had_no_rule = name.endswith("/async_diloco") and "orthogonalize" not in (run / "config.resolved.yaml").read_text()
     stored = [{key: one.clone() for key, one in load_file(newest_checkpoint(run, rank)).items()} for rank in (0, 1)]
 
     assert main(["train", str(run / "config.resolved.yaml"), f"train.steps={STEPS}", "--resume", "auto"]) == 0
@@ -112,7 +115,8 @@ def test_a_run_of_async_diloco_continues_with_its_weights_optimizers_and_step(na
     assert (summary["steps"], summary["job"]) == (STEPS, 1)
     made = sum(peek(newest_checkpoint(run, rank)).step for rank in (0, 1))
     assert 2 * STEPS <= made <= 2 * STEPS + 3, "only the missing steps are made"
-    assert "orthogonalize: false" in (run / "config.resolved.yaml").read_text()
+    if had_no_rule:
+        assert "orthogonalize: false" in (run / "config.resolved.yaml").read_text()
 
 
 @pytest.mark.slow
