@@ -33,7 +33,7 @@ def test_the_recipe_gpt_learns_real_text(tmp_path):
     output = train(tmp_path, ["gpt", *small, "run.eval_every=60"], program=gosgd, STANDIN_CAPABILITY="7.0")
     assert "messages in GPU memory (verified)" in output or "messages in host memory" in output
     summary = json.loads((tmp_path / "run/final/summary.json").read_text())
-    assert summary["loss"] < 3.1 < math.log(256), "the frequencies of the bytes alone give more"
+    assert summary["loss"] < 2.95 < math.log(256), "the frequencies of the bytes alone give more"
     assert len(json.loads((tmp_path / "run/env.json").read_text())["devices"]) >= 2
 
 
