@@ -91,7 +91,10 @@ class BucketRestoration:
 
 
 class _ZerosAreOriginals(TorchDispatchMode):  # type: ignore[no-untyped-call]
-    """DDP shows its buckets only as zeros of the same size, which would take the memory of all gradients."""
+    """Makes `zeros_like` return its argument, so that DDP's reducer hands out its real buckets.
+
+    The reducer otherwise gives only new tensors of zeros, which have other addresses and need as much memory again.
+    """
 
     def __torch_dispatch__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if function is torch.ops.aten.zeros_like.default:

@@ -335,7 +335,8 @@ class BalancedTraining:
         if model not in step.summed:
             step.summed.append(model)
             step.with_own_buffers.append(model)
-            # The step at the checkpoint may have failed for the backups. Without them it sets a peak that tells so.
+            # The job may have been restarted because this step ran out of memory beside the backups. So it runs without
+            # them, and its peak then decides whether later steps have room.
             model.restoration.begin_pass(may_back_up=self.steps != self._resumed_at)
         prepare_restore = functools.partial(model.restoration.prepare, call, is_of_hook=self.hook_model is not None)
         work = self._group.begin(call, model.defers, prepare_restore)
@@ -778,7 +779,7 @@ class _Step:
         forwarded: the models that have had a forward pass since the last backward pass.
         summed: those whose gradients the present backward pass has summed.
         weight: the factor for the loss of this rank's last batch.
-        with_own_buffers: those of them whose buffers have not been sent yet.
+        with_own_buffers: the models in `summed` whose buffers have not been broadcast yet.
         is_in_step: False once the script evaluates or saves, or its loader has ended.
         is_last_repeated: whether a resumed job has got its state at the end of this step.
     """

@@ -40,7 +40,7 @@ class Status:
         in_exchange: whether it is a member of the exchange, for which that waits at its end.
         has_weights: whether its weights belong to the consensus.
         holds_results: whether it has results of collective operations that are not on the board.
-        operations: those of the script that it has begun, by the name of their team.
+        operations: for each team, by its name, how many collective operations of the script this rank has begun.
         ended: whether its script has ended.
         wants: the position whose consensus it is waiting for. With `balanced_sync`: at which it asks to be admitted.
         met: the last position at which it has got the consensus. With `balanced_sync`: has begun a step as a member.
