@@ -225,15 +225,18 @@ def test_the_run_directory_has_the_consensus_although_the_script_converts_and_ex
 
 @pytest.mark.slow
 def test_weights_that_the_script_loads_between_epochs_stay(job):
+    """It loads often, because a message with the old weights is only sometimes on its way."""
     after = """
-model.module.load_state_dict({"weight": torch.tensor([[-5.0]])})
 optimizer.param_groups[0]["lr"] = 0.0
-for rows in loader:
-    model(rows[:, None] / 200).sum().backward()
-    optimizer.step()
+for weight in range(40):
+    model.module.load_state_dict({"weight": torch.tensor([[float(weight)]])})
+    for rows in loader:
+        model(rows[:, None] / 200).sum().backward()
+        optimizer.step()
+    note(loaded=weight, found=model.module.weight.item())
 """
-    run(job, after=after)
-    assert torch.load("model.pt") == -5
+    run(job, "--exchange", "rho=1", after=after)
+    assert [note for note in notes(job, "loaded") if abs(note["found"] - note["loaded"]) > 1e-4] == []
 
 
 @pytest.mark.slow

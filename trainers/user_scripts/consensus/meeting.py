@@ -98,8 +98,17 @@ class ConsensusMeeting:
         """Give the model its own weights again, unless the script has changed the consensus, as by loading others."""
         if self.state.checksums() == self._checksums:
             self.state.write(self._own)
+        elif self._exchange is not None and self._exchange.kind.has_mass and self._ranks.own.has_weights:
+            self._discard_old_weights(self._exchange)
         self._own = {}
         self.in_model = False
+
+    def _discard_old_weights(self, exchange: Exchange) -> None:
+        """Take only the mass of the messages that were sent just before the meeting."""
+        self._own = {}
+        of_script = self.state.copy()
+        exchange.receive()
+        self.state.write(of_script)
 
     def forget_own_weights(self) -> None:
         """Free the copy for `restore`, after the last step."""
