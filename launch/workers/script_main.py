@@ -30,15 +30,15 @@ from gosgd.launch.supervisor.script_output import FAILURE, REMARK, WARNING
 from gosgd.launch.supervisor.supervised_process import ATTEMPT
 from gosgd.launch.workers.group_processes import group_processes, run_in_group
 from gosgd.launch.workers.worker_main import run_as_worker
-from gosgd.trainers.integrations.lightning_patches import patch_lightning
-from gosgd.trainers.integrations.transformers_patches import patch_transformers
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.user_scripts.collectives.roll_call import LostRankError
 from gosgd.trainers.user_scripts.config import HOST_MEMORY, Script, ScriptOptions, ScriptRun
 from gosgd.trainers.user_scripts.division.by_samples import CutBatchError
-from gosgd.trainers.user_scripts.division.step_mode import NOTE
 from gosgd.trainers.user_scripts.files.job_marks import Stopped
-from gosgd.trainers.user_scripts.script_worker import ScriptWorker
+from gosgd.trainers.user_scripts.local_steps.step_mode import NOTE
+from gosgd.trainers.user_scripts.patches.lightning import patch_lightning
+from gosgd.trainers.user_scripts.patches.transformers import patch_transformers
+from gosgd.trainers.user_scripts.worker import ScriptWorker
 
 _WITHOUT_EXCHANGE_S = 10.0
 """Time for which a script may make steps of an optimizer before it builds its exchange, as to find a learning rate."""

@@ -1,6 +1,6 @@
 """The account with which a script's job ends."""
 
-from gosgd.trainers.user_scripts.division.reports import Account, Report
+from gosgd.trainers.user_scripts.synchronous.reports import Account, Report
 
 
 def add_steps(account, count, parts, link_s=0.0):

@@ -6,7 +6,7 @@ from torch import nn
 import gosgd
 from gosgd.trainers.checkpoints import file_format
 from gosgd.trainers.run_files.run_directory import RunDirectory
-from gosgd.trainers.user_scripts.files.consensus_checkpoint import ConsensusCheckpoint
+from gosgd.trainers.user_scripts.local_steps.consensus_checkpoint import ConsensusCheckpoint
 
 
 @pytest.mark.parametrize(

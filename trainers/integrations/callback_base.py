@@ -17,8 +17,8 @@ from gosgd.configs.support.installed_packages import installed_version
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.methods.gosgd_options import GoSGDConfig
 from gosgd.gossip.methods.replicated_exchange import ReplicatedExchange
-from gosgd.trainers.integrations.trainer_steps import uncompiled
-from gosgd.trainers.user_scripts.script_process import Choices, ScriptProcess, current_process
+from gosgd.trainers.user_scripts.local_steps.trainer_steps import uncompiled
+from gosgd.trainers.user_scripts.process import Choices, ScriptProcess, current_process
 from gosgd.trainers.user_scripts.without_launcher import gossip_in_place_of_ddp
 
 

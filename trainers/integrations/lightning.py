@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Literal
 from gosgd.configs.support.errors import UserError
 from gosgd.trainers.integrations.callback_base import IndependentTraining, job_size
 from gosgd.trainers.integrations.lightning_packages import Callback, package_of
-from gosgd.trainers.integrations.lightning_patches import patch_lightning
+from gosgd.trainers.user_scripts.patches.lightning import patch_lightning
 
 if TYPE_CHECKING:
     from lightning.pytorch import LightningModule, Trainer

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from gosgd.configs.support.installed_packages import installed_version
 from gosgd.trainers.integrations.callback_base import require
-from gosgd.trainers.integrations.lightning_patches import MODULES
+from gosgd.trainers.user_scripts.patches.lightning import MODULES
 
 
 def _import_installed() -> list[ModuleType]:

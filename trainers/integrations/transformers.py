@@ -8,7 +8,7 @@ from typing import Any, Literal
 
 from gosgd.configs.support.errors import UserError
 from gosgd.trainers.integrations.callback_base import IndependentTraining, job_size, require
-from gosgd.trainers.integrations.transformers_patches import patch_transformers, restoring_callbacks_with
+from gosgd.trainers.user_scripts.patches.transformers import patch_transformers, restoring_callbacks_with
 
 try:
     from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments

@@ -19,10 +19,10 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 
 from gosgd.configs.support.patches import wrap
 from gosgd.gossip.queue.learning_rate_scaling import closure_in
-from gosgd.trainers.user_scripts.balanced.models import DDPModel
-from gosgd.trainers.user_scripts.balanced.training import BalancedTraining
-from gosgd.trainers.user_scripts.script_process import in_main_thread
-from gosgd.trainers.user_scripts.torch_patches import is_data_parallel, take_weights_of_rank_0, uncompiled
+from gosgd.trainers.user_scripts.patches.torch_training import is_data_parallel, take_weights_of_rank_0, uncompiled
+from gosgd.trainers.user_scripts.process import in_main_thread
+from gosgd.trainers.user_scripts.synchronous.models import DDPModel
+from gosgd.trainers.user_scripts.synchronous.training import BalancedTraining
 
 Function = Callable[..., Any]
 

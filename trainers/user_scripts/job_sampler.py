@@ -11,9 +11,9 @@ from torch.utils.data import Sampler
 
 from gosgd.configs.support.errors import UserError
 from gosgd.gossip.methods import Exchange
-from gosgd.trainers.user_scripts.division.loader_pass import LoaderPass
-from gosgd.trainers.user_scripts.script_process import current_process
-from gosgd.trainers.user_scripts.trainings.with_attach import AttachedTraining
+from gosgd.trainers.user_scripts.local_steps.loader_pass import LoaderPass
+from gosgd.trainers.user_scripts.local_steps.with_attach import AttachedTraining
+from gosgd.trainers.user_scripts.process import current_process
 from gosgd.trainers.user_scripts.without_launcher import follow_attached
 
 

@@ -10,15 +10,15 @@ import torch.distributed as dist
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.member import State
 from gosgd.gossip.methods import Exchange
-from gosgd.trainers.user_scripts import torch_patches
+from gosgd.trainers.user_scripts.local_steps.with_attach import AttachedTraining
+from gosgd.trainers.user_scripts.patches import torch_training
+from gosgd.trainers.user_scripts.process import Choices, ScriptProcess, current_process
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
-from gosgd.trainers.user_scripts.script_process import Choices, ScriptProcess, current_process
-from gosgd.trainers.user_scripts.trainings.with_attach import AttachedTraining
 
 
 def _new_process(job: Job, replaces_ddp: bool) -> ScriptProcess:
-    torch_patches.patch_loaders()
-    torch_patches.patch_optimizers()
+    torch_training.patch_loaders()
+    torch_training.patch_optimizers()
     return ScriptProcess(job, Ranks(job), Choices(), replaces_ddp)
 
 
@@ -37,9 +37,9 @@ def follow_attached(exchange: Exchange) -> None:
 @contextlib.contextmanager
 def gossip_in_place_of_ddp() -> Iterator[ScriptProcess]:
     """In the block, a model in DDP trains as under `gosgd run`. Before and after it, the process group is torch's."""
-    torch_patches.patch_ddp()
+    torch_training.patch_ddp()
     process = _new_process(Job.from_environment(), replaces_ddp=True)
-    with torch_patches.script_group_as_default() if dist.is_initialized() else contextlib.nullcontext():
+    with torch_training.script_group_as_default() if dist.is_initialized() else contextlib.nullcontext():
         try:
             yield process
         finally:

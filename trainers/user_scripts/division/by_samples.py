@@ -25,16 +25,16 @@ from gosgd.gossip.synchronous.split import Split, SplitOption, SplitState
 from gosgd.trainers.user_scripts.collectives.call import Call, Needs
 from gosgd.trainers.user_scripts.division import loss_graph, update_check
 from gosgd.trainers.user_scripts.division.batch_contents import checksum_of_sample
-from gosgd.trainers.user_scripts.division.by_batches import DivisionByBatches
 from gosgd.trainers.user_scripts.division.divided_pass import DividedPass, Parts, Piece
-from gosgd.trainers.user_scripts.division.lag import Lag
 from gosgd.trainers.user_scripts.division.loss_graph import Reading, Reduction
 from gosgd.trainers.user_scripts.division.loss_watch import LossWatch, pair_of_sizes
 from gosgd.trainers.user_scripts.division.memory_limit import MemoryLimit
-from gosgd.trainers.user_scripts.division.reports import Report
-from gosgd.trainers.user_scripts.division.step_mode import NOTE
 from gosgd.trainers.user_scripts.division.training_batches import SKIPS, TrainingBatches
+from gosgd.trainers.user_scripts.local_steps.step_mode import NOTE
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
+from gosgd.trainers.user_scripts.synchronous.lag import Lag
+from gosgd.trainers.user_scripts.synchronous.reports import Report
+from gosgd.trainers.user_scripts.synchronous.whole_batches import DivisionByBatches
 
 _log = logging.getLogger("gosgd")
 

@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
 from gosgd.trainers.user_scripts.division.all_shares import AllShares
-from gosgd.trainers.user_scripts.division.loader_pass import LoaderPass
-from gosgd.trainers.user_scripts.division.shared_epoch import Batch
+from gosgd.trainers.user_scripts.local_steps.loader_pass import LoaderPass
+from gosgd.trainers.user_scripts.local_steps.shared_epoch import Batch
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 
 Parts = Mapping[int, int]

@@ -1,0 +1,58 @@
+"""Places in a script from which it calls torch, by which its habits can be told from single events."""
+
+from __future__ import annotations
+
+from types import FrameType
+
+from gosgd.trainers.user_scripts.local_steps.syntax_trees import stack
+
+KNOWN_LIBRARIES = (
+    "gosgd.",
+    "torch.",
+    "accelerate.",
+    "transformers.trainer",
+    "trl.trainer.sft_trainer",
+    "lightning",
+    "pytorch_lightning",
+)
+"""Modules that gather single numbers in a step only to log their mean, or to scale the loss by it."""
+
+
+def place_of(frame: FrameType) -> int:
+    """Return a number for the lines that have led to a frame, which is the same in all processes of the script."""
+    return hash(tuple(one.f_lineno for one in stack(frame) if not _starts_script(one)))
+
+
+def _starts_script(frame: FrameType) -> bool:
+    return bool(frame.f_globals.get("__name__", "").startswith(("gosgd.", "runpy")))
+
+
+def is_trainers_own(frame: FrameType) -> bool:
+    """Return whether no code of the user lies between the loop of transformers' Trainer and a frame."""
+    for one in stack(frame):
+        if one.f_code.co_name == "_inner_training_loop":
+            return True
+        if not one.f_globals.get("__name__", "").startswith(KNOWN_LIBRARIES):
+            break
+    return False
+
+
+class RoutineUses:
+    """Recognizes the places that use the model in every iteration, as for a moving average or a teacher's output.
+
+    Args:
+        first_iterations: in which every use counts as routine, because nothing is known about it yet.
+    """
+
+    def __init__(self, first_iterations: int) -> None:
+        self._first_iterations = first_iterations
+        self._last_uses: dict[int, tuple[int, bool]] = {}
+
+    def is_routine(self, frame: FrameType, iteration: int) -> bool:
+        """Record a use, and return whether its place has also used the model in the previous iteration."""
+        place = place_of(frame)
+        last, is_routine = self._last_uses.get(place, (None, False))
+        if last != iteration:
+            is_routine = last == iteration - 1 or iteration <= self._first_iterations
+            self._last_uses[place] = iteration, is_routine
+        return is_routine

@@ -1,1 +1,0 @@
-"""The one model that all ranks of a script have where it evaluates or saves."""

@@ -1,0 +1,161 @@
+"""One iteration over a loader. It yields the script's own batches until a training lets it follow the job."""
+
+from __future__ import annotations
+
+import pickle
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from types import FrameType
+from typing import Any
+
+from gosgd.trainers.user_scripts.local_steps.shared_epoch import Batch, SharedEpoch, share_record
+from gosgd.trainers.user_scripts.ranks.ranks import Ranks
+from gosgd.trainers.user_scripts.ranks.status import Position
+
+_TAKEN = -1
+_LONGEST_HISTORY = 10_000
+"""A pass that has drawn more batches without a backward pass is not that of a training."""
+
+
+class LoaderPass(Iterator[Batch]):
+    """Takes the place of the iterator over a loader's batch sampler.
+
+    A batch goes through three stages, between which loaders read ahead: the loader draws its indices, then `accepts`
+    the loaded batch, and at last the loop gets it.
+
+    Args:
+        sampler: yields the indices of each batch.
+        samples: length of the data set, or None if batches cannot move between ranks.
+
+    Attributes:
+        length: number of batches, if it is known.
+        handed_over: batches that the loop has got.
+        is_wrapped: whether a library reads one batch ahead, and tells when the loop gets a batch.
+        is_exhausted: whether the loader has yielded its last batch.
+        is_abandoned: whether the loop has dropped the iterator.
+        callers: the frames that have asked for the first batch, with their lines.
+        on_first_draw: is called before the first batch is drawn. Loaders also make iterators that they never use.
+    """
+
+    def __init__(self, sampler: Iterable[Batch], samples: int | None) -> None:
+        self.sampler = sampler
+        self.samples = samples
+        self.length = None if samples is None else length_of(sampler)
+        self.shared: SharedEpoch | None = None
+        self.handed_over = 0
+        self.is_wrapped = False
+        self.is_exhausted = False
+        self.is_abandoned = False
+        self.callers: list[tuple[FrameType, int]] = []
+        self.on_first_draw: Callable[[LoaderPass], None] | None = None
+        self._source = iter(sampler)
+        self._history: list[Batch] | None = None if samples is None else []
+        self._next = 0
+        self._drawn: deque[int] = deque()
+        self._accepted = 0
+
+    def __next__(self) -> Batch:
+        if self.on_first_draw is not None:
+            begin, self.on_first_draw = self.on_first_draw, None
+            begin(self)
+        if self.shared is None:
+            batch = next(self._source)
+            if self._history is not None:
+                self._history.append(batch)
+                self._history = self._history if len(self._history) < _LONGEST_HISTORY else None
+            self._drawn.append(self._next)
+            self._next += 1
+            return batch
+        if own := self.shared.next_own(self._next):
+            number, batch = own
+            self._next = number + 1
+        elif (batch := self.shared.take_from_others(self._held() + len(self._drawn))) is not None:
+            number = _TAKEN
+        else:
+            raise StopIteration
+        self._drawn.append(number)
+        return batch
+
+    def next_batch(self, load: Callable[[], Any]) -> Any:
+        """Return the next batch, which `load` takes from the loader."""
+        return load()
+
+    def _held(self) -> int:
+        """Return the batches that the loop will use before one that is accepted now."""
+        return self._accepted - self.handed_over
+
+    def accepts(self) -> bool:
+        """Return whether the oldest batch that has been drawn is to be used. Another rank may have taken it."""
+        number = self._drawn.popleft()
+        is_used = self.shared is None or number == _TAKEN or self.shared.claim_own(number, self._held())
+        self._accepted += is_used
+        return is_used
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the loop has got the last batch. Without `is_wrapped` this is known only after it asks for more."""
+        return self.is_exhausted and not self._held()
+
+    def abandon(self) -> None:
+        """Take note that the iterator has been dropped."""
+        self.is_abandoned = True
+        self.callers = []
+
+    def whole_share(self) -> list[Batch]:
+        """Return all batches of the sampler, from the first one on."""
+        if self._history is None:
+            return []
+        rest = list(self._source)
+        self._source = iter(rest)
+        return [*self._history, *rest]
+
+    def follow(self, shared: SharedEpoch) -> None:
+        """Take all further batches from an epoch of the job."""
+        self.shared = shared
+        for number in range(self._accepted):
+            shared.claim_own(number, 0)
+
+    def epoch(self) -> int | None:
+        """Return the epoch that the script has given to the sampler with `set_epoch`."""
+        sampler: Any = self.sampler
+        while sampler is not None:
+            if isinstance(epoch := getattr(sampler, "epoch", None), int):
+                return epoch
+            sampler = getattr(sampler, "batch_sampler", getattr(sampler, "sampler", None))
+        return None
+
+
+class EarlyOffers:
+    """Publishes this rank's share when a loader like that of the last epoch begins, before the first backward pass."""
+
+    def __init__(self, ranks: Ranks) -> None:
+        self._ranks = ranks
+        self._expected: tuple[int | None, int | None] | None = None
+        self._offered: Position | None = None
+
+    def expect_like(self, loader_pass: LoaderPass) -> None:
+        """Take note of the pass that makes an epoch."""
+        self._expected = loader_pass.samples, loader_pass.length
+
+    def offer(self, epoch: Position, loader_pass: LoaderPass) -> None:
+        """Publish the share of a pass that has just begun. An earlier offer may have been one to compute statistics."""
+        ranks = self._ranks
+        if (
+            loader_pass.handed_over != 1
+            or ranks.is_guest
+            or (loader_pass.samples, loader_pass.length) != self._expected
+        ):
+            return
+        name, record = share_record(epoch, ranks.rank), pickle.dumps((loader_pass.samples, loader_pass.whole_share()))
+        if self._offered == epoch:
+            ranks.board.replace(name, record)
+        elif ranks.board.put(name, record):
+            self._offered = epoch
+
+
+def length_of(sized: Any) -> int | None:
+    """Return the length of a data set or a sampler, or None if it has none."""
+    try:
+        return len(sized)
+    except (TypeError, NotImplementedError):
+        return None

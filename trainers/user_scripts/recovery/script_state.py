@@ -1,0 +1,195 @@
+"""All that a training changes in a script and that its ranks have in common, as far as gosgd can find it."""
+
+from __future__ import annotations
+
+import gc
+import hashlib
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from gosgd.configs.support.errors import UserError
+from gosgd.gossip.weights.state_tree import to_tree
+from gosgd.trainers.user_scripts.recovery.model_state import ModelState
+
+_LONGEST_LIST = 64
+_SAMPLED = 16
+
+
+class ScriptState:
+    """Weights, buffers, moving averages, optimizers, schedulers and scalers.
+
+    Make it before the first update of its modules.
+
+    Attributes:
+        controls: the schedulers and the instances of `GradScaler`, in the order of their first use.
+    """
+
+    def __init__(self, modules: Sequence[nn.Module]) -> None:
+        self._modules = nn.ModuleList(modules)
+        self._model = ModelState(self._modules)
+        self._names = {id(parameter): name for name, parameter in self._modules.named_parameters()}
+        self._averages = [_only_copy_of(list(module.parameters())) for module in modules]
+        self.optimizers: dict[str, Optimizer] = {}
+        self.controls: list[Any] = []
+
+    def add_optimizer(self, optimizer: Optimizer) -> bool:
+        """Take note of an optimizer, and return whether it changes the models."""
+        if any(optimizer is known for known in self.optimizers.values()):
+            return True
+        names = [self._names[id(one)] for one in _stepped(optimizer) if id(one) in self._names]
+        if names:
+            self.optimizers[f"{type(optimizer).__name__} of {names[0]}"] = optimizer
+        return bool(names)
+
+    def add_control(self, control: Any) -> None:
+        """Take note of a scheduler or a scaler."""
+        if not any(control is known for known in self.controls):
+            self.controls.append(control)
+
+    def loss_scale(self) -> float:
+        """Return the factor by which the script multiplies its loss. This waits for the device."""
+        return next((one.get_scale() for one in self.controls if isinstance(one, torch.amp.GradScaler)), 1.0)
+
+    def has_own_parameters(self, optimizer: Optimizer) -> bool:
+        """Return whether an optimizer also trains tensors that are in no DDP."""
+        return any(id(one) not in self._names and one.grad is not None for one in _stepped(optimizer))
+
+    def weight_bytes(self) -> int:
+        """Return the size of the trained tensors and the buffers."""
+        return sum(tensor.nbytes for tensor in self._model.weights().values())
+
+    def fingerprint(self) -> str:
+        """Return a text for the values of some trained weights. This waits for the device."""
+        trained = [one.detach() for one in self._modules.parameters() if one.requires_grad]
+        samples = (one.reshape(-1)[:_SAMPLED].float().cpu().numpy().tobytes() for one in trained[-_SAMPLED:])
+        return hashlib.sha256(b"".join(samples)).hexdigest()[:16]
+
+    def read(self, is_whole: bool) -> dict[str, Any]:
+        """Return the state without copying it. Unless it `is_whole`, that is only what an evaluation sees."""
+        if is_whole:
+            self._model.find_changes()
+        state: dict[str, Any] = {"weights": self._model.weights() | self._model.averages()}
+        if is_whole:
+            state["optimizers"] = {name: _state_of(one) for name, one in self.optimizers.items()}
+            state["outside"] = dict(self._outside())
+            state["controls"] = [(type(one).__name__, _numbers_of(one)) for one in self.controls]
+        return state
+
+    def difference(self, state: Mapping[str, Any]) -> str:
+        """Name a trained tensor that the state of another process lacks. Return an empty text if there is none."""
+        shapes = {name: tensor.shape for name, tensor in state["weights"].items()}
+        trained = (one for one in self._modules.named_parameters() if one[1].requires_grad and one[1].numel())
+        return next((f"{name[2:]} of {list(one.shape)}" for name, one in trained if shapes.get(name) != one.shape), "")
+
+    @torch.no_grad()
+    def write(self, state: Mapping[str, Any], with_schedules: bool) -> None:
+        """Take the state of another process.
+
+        Args:
+            with_schedules: whether that was at the same line of the script, so that its learning rates are right here.
+        """
+        self._model.write(state["weights"])
+        if "optimizers" not in state:
+            return
+        for name, tensor in self._outside():
+            if name in state["outside"] and state["outside"][name].shape == tensor.shape:
+                tensor.copy_(state["outside"][name])
+        for name, optimizer in self.optimizers.items():
+            if (theirs := state["optimizers"].get(name)) is None:
+                continue
+            own_groups = optimizer.state_dict()["param_groups"]
+            if [one["params"] for one in own_groups] != [one["params"] for one in theirs["param_groups"]]:
+                continue  # the script will add parameters before it arrives there
+            pairs = zip(own_groups, theirs["param_groups"], strict=True)
+            groups = [own | other for own, other in pairs] if with_schedules else own_groups
+            optimizer.state.clear()  # torch would keep it until the new one is on the device
+            optimizer.load_state_dict(_cloned(theirs) | {"param_groups": _cloned(groups)})
+        for control, (kind, numbers) in zip(self.controls, state["controls"], strict=False) if with_schedules else ():
+            if kind == type(control).__name__ and isinstance(control, torch.amp.GradScaler):
+                control.load_state_dict(numbers)
+            elif kind == type(control).__name__:
+                vars(control).update(numbers)
+
+    def _outside(self) -> Iterator[tuple[str, Tensor]]:
+        """Yield the tensors that only an optimizer has, and a moving average that is a list or a dictionary."""
+        for name, optimizer in self.optimizers.items():
+            for index, tensor in enumerate(_stepped(optimizer)):
+                if id(tensor) not in self._names:
+                    yield f"{index} of {name}", tensor
+        for number, average in enumerate(self._averages):
+            yield from ((f"moving average {number}.{index}", tensor) for index, tensor in enumerate(_values(average)))
+
+
+def _only_copy_of(parameters: Sequence[Tensor]) -> Any:
+    """Return the list or dictionary with a copy of each parameter. Several could not be told apart on other ranks."""
+    layouts = [[one.shape for one in parameters], [one.shape for one in parameters if one.requires_grad]]
+    lengths, addresses = {len(layout) for layout in layouts} - {0}, {one.data_ptr() for one in parameters}
+    found = {}
+    for candidate in gc.get_objects():
+        if type(candidate) in (list, dict) and len(candidate) in lengths:
+            tensors = _values(candidate)
+            if all(map(_may_be_average, tensors)) and [one.shape for one in tensors] in layouts:
+                found[tensors[0].data_ptr()] = candidate
+    copies = [candidate for address, candidate in found.items() if address not in addresses]
+    return copies[0] if len(copies) == 1 else []
+
+
+def _values(container: Any) -> list[Any]:
+    return list(container.values() if isinstance(container, dict) else container)
+
+
+def can_be_sent(optimizer: Optimizer) -> bool:
+    """Return whether the state of an optimizer consists of tensors and plain values."""
+    try:
+        to_tree(_state_of(optimizer))
+    except UserError:
+        return False
+    return True
+
+
+def _may_be_average(value: Any) -> bool:
+    """Return False for a parameter, and for a view of a file such as the checkpoint."""
+    return type(value) is Tensor and _is_dense(value) and value.untyped_storage().resizable()
+
+
+def _is_dense(value: Any) -> bool:
+    return isinstance(value, Tensor) and value.layout == torch.strided and not value.is_meta
+
+
+def _stepped(optimizer: Optimizer) -> list[Tensor]:
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+
+
+def _state_of(optimizer: Optimizer) -> dict[str, Any]:
+    state = optimizer.state_dict()
+    groups = [{"params": group["params"], **_plain_entries(group)} for group in state["param_groups"]]
+    return state | {"param_groups": groups}
+
+
+def _numbers_of(control: Any) -> dict[str, Any]:
+    return _plain_entries(control.state_dict() if isinstance(control, torch.amp.GradScaler) else vars(control))
+
+
+def _plain_entries(entries: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the numbers among some settings. The script has made all others in the same way on every rank."""
+
+    def is_number(value: Any) -> bool:
+        return isinstance(value, int | float) or (isinstance(value, Tensor) and value.numel() == 1)
+
+    def plain(value: Any) -> Any:
+        return float(value) if isinstance(value, float) else value  # NumPy's are a subclass
+
+    numbers = {name: plain(value) for name, value in entries.items() if is_number(value)}
+    for name, value in entries.items():
+        if type(value) in (list, tuple) and len(value) <= _LONGEST_LIST and all(map(is_number, value)):
+            numbers[name] = type(value)(map(plain, value))
+    return numbers
+
+
+def _cloned(value: Any) -> Any:
+    """Copy the tensors, which are views of a file."""
+    return torch.utils._pytree.tree_map_only(Tensor, torch.clone, value)

@@ -1,0 +1,1 @@
+"""Scripts with `balanced_sync`: DDP's steps among ranks that differ in speed, die and return."""

@@ -1,0 +1,112 @@
+"""The modules that a script has in DDP, and what their DDP needs after a restart."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from gosgd.trainers.user_scripts.collectives.call import Call
+from gosgd.trainers.user_scripts.ranks.ranks import Ranks
+from gosgd.trainers.user_scripts.ranks.tensor_records import decode, encode
+from gosgd.trainers.user_scripts.synchronous.bucket_restoration import BucketRestoration
+from gosgd.trainers.user_scripts.synchronous.step_group import StepGroup, broadcast_of
+
+
+class DDPModel:
+    """One module in DDP.
+
+    Attributes:
+        number: counts the script's calls of DDP, so it is the same on all ranks.
+        group: the name of the process group through which its gradients go.
+        syncs: backward passes of this process that have summed its gradients.
+        may_defer: whether its communication hook is known not to wait for its own all-reduce.
+    """
+
+    def __init__(self, number: int, ddp: Any, group: str) -> None:
+        self.number = number
+        self.module: nn.Module = ddp.module
+        self.group = group
+        self.ddp: Callable[[], Any] = weakref.ref(ddp)
+        self.reducer = ddp.reducer
+        self.parameters = list(self.module.parameters())
+        self.restoration = BucketRestoration(ddp)
+        self.is_used = False
+        self.syncs = 0
+        self.may_defer = True
+        self._has_final_buckets = self._is_paused = False
+        self._broadcasts = 0
+
+    @property
+    def is_warm(self) -> bool:
+        """Whether DDP is past its first iterations, in which it makes other operations than later."""
+        ddp = self.ddp()
+        keeps_buckets = ddp is None or (ddp.find_unused_parameters and not ddp.static_graph and self.syncs > 0)
+        return self._has_final_buckets or keeps_buckets
+
+    @property
+    def defers(self) -> bool:
+        """Whether DDP waits for its sums only at the end of the backward pass."""
+        return self.may_defer and not (self.syncs == 0 and getattr(self.ddp(), "static_graph", False))
+
+    def pause_sync(self) -> None:
+        """Do what entering `no_sync` does."""
+        if (ddp := self.ddp()) is not None:
+            self._is_paused, ddp.require_backward_grad_sync = ddp.require_backward_grad_sync, False
+
+    def resume_sync(self) -> None:
+        """Undo `pause_sync`, if it has been called."""
+        if self._is_paused:
+            self._is_paused, self.ddp().require_backward_grad_sync = False, True
+
+    def rebuild_buckets(self) -> None:
+        """Let DDP order its buckets now instead of in its next forward pass, so that a joiner finds them ready."""
+        if self.syncs and not self.is_warm and self.ddp().reducer._rebuild_buckets():
+            self.ddp()._has_rebuilt_buckets = True
+
+    def agree_on_buckets(self, call: Call, ranks: Ranks, group: StepGroup, has_members: Callable[[], bool]) -> None:
+        """Answer a broadcast with which DDP orders its buckets. A restarted rank needs the order of the others."""
+        name = f"buckets-{self.number}-{self._broadcasts}"
+        self._broadcasts += 1
+        self._has_final_buckets = True
+        self.restoration.forget_layout()
+        if group.members and not ranks.board.has(name):
+            group.begin(broadcast_of(call.results)).wait()
+            if group.members:
+                ranks.board.put_parts(name, *encode(None, call.results))
+                return
+        ranks.wait(lambda: ranks.board.has(name) or not has_members())
+        if record := ranks.board.get(name):
+            call.deliver(decode(record)[1])
+
+    def begin_to_sync_buffers(self, group: StepGroup) -> list[Callable[[], None]]:
+        """Send the buffers of the lowest member with the gradients. Call the results after `StepGroup.finish`.
+
+        DDP would do so in its next forward pass, which may be an evaluation that a restarted rank is not part of.
+        """
+        ddp = self.ddp()
+        syncs = getattr(ddp, "forward_sync_buffers", None)
+        if ddp is None or not (ddp.broadcast_buffers if syncs is None else syncs) or not ddp.modules_buffers:
+            return []
+        ddp._assign_modules_buffers()
+        by_type: dict[torch.dtype, list[Tensor]] = {}
+        for buffer in ddp.modules_buffers:
+            by_type.setdefault(buffer.dtype, []).append(buffer.data)  # a graph may still need their versions
+        return [_begin_broadcast(buffers, group) for buffers in by_type.values()]
+
+
+def _begin_broadcast(buffers: Sequence[Tensor], group: StepGroup) -> Callable[[], None]:
+    """Begin to broadcast buffers of one type as one tensor, and return the function that gives them the result."""
+    sizes = [buffer.numel() for buffer in buffers]
+    whole = buffers[0].new_empty(sum(sizes))
+    parts = [part.view(buffer.shape) for part, buffer in zip(torch.split(whole, sizes), buffers, strict=True)]
+
+    def fill() -> None:
+        torch._foreach_copy_(parts, list(buffers))
+
+    fill()
+    group.begin(broadcast_of([whole]), prepare_restore=lambda: fill)
+    return lambda: torch._foreach_copy_(list(buffers), parts)

@@ -1,0 +1,340 @@
+"""What a script's training with `balanced_sync` tells the launcher, and writes to the run directory."""
+
+from __future__ import annotations
+
+import functools
+import logging
+import math
+import os
+import shutil
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple, NoReturn
+
+import torch
+from torch import Tensor
+
+from gosgd.configs.support.errors import UserError
+from gosgd.gossip.job import Job
+from gosgd.gossip.membership.member import Finish, JobPhase
+from gosgd.gossip.transports.shared_memory import SharedMemory
+from gosgd.gossip.transports.vector_layout import VectorSpec
+from gosgd.trainers.checkpoints import file_format
+from gosgd.trainers.run_files.run_directory import RunDirectory, packages
+from gosgd.trainers.run_files.run_summary import RunSummary, empty_summary
+from gosgd.trainers.user_scripts.config import BALANCED, ScriptRun
+from gosgd.trainers.user_scripts.files.job_marks import JobMarks, Stopped
+from gosgd.trainers.user_scripts.files.metrics_and_summary import ScriptRecords
+from gosgd.trainers.user_scripts.local_steps.consensus_checkpoint import ConsensusCheckpoint
+from gosgd.trainers.user_scripts.local_steps.step_mode import NOTE
+from gosgd.trainers.user_scripts.ranks.ranks import Ranks
+from gosgd.trainers.user_scripts.ranks.status import Position
+from gosgd.trainers.user_scripts.recovery.snapshots import Snapshot
+from gosgd.trainers.user_scripts.synchronous.reports import Account
+
+_log = logging.getLogger("gosgd")
+
+
+class Saved(NamedTuple):
+    """Content of the checkpoint.
+
+    Attributes:
+        steps: the updates that it contains.
+        is_at_step: whether it is of the beginning of a step. Otherwise the script may not have stepped its schedulers.
+        obstacle, limits: see `DivisionBySamples`.
+        reached: the `Position.step` of each rank that was dead or behind.
+    """
+
+    snapshot: Snapshot
+    ranks: int
+    steps: int
+    is_at_step: bool
+    obstacle: str
+    limits: dict[int, int]
+    reached: dict[int, int]
+
+
+class BalancedRun:
+    """Reports the progress of one process, and writes and reads the checkpoint of the run for it.
+
+    Args:
+        take_signals: lets a stop signal wait for the next step.
+    """
+
+    def __init__(
+        self,
+        run: ScriptRun,
+        directory: RunDirectory,
+        job: Job,
+        ranks: Ranks,
+        records: ScriptRecords,
+        checkpoint: ConsensusCheckpoint,
+        take_signals: Callable[[], None],
+    ) -> None:
+        self._run = run
+        self._directory = directory
+        self._job = job
+        self._ranks = ranks
+        self._marks = JobMarks(job.directory, directory)
+        self._records = records
+        self._checkpoint = checkpoint
+        self._evaluated = directory.checkpoints / "evaluated"
+        self.take_signals = take_signals
+        self._transport: SharedMemory | None = None
+        self._began_at = math.inf
+        self._first_step: int | None = None
+        self._steps = self._samples = self._periods = 0
+        self._figures: Callable[[], dict[str, Any]] = dict
+
+    # ---- progress
+
+    def begin(self) -> None:
+        """Show this worker to the launcher, which reads its steps from shared memory as for every method."""
+        self._began_at = self._job.started_at()
+        if not self._ranks.group.index:
+            self._transport = SharedMemory(self._job.directory, self._job.rank, VectorSpec(1, torch.float32))
+            self._transport.status.become_active()
+            self._transport.status.set_job_phase(JobPhase.BEGUN)
+            self._transport.status.set_part(0)
+            self._transport.appear()
+        if not self._ranks.is_guest:
+            self.say(
+                f"method: {BALANCED}; every update is DDP's, fast workers get larger parts of its samples where that is"
+                " safe, and the others train on if a worker dies"
+            )
+
+    def earlier_deaths(self) -> dict[int, int]:
+        """Return how often each rank had died before all started again."""
+        deaths, size = self._marks.earlier_deaths(), self._ranks.group.size
+        return {rank: deaths[rank // size] for rank in range(self._ranks.size) if rank // size in deaths}
+
+    def count_step(self, steps: int, account: Account) -> None:
+        """Take note of the updates so far, and write the metrics if they are due."""
+        self._first_step = steps if self._first_step is None else self._first_step
+        self._samples += (steps - self._steps) * sum(account.parts.values()) if self._steps else 0
+        self._steps = steps
+        if self._transport is None:
+            return
+        part = account.parts.get(self._ranks.rank, 0)
+        self._transport.status.set_steps(steps, steps - self._first_step)
+        self._transport.status.set_part(part)
+        self._figures = functools.partial(account.figures, self._ranks.rank)
+        if steps % self._run.run.log_every == 0:
+            self._records.announce(samples_per_step=sum(account.parts.values()) // self._job.workers)
+            self._write_metrics()
+
+    def _write_metrics(self) -> None:
+        if self._transport is not None:
+            self._records.write_line(self._steps, self._transport.status.steps_made, self._steps, self._figures)
+
+    def _summary(self, interrupted: bool) -> RunSummary:
+        summary = empty_summary(self._run.name, BALANCED, self._job.workers, self._directory)
+        summary["seconds"] = time.time() - self._began_at
+        summary["steps"], summary["steps_total"] = self._steps, self._steps * self._job.workers
+        summary["samples_per_second"] = self._samples / max(summary["seconds"], 1e-9)
+        summary["interrupted"] = interrupted
+        return summary
+
+    # ---- lines for the user
+
+    def say(self, line: str, level: int = NOTE, key: str = "") -> None:
+        """Show a line on the terminal. Of the lines with one `key`, the job shows the first."""
+        if not key or self._job.directory.claim(f"said-{key}"):
+            _log.log(level, "%s", line)
+
+    def mark_plain(self, why: str) -> None:
+        """Tell the launcher and the user that the script runs as under torchrun."""
+        self._marks.mark_plain()
+        self.say(f"the script runs as under torchrun and gains nothing, because {why}", key="plain")
+
+    # ---- the checkpoint
+
+    @property
+    def is_checkpoint_due(self) -> bool:
+        """Whether this process is the first of its host to notice that another period is over."""
+        every_s = self._run.run.checkpoint_every_s
+        periods = int((time.time() - self._began_at) / every_s) if every_s else 0
+        is_new, self._periods = periods > self._periods, periods
+        return is_new and self._job.directory.claim(f"checkpoint-{periods}")
+
+    def save(
+        self, position: Position, read: Callable[[], Saved], evaluated: Callable[[], list[Snapshot]], is_own: bool
+    ) -> bool:
+        """Write the checkpoint, and return whether that has worked.
+
+        Args:
+            evaluated: returns the states that the script has evaluated or saved so far.
+            is_own: whether to write it even if another process of this host does so for the position.
+        """
+        if not self._job.directory.claim(f"saves-{position}") and not is_own:
+            return True
+        try:
+            saved = read()
+            self._write(saved, self._checkpoint.path)
+        except (OSError, UserError) as error:
+            _log.warning("the checkpoint of step %d is not written: %s", self._steps, error)
+            return False
+        self._save_evaluated(evaluated())
+        return True
+
+    def _write(self, saved: Saved, path: Path) -> None:
+        state = dict(saved.snapshot.state)
+        weights = state["weights"]
+        trained = {name: one for name, one in weights.items() if one.requires_grad and one.is_floating_point()}
+        state["weights"] = {name: one for name, one in weights.items() if name not in trained}
+        state["trained"] = {name: one.shape for name, one in trained.items()}
+        vector = _joined_on_cpu(list(trained.values()))
+        about = file_format.About(
+            step=saved.steps,
+            worker=self._ranks.rank,
+            workers=self._ranks.size,
+            incarnation=self._ranks.own.generation,
+            job=max(0, self._directory.job_number()),
+            method=BALANCED,
+            optimizer="",
+            fingerprint=0,
+            dimension=len(vector),
+            packages=packages(),
+            job_step=saved.steps,
+        )
+        script = {
+            "position": saved.snapshot.position.step,
+            "state": state,
+            "is_at_step": saved.is_at_step,
+            "obstacle": saved.obstacle,
+            "limits": saved.limits,
+            "reached": saved.reached,
+        }
+        content = {"vector": vector, "began_at": self._checkpoint.run_began_at, "script": script}
+        file_format.to_file(about, content).write(path)
+
+    def read(self) -> Saved | None:
+        """Return the checkpoint, or None if there is none of this method.
+
+        Raises:
+            UserError: it is damaged.
+        """
+        return self._read(self._checkpoint.path)
+
+    def _read(self, path: Path) -> Saved | None:
+        if not path.exists():
+            return None
+        about, content = file_format.read(path)
+        if "script" not in content:
+            return None
+        self._checkpoint.run_began_at = content["began_at"]
+        script = content["script"]
+        state = script["state"]
+        shapes = state.pop("trained")
+        parts = content["vector"].split([shape.numel() for shape in shapes.values()])
+        state["weights"] |= {name: part.view(shape) for (name, shape), part in zip(shapes.items(), parts, strict=False)}
+        snapshot = Snapshot(Position(1, 0, script["position"]), state)
+        facts = (script[name] for name in ("is_at_step", "obstacle", "limits", "reached"))
+        return Saved(snapshot, about.workers, about.step, *facts)
+
+    def check_ranks(self, saved: Saved) -> None:
+        """Raise a `UserError` unless this job can continue from a checkpoint."""
+        if saved.ranks != self._ranks.size:
+            raise UserError(
+                f"got {self._ranks.size} ranks, expected {saved.ranks} as in {self.path}, because the script's steps"
+                " depend on their number; resume with as many, or start a new run"
+            )
+
+    def read_snapshot(self) -> Snapshot | None:
+        """Return the state in the checkpoint."""
+        saved = self.read()
+        return None if saved is None else saved.snapshot
+
+    @property
+    def has_own_checkpoint(self) -> bool:
+        """Whether the script has loaded a file that this run has written, and so resumes by itself."""
+        return self._checkpoint.has_loaded_file_of_run
+
+    @property
+    def path(self) -> os.PathLike[str]:
+        """The file of the checkpoint."""
+        return self._checkpoint.path
+
+    # ---- the weights of earlier evaluations, with which a resumed script repeats its decisions
+
+    def _save_evaluated(self, kept: Sequence[Snapshot]) -> None:
+        """Let the run directory have these snapshots, and no others."""
+        paths = {self._path_of_evaluated(snapshot.position): snapshot for snapshot in kept}
+        try:
+            for path in set(self._evaluated.glob("*.safetensors")) - paths.keys():
+                path.unlink(missing_ok=True)
+            for path, snapshot in paths.items():
+                if not path.exists():
+                    self._evaluated.mkdir(mode=0o700, exist_ok=True)
+                    self._write(Saved(snapshot, self._ranks.size, 0, False, "", {}, {}), path)
+        except (OSError, UserError) as error:
+            _log.warning("the weights of earlier evaluations are not written: %s", error)
+
+    def read_evaluated(self, position: Position) -> Snapshot | None:
+        """Return the weights that an earlier job has had at a position, or None if they are not kept."""
+        saved = self._read(self._path_of_evaluated(position))
+        return None if saved is None else saved.snapshot
+
+    def forget_evaluated(self) -> None:
+        """Remove them, because the script is complete or begins anew."""
+        shutil.rmtree(self._evaluated, ignore_errors=True)
+
+    def _path_of_evaluated(self, position: Position) -> Path:
+        return self._evaluated / f"position-{position.step}.safetensors"
+
+    # ---- the end
+
+    def stop(self, has_saved: bool) -> NoReturn:
+        """End the script after a signal. It would otherwise save an unfinished model as its result."""
+        self._ranks.board.put("stopped")
+        self._write_metrics()
+        self._records.write_summary(self._summary(interrupted=True))
+        self.leave(Finish.WITHDRAWN)
+        raise Stopped(0 if has_saved else 1)
+
+    @property
+    def can_start_all_again(self) -> bool:
+        """Whether one launcher has started all processes of the job."""
+        return self._marks.has_one_launcher() and not (self._ranks.has_guests or self._ranks.is_guest)
+
+    def start_all_again(self, has_saved: bool) -> NoReturn:
+        """End the script, and ask the launcher to start all ranks from the checkpoint."""
+        self._marks.ask_for_new_start(is_planned=has_saved)
+        raise Stopped(1)
+
+    def end_if_all_start_again(self) -> None:
+        """End the script if another rank has asked for a new start from its checkpoint."""
+        if self._marks.new_start() is not None:
+            raise Stopped(1)
+
+    @property
+    def has_stopped(self) -> bool:
+        """Whether a member has left after a signal."""
+        return self._ranks.board.has("stopped")
+
+    def complete(self, lines: Sequence[str]) -> None:
+        """Keep the summary, and show the last lines."""
+        self._write_metrics()
+        self._marks.keep_summary(self._summary(interrupted=False))
+        for line in lines:
+            self.say(line)
+        self.leave(Finish.ALL_STEPS_DONE)
+
+    def leave(self, finish: Finish) -> None:
+        """Tell the launcher that this worker makes no more steps."""
+        if self._transport is not None:
+            self._transport.status.set_finish(finish)
+            self._transport.status.become_gone()
+            self._transport.close()
+            self._transport = None
+
+
+def _joined_on_cpu(tensors: Sequence[Tensor]) -> Tensor:
+    """Return tensors as one vector of a type that holds all their values, without a further copy on their device."""
+    dtype = functools.reduce(torch.promote_types, {one.dtype for one in tensors} or {torch.float32})
+    sizes = [one.numel() for one in tensors]
+    vector = torch.empty(sum(sizes), dtype=dtype, device="cpu")
+    for part, tensor in zip(torch.split(vector, sizes), tensors, strict=False):
+        part.copy_(tensor.detach().reshape(-1))
+    return vector

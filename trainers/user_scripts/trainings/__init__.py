@@ -1,1 +1,0 @@
-"""Follows the loop of a script through each of its trainings, and starts and ends their exchanges."""
