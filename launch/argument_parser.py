@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import math
 import re
 from collections.abc import Sequence
 from typing import Any, NoReturn
@@ -96,6 +97,14 @@ def add_script_choices(parser: argparse._ActionsContainer) -> None:
         help="processes of each worker, which average their gradients with DDP, such as a host's GPUs (default: 1)",
     )
     parser.add_argument(
+        "--wait-for-restart",
+        dest="wait_for_restart_s",
+        type=duration_or_inf,
+        metavar="TIME",
+        help="with balanced_sync, how long the others wait for a dead rank: 0 for not at all, or inf (default: 2m, if"
+        " its restart is under way)",
+    )
+    parser.add_argument(
         "--exchange",
         action="append",
         metavar="KEY=VALUE",
@@ -116,6 +125,11 @@ def add_trust_remote_code(parser: argparse.ArgumentParser) -> None:
         action="store_true",
         help="run the Python code that comes with the model (default: as its run did)",
     )
+
+
+def duration_or_inf(text: str) -> float:
+    """Seconds of a `duration`, or of `inf`."""
+    return math.inf if text == "inf" else duration(text)
 
 
 def duration(text: str) -> float:

@@ -154,11 +154,14 @@ class Split:
             return True
         return speed.outlier is not None or _TRIAL_COST * speed.idle_s > smallest * speed.cost
 
-    def observe(self, ranks: Sequence[int], samples: Sequence[int], seconds: Sequence[float], smallest: int) -> None:
+    def observe(
+        self, ranks: Sequence[int], samples: Sequence[int], seconds: Sequence[float], smallest: int, step_s: float = 0.0
+    ) -> None:
         """Take note of a step, and change the split if that gains more than noise explains.
 
         Args:
             seconds: of each rank's own work; 0 if they say nothing about its speed.
+            step_s: of the step without its all-reduce, if ranks also wait for each other's results.
         """
         state = self.state
         for rank in state.speeds.keys() - {*ranks}:  # it may return on another host
@@ -170,7 +173,7 @@ class Split:
             else:
                 speed.idle_s += max(seconds)
         measured = {rank: state.speeds[rank].cost for rank in ranks if state.speeds[rank].costs}
-        if self._option != "auto" or not measured or self._follows_up_change(measured, max(seconds)):
+        if self._option != "auto" or not measured or self._follows_up_change(measured, step_s or max(seconds)):
             return
         if any(count and rank not in measured for rank, count in zip(ranks, samples, strict=True)):
             return  # the first step of a process is not timed
@@ -189,7 +192,8 @@ class Split:
         else:
             return
         if parts != present:
-            state.change = Change(before=state.in_effect, measured=measured, limit_s=(1 + margin) * duration(present))
+            limit_s = (1 + _SMALLEST_GAIN) * step_s if step_s else (1 + margin) * duration(present)
+            state.change = Change(before=state.in_effect, measured=measured, limit_s=limit_s)
         state.in_effect = in_effect
 
     def _follows_up_change(self, measured: Mapping[int, float], step_s: float) -> bool:

@@ -103,6 +103,7 @@ def _command_under_torchrun(given: Namespace) -> list[str]:
         ("--grace", f"{given.grace:f}"),
         ("--checkpoint-every", f"{given.checkpoint_every:f}"),
         ("--log-every", given.log_every),
+        ("--wait-for-restart", None if given.wait_for_restart_s is None else f"{given.wait_for_restart_s:f}"),
     ]
     words = [f"{name}={value}" for name, value in options if value is not None]
     return ["run", *words, *(["-m"] if given.is_module else []), "--", *given.script]
@@ -128,6 +129,7 @@ def _program(given: Namespace, environment: Mapping[str, str]) -> ScriptProgram:
             "restarts": given.restarts,
             "grace_s": given.grace,
             "log_every": given.log_every,
+            "wait_for_restart_s": given.wait_for_restart_s,
             "checkpoint_every_s": given.checkpoint_every,
         },
         choices=script_choices(given),

@@ -52,6 +52,11 @@ def method_kind_of(options: ScriptOptions) -> Kind:
     given = {key: value for key, value in options.exchange.items() if key != "method"}
     if name == BALANCED:
         _check_balanced(given, options.steps)
+    elif options.wait_for_restart_s is not None:
+        raise UserError(
+            f"got --wait-for-restart with the method {name}, whose workers do not wait for each other; leave it out, or"
+            f" add --exchange method={BALANCED}"
+        )
     try:
         method = METHODS.get(name)
         if "split" in given and "split" not in method.Options.model_fields:

@@ -30,6 +30,7 @@ OPTIONS = {
     "grace_s": "--grace",
     "checkpoint_every_s": "--checkpoint-every",
     "log_every": "--log-every",
+    "wait_for_restart_s": "--wait-for-restart",
     "steps": "--steps",
     "group_size": "--group-size",
     "exchange": "--exchange",

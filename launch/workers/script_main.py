@@ -33,11 +33,11 @@ from gosgd.launch.workers.worker_main import run_as_worker
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.user_scripts.collectives.roll_call import LostRankError
 from gosgd.trainers.user_scripts.config import HOST_MEMORY, Script, ScriptOptions, ScriptRun
-from gosgd.trainers.user_scripts.division.by_samples import CutBatchError
 from gosgd.trainers.user_scripts.files.job_marks import Stopped
-from gosgd.trainers.user_scripts.local_steps.step_mode import NOTE
 from gosgd.trainers.user_scripts.patches.lightning import patch_lightning
 from gosgd.trainers.user_scripts.patches.transformers import patch_transformers
+from gosgd.trainers.user_scripts.synchronous.division import MovedWorkError
+from gosgd.trainers.user_scripts.terminal import NOTE
 from gosgd.trainers.user_scripts.worker import ScriptWorker
 
 _WITHOUT_EXCHANGE_S = 10.0
@@ -166,7 +166,7 @@ def _run_script(script: Script, worker: ScriptWorker) -> int:
     except Exception as error:
         if not worker.start_all_again(error):
             _print_traceback(error)
-        elif not isinstance(error, CutBatchError):  # a line has given its reason
+        elif not isinstance(error, MovedWorkError):  # a line has given its reason
             traceback.print_exception(error)
         return FAILED
     return DONE
@@ -193,17 +193,14 @@ class _UpdatesWithoutExchange:
             register_optimizer_step_post_hook(self._check_update)
 
     def _check_update(self, *_: Any) -> None:
-        if not self._worker.has_exchanged and not torch.compiler.is_compiling():
+        if not self._worker.strategy.has_trained and not torch.compiler.is_compiling():
             self._deadline = self._deadline or time.monotonic() + _WITHOUT_EXCHANGE_S
             if time.monotonic() > self._deadline:
                 self.check_end()
 
     def check_end(self) -> None:
         """Raise a `UserError` if the script has made updates, but none with the gossip that the job was to use."""
-        if (balanced := self._worker.balanced) is not None:
-            if balanced.has_updated_without_ddp:
-                self._worker.note_plain_operation()
-        elif self._deadline is not None and not self._worker.has_exchanged:
+        if self._worker.needs_exchange and self._deadline is not None and not self._worker.strategy.has_trained:
             raise UserError(
                 f"got {self._script.path}, which exchanges no weights; expected a model in DistributedDataParallel, as"
                 " for torchrun, or `with gosgd.attach(model, optimizer):` around its training loop"

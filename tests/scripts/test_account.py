@@ -1,13 +1,15 @@
 """The account with which a script's job ends."""
 
-from gosgd.trainers.user_scripts.synchronous.reports import Account, Report
+from gosgd.trainers.user_scripts.synchronous.account import Account
+from gosgd.trainers.user_scripts.synchronous.reports import Report
 
 
 def add_steps(account, count, parts, link_s=0.0):
-    """Each rank needs 10 ms for any batch, and 1 or 5 ms for a sample."""
-    reports = {rank: Report(seconds=0.01 + size * (0.001, 0.005)[rank]) for rank, size in parts.items()}
+    """Each rank has 32 samples, and needs 10 ms for any part and 1 or 5 ms for each row in it."""
+    seconds = {rank: 0.01 + size * (0.001, 0.005)[rank] for rank, size in parts.items()}
+    reports = {rank: Report(own, max(seconds.values()) + link_s, samples=32) for rank, own in seconds.items()}
     for _ in range(count):
-        account.add(reports, max(one.seconds for one in reports.values()) + link_s, parts, founders=2)
+        account.add(reports, {rank: size / 32 for rank, size in parts.items()}, founders=2)
 
 
 def test_the_time_under_torchrun_is_that_of_the_slowest_rank_with_its_own_batch():

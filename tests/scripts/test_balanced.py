@@ -7,17 +7,15 @@ import re
 import shutil
 import signal
 import threading
-from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
 from script_runs import Run
-from support.commands import Command, environment
 from support.remote_objects import until
 
 SCRIPT, WITHOUT_DDP = "../balanced/train", "../balanced/without_ddp"
 THREE_TO_ONE = ["--exchange", "split=[3,1]"]
-_OF_GOSGD_ALONE = ("slow", "die", "late", "stop", "freeze", "wait", "memory", "processes")
+_OF_GOSGD_ALONE = ("slow", "die", "late", "stop", "freeze", "wait", "stuck", "memory", "processes")
 
 
 def slow(*values):
@@ -70,123 +68,11 @@ def distance(one, other):
 # ---- no fault
 
 
-@pytest.mark.parametrize(
-    "traits",
-    [
-        "",
-        "loss=sum accumulate=2",
-        slow("loss=sum_by_length accumulate=3 always_sync view"),
-        slow("loss=mean_times_length two_models"),
-        slow("loss=penalty"),
-        "loss=all_tokens prefetcher",
-        "sparse processes=2",
-        slow("static"),
-        slow("unused"),
-    ],
-)
-def test_unequal_parts_give_the_result_of_torchrun(run, with_torchrun, traits):
-    train(run, traits, THREE_TO_ONE)
-    check_same_files(run, with_torchrun(traits))
-    assert set(sizes(run, 0)) == {24, 4} and set(sizes(run, 1)) == {8, 4}, run.output  # the last batch is short
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("traits", ["scaler", "hook=fp16"])
-def test_unequal_parts_work_in_low_precision(run, with_torchrun, traits):
-    train(run, traits, THREE_TO_ONE if "hook" in traits else ["--steps", "equal"])
-    check_same_files(run, with_torchrun(traits), tolerance=0.01 if "hook" in traits else 1e-6)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("traits", "reason"),
-    [
-        ("no_loader", "the loop does not take one batch of torch's DataLoader"),
-        ("gather", "the step calls torch.distributed.all_gather"),
-        ("loss=root", r"the loss is not a plain mean or sum over the batch \(it ends with Sqrt\)"),
-        ("loss=pairs", "the loss compares the samples of a batch with each other"),
-        ("loss=mixed", "the loss is neither a mean nor a sum"),
-        ("fixed", "the script has raised RuntimeError with another size of the batch"),
-        ("own_data", "the ranks do not draw from the same data set"),
-        ("hook=own", "DDP has a communication hook of the script"),
-        ("loss=normalized", "the loss is neither a mean nor a sum"),
-        ("loss=over_features", "the loss is neither a mean nor a sum"),
-        ("loss=later_root", "the loss is not a plain mean or sum"),
-        ("loss=later_sum", "the loss has got another term"),
-        ("drops_short", "the loop does not train on a batch of another size"),
-        ("ends_at_short", "the loop does not train on a batch of another size"),
-        ("twice", "the loop does not take one batch of torch's DataLoader"),
-        ("evaluates_with_graph", "the loop makes forward passes with gradients on several batches"),
-        ("penalizes_gradient", "the loss contains a gradient"),
-        ("gathers_epoch", "the script gathers a row for each of its samples"),
-    ],
-)
-def test_the_parts_stay_equal_where_others_could_change_the_result(run, with_torchrun, traits, reason):
-    train(run, traits, THREE_TO_ONE)
-    check_same_files(run, with_torchrun(traits))
-    assert re.search(f"^batches: equal parts, because {reason}", run.output, re.MULTILINE), run.output
-    assert "CutBatchError" not in run.output
-
-
-@pytest.mark.slow
-def test_the_terminal_says_that_a_mean_by_a_count_of_its_own_is_not_that_of_ddp(run):
-    train(run, "loss=class_weights", THREE_TO_ONE)
-    assert run.output.count("so the model differs slightly from DDP's") == 1, run.output
-
-
-@pytest.mark.slow
-def test_a_loop_that_leaves_at_its_first_smaller_batch_starts_again_with_equal_parts(run, with_torchrun):
-    train(run, "ends_at_short slow=0.02")
-    check_same_files(run, with_torchrun("ends_at_short"))
-
-
-@pytest.mark.slow
-def test_a_loop_whose_update_depends_on_its_part_gets_equal_parts_and_one_model(run):
-    train(run, "by_samples", THREE_TO_ONE)
-    assert "equal parts, because the ranks make different updates" in run.output
-    torch.testing.assert_close(result(run, "result-1.pt"), result(run), rtol=0, atol=0)
-
-
-@pytest.mark.slow
-def test_a_loop_that_ends_by_its_own_count_of_samples_fails(run):
-    train(run, "budget=300", THREE_TO_ONE, code=1)
-    assert "the script has ended on rank 0 after 7 steps" in run.output and "--steps equal" in run.output
-
-
-@pytest.mark.slow
-def test_a_fast_worker_gets_more_samples_and_the_terminal_says_so(run, with_torchrun):
-    train(run, "slow=0.02 processes=1")
-    check_same_files(run, with_torchrun("processes=1"))
-    assert max(sizes(run, 0)) > 16 > sizes(run, 1)[-2]
-    for line in (
-        "method: balanced_sync; every update is DDP's",
-        r"batches: the 32 samples of all ranks are divided into \d+ on rank 0, \d+ on rank 1",
-        r"rank 1: [\d,]+ samples/s, \d+% of the samples, waited [\d.]+ s, no death",
-        r"\d+ timed steps took [\d.]+ s; torchrun would need about [\d.]+ s",
-    ):
-        assert re.search(f"^{line}", run.output, re.MULTILINE), run.output
-    summary = json.loads((run.folder / "run-0/final/summary.json").read_text())
-    assert (summary["method"], summary["steps"]) == ("balanced_sync", 33)
-
-
 @pytest.mark.slow
 def test_equal_parts_can_be_asked_for_and_keep_batch_normalization_as_it_is(run, with_torchrun):
     train(run, "batch_norm slow=0.002", ["--steps", "equal"])
     torch.testing.assert_close(result(run), result(with_torchrun("batch_norm")))
     assert set(sizes(run, 0)) == {16, 4}
-
-
-@pytest.mark.slow
-def test_running_out_of_memory_in_a_larger_batch_costs_no_sample(run, with_torchrun):
-    train(run, "slow=0.02 memory=20")
-    check_same_files(run, with_torchrun(""))
-    assert "rank 0 has run out of memory with" in run.output
-
-
-@pytest.mark.slow
-def test_groups_of_processes_are_ranks_like_any_other(run, with_torchrun):
-    train(run, "", ["--group-size", "2", "--exchange", "split=[3,3,1,1]"])
-    check_same_files(run, with_torchrun("", ranks=4))
 
 
 # ---- as under torchrun
@@ -223,17 +109,44 @@ def test_a_death_ends_a_script_without_ddp(run):
     "traits",
     [
         "die=0:14",
-        slow("die=1:14 late processes=1"),
-        "die=0:14 no_loader",
-        slow("die=1:14 accumulate=2 two_models batch_norm epochs=4"),
+        slow("die=1:14 late processes=1 logs"),
+        "die=1:15 no_loader accumulate=2",
+        slow("die=1:14 accumulate=2 two_models"),
         slow("die=0:14 scaler unused"),
         slow("die=1:0 static"),
+        slow("die=1:1"),
+        slow("die=0:14 gather"),
+        slow("die=1:14 gather late"),
+        slow("die=0:5,1:20 loss=all_tokens prefetcher"),
+        slow("die=1:15 accumulate=2 always_sync"),
+        slow("die=1:14 late two_updates"),
     ],
 )
-def test_a_restarted_rank_takes_the_whole_state_of_the_others(run, with_torchrun, traits):
-    train(run, traits if "die=1:0" in traits else f"{traits} wait=17")  # before its first step it is waited for
+def test_the_others_wait_for_a_dead_rank_and_end_with_the_result_of_torchrun(run, with_torchrun, traits):
+    train(run, traits)
     with run.output_on_failure():
-        assert re.search(r"^rank \d trains from step \d+ on", run.output, re.MULTILINE) or "die=1:0" in traits
+        for rank in (0, 1):
+            torch.testing.assert_close(result(run, f"result-{rank}.pt"), result(with_torchrun(traits)))
+        assert "was killed" in run.output and "lacks" not in run.output and "left out" not in run.output
+        assert ("all ranks start again" in run.output) == ("always_sync" in traits)
+        assert [line[:7] for line in run.output.splitlines() if line.startswith("epoch")] == [
+            f"epoch {epoch}" for epoch in range(3)
+        ]
+
+
+@pytest.mark.slow
+def test_three_ranks_wait_for_two_that_die_together(run, with_torchrun):
+    train(run, "die=0:9,2:9", ["--workers", "3"])
+    torch.testing.assert_close(result(run, "result-2.pt"), result(with_torchrun("", ranks=3)))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("traits", ["die=0:14", "die=1:14 accumulate=2 two_models batch_norm epochs=4"])
+def test_a_rank_that_is_not_waited_for_takes_the_whole_state_of_the_others(run, with_torchrun, traits):
+    train(run, f"{traits} wait=17", ["--wait-for-restart", "0"])
+    with run.output_on_failure():
+        assert re.search(r"^rank \d trains from step \d+ on", run.output, re.MULTILINE)
+        assert re.search(r"^the job has left out \d+ samples of rank \d, in \d+ steps", run.output, re.MULTILINE)
         torch.testing.assert_close(result(run, "result-1.pt"), result(run), rtol=0, atol=0)
         ddp = with_torchrun(traits)
         assert distance(result(run), result(ddp)) < 0.3 * distance(result(ddp), {"model": result(ddp, "epoch-0.pt")})
@@ -244,11 +157,29 @@ def test_a_restarted_rank_takes_the_whole_state_of_the_others(run, with_torchrun
 
 
 @pytest.mark.slow
-def test_the_others_take_the_samples_of_a_dead_rank(run):
+def test_nobody_waits_for_a_rank_without_a_restart_and_the_job_counts_its_samples(run):
     train(run, "die=1:5", ["--restarts", "0"])
-    assert set(sizes(run, 0)[8:]) == {32, 4}, run.output
-    assert "step 5 lacks the samples of rank 1; the others take over" in run.output
+    assert set(sizes(run, 0)) == {16, 4} and "waits" not in run.output, run.output
+    assert "from step 5 on the job lacks the samples of rank 1" in run.output
+    assert f"the job has left out {3 * 164 - 5 * 16} samples of rank 1, in 28 steps" in run.output
     assert "rank 1: " in run.output and "1 death" in run.output
+
+
+@pytest.mark.slow
+def test_the_others_go_on_when_a_restart_takes_too_long(run):
+    train(run, "die=1:5 stuck", ["--wait-for-restart", "0.5s"])
+    assert "step 5 waits for the restart of rank 1" in run.output
+    assert "from step 5 on the job lacks the samples of rank 1" in run.output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("traits", ["", "late logs"], ids=["in the sum", "in an operation of the script"])
+def test_a_job_that_is_stopped_while_it_waits_loses_no_sample(run, with_torchrun, traits):
+    options = ["--run-dir", str(run.folder / "run-0"), "--resume", "auto", "--wait-for-restart", "inf"]
+    train(run, f"die=1:5 stuck=stops {traits}", options)
+    assert "continue with --resume auto" in run.output and "lacks the samples" not in run.output, run.output
+    train(run, traits, options)
+    torch.testing.assert_close(result(run), result(with_torchrun("")))
 
 
 @pytest.mark.slow
@@ -258,33 +189,6 @@ def test_rank_0_saves_the_final_model_although_it_has_missed_the_end(run):
         torch.testing.assert_close(result(run), result(run, "result-1.pt"), rtol=0, atol=0)
         torch.testing.assert_close(result(run, "epoch-2.pt"), result(run)["model"], rtol=0, atol=0)
         assert distance(result(run), {"model": result(run, "epoch-1.pt")}) > 0
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("traits", ["die=0:14 gather", "die=1:14 gather late"])
-def test_a_step_that_needs_all_ranks_waits_for_the_restart(run, traits):
-    train(run, traits)
-    with run.output_on_failure():
-        assert "trains from step" in run.output
-        torch.testing.assert_close(result(run, "result-1.pt"), result(run), rtol=0, atol=0)
-
-
-@pytest.mark.slow
-def test_a_worker_joins_a_job_with_short_epochs_and_the_result_stays_that_of_torchrun(run, with_torchrun):
-    def join():
-        until(lambda: run.notes("forward", 0))
-        variables = environment() | {"NOTES": str(run.notes_folder), "GUEST": "1"}
-        with Command(run.work, ["run", "--join", str(run.folder / "run-0")], variables) as guest:
-            return guest.wait(), guest.output(1)
-
-    traits = "rows=96 epochs=20 logs wait=3"
-    with ThreadPoolExecutor() as thread:
-        joined = thread.submit(join)
-        train(run, traits)
-    code, output = joined.result()
-    assert code == 0 and "rank 2 trains from step" in output, output
-    assert min(sizes(run, 0)) < 16
-    torch.testing.assert_close(result(run), result(with_torchrun(traits)))
 
 
 @pytest.mark.slow

@@ -6,6 +6,7 @@ from torch import nn
 import gosgd
 from gosgd.trainers.checkpoints import file_format
 from gosgd.trainers.run_files.run_directory import RunDirectory
+from gosgd.trainers.user_scripts.files.run_files import CheckpointFile
 from gosgd.trainers.user_scripts.local_steps.consensus_checkpoint import ConsensusCheckpoint
 
 
@@ -19,7 +20,7 @@ from gosgd.trainers.user_scripts.local_steps.consensus_checkpoint import Consens
     ],
 )
 def test_a_resumed_script_has_the_rule_of_its_checkpoint(tmp_path, method, options, of_0_3_0, orthogonal):
-    checkpoint = ConsensusCheckpoint(RunDirectory(tmp_path))
+    checkpoint = ConsensusCheckpoint(RunDirectory(tmp_path), CheckpointFile(RunDirectory(tmp_path)))
     checkpoint.path.parent.mkdir()
     with gosgd.build(method, nn.Linear(2, 2), **options) as exchange:
         checkpoint.write(exchange, training=1, progress=None)

@@ -7,8 +7,8 @@ from argparse import Namespace
 
 import pytest
 
+from gosgd.trainers.user_scripts.call_places import stack
 from gosgd.trainers.user_scripts.local_steps.loop_source import ForLoop, find_loop, last_iteration, loop_obstacle
-from gosgd.trainers.user_scripts.local_steps.syntax_trees import stack
 
 SCRIPT = """
 import itertools, torch

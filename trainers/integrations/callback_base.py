@@ -17,8 +17,10 @@ from gosgd.configs.support.installed_packages import installed_version
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.methods.gosgd_options import GoSGDConfig
 from gosgd.gossip.methods.replicated_exchange import ReplicatedExchange
+from gosgd.trainers.user_scripts.local_steps.strategy import current_local_steps
 from gosgd.trainers.user_scripts.local_steps.trainer_steps import uncompiled
-from gosgd.trainers.user_scripts.process import Choices, ScriptProcess, current_process
+from gosgd.trainers.user_scripts.local_steps.trainings import Choices, Trainings
+from gosgd.trainers.user_scripts.process import current_process
 from gosgd.trainers.user_scripts.without_launcher import gossip_in_place_of_ddp
 
 
@@ -52,7 +54,7 @@ class IndependentTraining:
     """
 
     exchange: Exchange | ReplicatedExchange | None = None
-    _process: ScriptProcess | None = None
+    _trainings: Trainings | None = None
 
     def __init__(self, *, stop: Literal["total", "each"] | None = None, **options: Any) -> None:
         GoSGDConfig.of(**options)
@@ -67,36 +69,36 @@ class IndependentTraining:
         """Whether evaluations and checkpoints have the consensus model; they always do."""
         return True
 
-    def _prepare(self) -> ScriptProcess:
+    def _prepare(self) -> Trainings:
         """Let the models that are wrapped in DDP from now on train with gossip."""
         self.abandon()
-        process = current_process()
-        if process is not None:
+        if (process := current_process()) is not None:
             process.use_local_steps()
-        if process is None or not process.replaces_ddp:
-            process = self._changes.enter_context(gossip_in_place_of_ddp())
-        self._changes.callback(setattr, process, "choices", process.choices)
-        self._process = process
-        self._choose(process)
-        return process
+        strategy = current_local_steps()
+        if strategy is None or not strategy.replaces_ddp:
+            strategy = self._changes.enter_context(gossip_in_place_of_ddp())
+        self._trainings = trainings = strategy.trainings
+        self._changes.callback(setattr, trainings, "choices", trainings.choices)
+        self._choose(trainings)
+        return trainings
 
-    def _choose(self, process: ScriptProcess) -> None:
-        steps, exchange = process.choices
+    def _choose(self, trainings: Trainings) -> None:
+        steps, exchange = trainings.choices
         if self.options or not exchange:
             exchange = {"rho": GoSGDConfig().rho, **self.options}
-        process.choices = Choices("equal" if self.stop == "each" and steps == "auto" else steps, exchange)
+        trainings.choices = Choices("equal" if self.stop == "each" and steps == "auto" else steps, exchange)
 
     def _begin(self, model: nn.Module, steps: int) -> None:
         """Build the exchange before the first step, so that other callbacks can use it."""
-        process = self._process
-        assert process is not None
-        self._choose(process)
+        trainings = self._trainings
+        assert trainings is not None
+        self._choose(trainings)
         model = uncompiled(model)
         if isinstance(model, DistributedDataParallel):
             model = model.module
         else:
-            process.models.train_without_ddp(model)
-        self.exchange = process.begin_training([model], steps).exchange
+            trainings.models.train_without_ddp(model)
+        self.exchange = trainings.begin([model], steps).exchange
 
     def join(
         self,
@@ -111,20 +113,20 @@ class IndependentTraining:
             model: on its device. Its optimizers are found when they make their steps.
             steps: that the weights contain, after a resume.
         """
-        process = self._prepare()
+        trainings = self._prepare()
         self._begin(model, steps)
-        return process.ranks.rank
+        return trainings.ranks.rank
 
     def abandon(self) -> None:
         """Leave the gossip job at once after an exception; does nothing after `leave`."""
         self._changes.close()
-        self._process = None
+        self._trainings = None
 
     def wait_for_consensus(self) -> bool:
         """Exchange until all workers have made their steps, and return whether this one should save the consensus."""
         assert self.exchange is not None
-        if self._process is not None:
-            self._process.end_training()
+        if self._trainings is not None:
+            self._trainings.end()
         return self.exchange.holds_consensus
 
     def leave(self, own: bool = False) -> bool:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from types import FrameType
-
-from gosgd.trainers.user_scripts.local_steps.syntax_trees import stack
+import sysconfig
+from collections.abc import Iterator
+from types import CodeType, FrameType
 
 KNOWN_LIBRARIES = (
     "gosgd.",
@@ -16,6 +16,18 @@ KNOWN_LIBRARIES = (
     "pytorch_lightning",
 )
 """Modules that gather single numbers in a step only to log their mean, or to scale the loss by it."""
+
+
+def stack(frame: FrameType | None) -> Iterator[FrameType]:
+    """Yield a frame and its callers."""
+    while frame is not None:
+        yield frame
+        frame = frame.f_back
+
+
+def is_installed(code: CodeType) -> bool:
+    """Return whether code belongs to Python or to an installed package."""
+    return code.co_filename.startswith((sysconfig.get_path("stdlib"), sysconfig.get_path("purelib"), "<"))
 
 
 def place_of(frame: FrameType) -> int:

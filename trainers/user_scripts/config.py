@@ -43,6 +43,8 @@ class ScriptOptions(Config):
         grace_s: seconds that workers have to save and leave after a stop signal.
         log_every: local steps between lines of metrics.
         checkpoint_every_s: seconds between checkpoints of the consensus model; 0: only at the end.
+        wait_for_restart_s: time for which the steps of `balanced_sync` wait for a dead rank. By default it is two
+            minutes, for a rank whose restart is under way.
         steps: whether fast workers make more steps; `auto` does so where it is known to be safe.
         group_size: processes of each worker, which average their gradients with DDP.
         exchange: `method` and its options, for a script that sets none.
@@ -55,6 +57,7 @@ class ScriptOptions(Config):
     grace_s: float = Field(default=30.0, gt=0)
     log_every: int = Field(default=50, ge=1)
     checkpoint_every_s: float = Field(default=600.0, ge=0)
+    wait_for_restart_s: float | None = Field(default=None, ge=0, allow_inf_nan=True)
     steps: Steps = "auto"
     group_size: int = Field(default=1, ge=1)
     exchange: dict[str, Any] = Field(default_factory=dict)

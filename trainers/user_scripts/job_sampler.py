@@ -12,8 +12,8 @@ from torch.utils.data import Sampler
 from gosgd.configs.support.errors import UserError
 from gosgd.gossip.methods import Exchange
 from gosgd.trainers.user_scripts.local_steps.loader_pass import LoaderPass
+from gosgd.trainers.user_scripts.local_steps.strategy import current_local_steps
 from gosgd.trainers.user_scripts.local_steps.with_attach import AttachedTraining
-from gosgd.trainers.user_scripts.process import current_process
 from gosgd.trainers.user_scripts.without_launcher import follow_attached
 
 
@@ -81,27 +81,27 @@ class JobSampler(Sampler[list[int]]):
     def __iter__(self) -> Iterator[list[int]]:
         """Yield the samples of this worker's batches, until the job has completed the epoch."""
         loader_pass = self.begin_pass()
-        process = current_process()
-        if loader_pass is None or process is None:
+        strategy = current_local_steps()
+        if loader_pass is None or strategy is None:
             yield from self._next_share()  # workers that step together must make the same number of steps
             return
         for batch in loader_pass:
             if loader_pass.accepts():
-                process.hand_over(loader_pass, sys._getframe())
+                strategy.hand_over(loader_pass, sys._getframe())
                 yield batch
-        process.finish_pass(loader_pass)
+        strategy.finish_pass(loader_pass)
 
     def begin_pass(self) -> LoaderPass | None:
         """Return the batches of the next epoch for a loader, which tells when its loop gets them."""
-        process = current_process()
-        training = None if process is None else process.active
-        if process is None or not isinstance(training, AttachedTraining) or training.exchange is not self._exchange:
+        strategy = current_local_steps()
+        training = None if strategy is None else strategy.trainings.active
+        if strategy is None or not isinstance(training, AttachedTraining) or training.exchange is not self._exchange:
             return None
         loader_pass = LoaderPass(self._next_share(), self._samples)
 
         def begin(loader_pass: LoaderPass) -> None:
             training.begin_pass(loader_pass, self._epoch, self._accumulation)
-            process.note_plan(samples_per_step=self._batch_size * self._accumulation)
+            strategy.trainings.process.note_plan(samples_per_step=self._batch_size * self._accumulation)
 
         loader_pass.on_first_draw = begin
         return loader_pass

@@ -10,40 +10,48 @@ import torch.distributed as dist
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.member import State
 from gosgd.gossip.methods import Exchange
+from gosgd.trainers.user_scripts.local_steps.strategy import LocalSteps, current_local_steps
+from gosgd.trainers.user_scripts.local_steps.trainings import Choices, Trainings
 from gosgd.trainers.user_scripts.local_steps.with_attach import AttachedTraining
-from gosgd.trainers.user_scripts.patches import torch_training
-from gosgd.trainers.user_scripts.process import Choices, ScriptProcess, current_process
+from gosgd.trainers.user_scripts.patches import torch_distributed, torch_training
+from gosgd.trainers.user_scripts.process import ScriptProcess
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 
 
-def _new_process(job: Job, replaces_ddp: bool) -> ScriptProcess:
+def _new_strategy(job: Job, replaces_ddp: bool) -> LocalSteps:
     torch_training.patch_loaders()
     torch_training.patch_optimizers()
-    return ScriptProcess(job, Ranks(job), Choices(), replaces_ddp)
+    process = ScriptProcess(job, Ranks(job))
+    process.strategy = strategy = LocalSteps(Trainings(process, Choices()), replaces_ddp)
+    return strategy
 
 
 def follow_attached(exchange: Exchange) -> None:
     """Follow an exchange that the script has built, until it is closed. Under `gosgd run` this has been done."""
-    process = current_process()
-    if process is not None and (process.replaces_ddp or (process.training and process.training.exchange is exchange)):
-        return
-    process = _new_process(exchange.job, replaces_ddp=False)
-    training = AttachedTraining(process.ranks, 1, exchange.flat.model, exchange, None, process.close)
+    if (present := current_local_steps()) is not None:
+        newest = present.trainings.newest
+        if present.replaces_ddp or (newest is not None and newest.exchange is exchange):
+            return
+    trainings = _new_strategy(exchange.job, replaces_ddp=False).trainings
+    training = AttachedTraining(trainings.ranks, 1, exchange.flat.model, exchange, None, trainings.process.close)
     training.has_block = exchange.listener.has_block
-    process.ranks.own.has_weights = exchange.status.state == State.ACTIVE
-    process.training = exchange.listener = training
+    trainings.ranks.own.has_weights = exchange.status.state == State.ACTIVE
+    trainings.newest = exchange.listener = training
 
 
 @contextlib.contextmanager
-def gossip_in_place_of_ddp() -> Iterator[ScriptProcess]:
+def gossip_in_place_of_ddp() -> Iterator[LocalSteps]:
     """In the block, a model in DDP trains as under `gosgd run`. Before and after it, the process group is torch's."""
-    torch_training.patch_ddp()
-    process = _new_process(Job.from_environment(), replaces_ddp=True)
-    with torch_training.script_group_as_default() if dist.is_initialized() else contextlib.nullcontext():
+    torch_distributed.register_backend()
+    torch_training.patch_models()
+    strategy = _new_strategy(Job.from_environment(), replaces_ddp=True)
+    process = strategy.trainings.process
+    with torch_distributed.script_group_as_default() if dist.is_initialized() else contextlib.nullcontext():
         try:
-            yield process
+            yield strategy
         finally:
-            if (training := process.active) is not None:
+            if (training := strategy.trainings.active) is not None:
                 training.exchange.abandon()
+            strategy.close()
             process.close()
             process.job.directory.release()

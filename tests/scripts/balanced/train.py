@@ -2,6 +2,7 @@
 
 slow=S          rank 1 needs S seconds for a sample, and rank 0 a fifth of that
 die=RANK:STEP   that rank is killed once, before its forward pass; `late` kills it after its backward pass
+stuck           the restarted rank does not get to its training; with `stuck=stops` it stops the job
 wait=STEP       from this step on the steps are slow until the job has all its ranks again
 """
 
@@ -129,10 +130,17 @@ def own_hook(state, bucket):
 
 
 restarted = any(notes.glob(f"die-{rank}:*")) or "GUEST" in os.environ
+if restarted and "stuck" in traits:
+    if traits["stuck"]:
+        os.kill(int((notes / "pid-0").read_text()), signal.SIGTERM)
+        os.kill(os.getpid(), signal.SIGTERM)
+    while not Path("result-0.pt").exists():
+        time.sleep(0.05)
+(notes / f"pid-{rank}").write_text(str(os.getpid()))
 torch.manual_seed(rank)  # DDP gives all ranks the weights of the first
 options = {"find_unused_parameters": "unused" in traits, "static_graph": "static" in traits}
 model = DistributedDataParallel(Net(), gradient_as_bucket_view="view" in traits, **options)
-second = DistributedDataParallel(nn.Linear(3, 3)) if "two_models" in traits else nn.Identity()
+second = DistributedDataParallel(nn.Linear(3, 3)) if {"two_models", "two_updates"} & {*traits} else nn.Identity()
 if hook := traits.get("hook"):
     power = powerSGD_hook.PowerSGDState(None, start_powerSGD_iter=3, min_compression_rate=0.1)
     hooks = {"fp16": (None, default_hooks.fp16_compress_hook), "own": (None, own_hook)}
@@ -143,6 +151,7 @@ optimizer = (
     if "sparse" in traits or "by_samples" in traits
     else torch.optim.AdamW(parameters, 0.02)
 )
+other_optimizer = torch.optim.SGD(model.parameters(), 0.1)
 if "zero" in traits:
     from torch.distributed.optim import ZeroRedundancyOptimizer
 
@@ -174,10 +183,15 @@ with model.join() if "join" in traits else contextlib.nullcontext():
                 if "penalizes_gradient" in traits:
                     loss = loss + torch.autograd.grad(loss, logits, create_graph=True)[0].square().sum(1).mean()
                 scaler.scale(loss * (100 if "scaler" in traits else 1)).backward()
+            if "two_updates" in traits:
+                other_optimizer.step()
+                optimizer.zero_grad()
+            fail_if_asked(step, is_late=True)
+            if "two_updates" in traits:
+                second(x[:, :3]).square().mean().backward()
             if "logs" in traits:
                 losses.append(loss.item())
                 dist.all_reduce(loss.detach().clone())
-            fail_if_asked(step, is_late=True)
             step += 1
             targets.append(y)
             seen += len(x) * ranks

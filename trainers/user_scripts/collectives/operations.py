@@ -16,7 +16,7 @@ import logging
 import math
 import time
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from datetime import timedelta
 from typing import Any, NamedTuple
 
@@ -41,18 +41,18 @@ class Situation(NamedTuple):
     """Where in its training a script calls an operation.
 
     Attributes:
-        is_in_step: whether that is between the steps of a loop. There a sum does not wait for a restart.
+        is_in_step: whether that is between the steps of a loop. With local steps, no sum waits there.
         is_lockstep: whether this rank will take part in every operation of the training from now on.
         is_for_log: whether a trainer is known to use the result only for means in its log.
         is_plain: whether this rank would run the rest of the script as under torchrun.
-        parts: the samples of each rank in the step, if they are known.
+        waits_for_restart: whether it waits as long as the steps of `balanced_sync` do, wherever it is.
     """
 
     is_in_step: bool = False
     is_lockstep: bool = False
     is_for_log: bool = False
     is_plain: bool = False
-    parts: Mapping[int, int] | None = None
+    waits_for_restart: bool = False
 
 
 class _Intent(NamedTuple):
@@ -273,11 +273,7 @@ class Operation(ScriptWork):
         """Give the script the results of the ranks that are present, and keep them."""
         group, is_in_step = self._group, self._situation.is_in_step
         is_whole = len(present) == len(group.members)
-        parts, factor = self._situation.parts, len(group.members) / len(present)
-        if parts and values and not values[0].is_floating_point() and len(group.members) == self._ranks.size:
-            # Whole numbers count something in the samples, which other ranks may have taken over.
-            factor = sum(parts.values()) / (sum(parts.get(rank, 0) for rank in present) or 1)
-        call.scale(values, factor)
+        call.scale(values, len(group.members) / len(present))
         if not is_whole:
             self._warn_of_missing(present)
         call.deliver(values)
@@ -355,10 +351,13 @@ class Operation(ScriptWork):
         timeout_s = _timeout_of(call) or self._group.timeout_s
         if is_needed or self._position == START:
             restart_s = math.inf
+        elif self._situation.waits_for_restart or self._situation.is_in_step:
+            restart_s = 0.0
         else:
-            restart_s = 0.0 if self._situation.is_in_step else min(RESTART_S, timeout_s / 2)
+            restart_s = min(RESTART_S, timeout_s / 2)
         if not is_needed and not ranks.is_awaited(rank, status, restart_s):
-            return False
+            has_time = time.monotonic() - self._began_at < timeout_s / 2
+            return self._situation.waits_for_restart and has_time and ranks.is_returning(rank, status)
         if not self._is_done():
             check_patience(ranks, call.name, rank, status, timeout_s - (time.monotonic() - self._began_at))
         return True

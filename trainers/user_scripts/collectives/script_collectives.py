@@ -28,9 +28,14 @@ _COMBINATIONS: dict[Any, Callable[[Tensor, Tensor], Tensor]] = {
 
 
 class ScriptCollectives:
-    """Keeps the groups of a script, and the results that a restarted script needs."""
+    """Keeps the groups of a script, and the results that a restarted script needs.
+
+    Attributes:
+        replaces_groups: whether each new process group is a `ScriptGroup`, whatever backend the script names.
+    """
 
     def __init__(self, ranks: Ranks) -> None:
+        self.replaces_groups = False
         self._ranks = ranks
         self._results = KeptResults(ranks)
         self._groups: dict[str, GroupState] = {}

@@ -21,6 +21,12 @@ from gosgd.trainers.user_scripts.collectives.call import CPU, Call, Needs
 BACKEND = "gosgd"
 
 
+def new_script_group(members: list[int]) -> dist.ProcessGroup:
+    """Return a new `ScriptGroup` of some ranks."""
+    group: dist.ProcessGroup = dist.new_group(members, backend=BACKEND)
+    return group
+
+
 def _method(*names: str) -> str:
     """Return the name that the installed version of torch has for a method."""
     return next(name for name in names if hasattr(dist.ProcessGroup, name))

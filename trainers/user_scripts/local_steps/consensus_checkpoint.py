@@ -6,8 +6,6 @@ It has no optimizer state, so that it suits every script. A job continues from i
 from __future__ import annotations
 
 import logging
-import os
-import time
 from typing import NamedTuple
 
 from torch import Tensor
@@ -17,6 +15,7 @@ from gosgd.gossip.methods import Exchange
 from gosgd.trainers.checkpoints import file_format
 from gosgd.trainers.run_files.run_directory import RunDirectory, packages
 from gosgd.trainers.user_scripts.config import Steps
+from gosgd.trainers.user_scripts.files.run_files import CheckpointFile
 from gosgd.trainers.user_scripts.local_steps.training import Progress
 from gosgd.trainers.user_scripts.ranks.status import Position
 
@@ -38,18 +37,17 @@ class Saved(NamedTuple):
 
 
 class ConsensusCheckpoint:
-    """The file `checkpoints/consensus.safetensors` of a run directory, which is replaced atomically.
+    """Writes and reads the checkpoint of a run. The file is replaced atomically.
 
     Attributes:
         is_to_load: whether the next exchange begins with its weights.
     """
 
-    def __init__(self, directory: RunDirectory) -> None:
+    def __init__(self, directory: RunDirectory, file: CheckpointFile) -> None:
         self._directory = directory
-        self.path = directory.checkpoints / "consensus.safetensors"
+        self._file = file
+        self.path = file.path
         self.is_to_load = True
-        self.run_began_at = time.time()
-        self._newest_loaded_at = 0.0
 
     def write(self, exchange: Exchange, training: int, progress: Progress | None) -> None:
         """Save the weights that the model has now.
@@ -79,7 +77,7 @@ class ConsensusCheckpoint:
             "further": exchange.further_groups.values_by_name(),
             "training": training,
             "progress": None if progress is None else [*progress.position, progress.batches, progress.accumulation],
-            "began_at": self.run_began_at,
+            "began_at": self._file.run_began_at,
             "decisions": exchange.options.decisions(),
         }
         file_format.to_file(about, state).write(self.path)
@@ -91,22 +89,13 @@ class ConsensusCheckpoint:
         about, state = file_format.read(self.path)
         return state.get("training", 1) == training and (not this_job or about.job == self._directory.job_number())
 
-    def note_file_of_script(self, file: os.stat_result) -> None:
-        """Take note that the script has loaded a file, which may be a checkpoint of its own."""
-        self._newest_loaded_at = max(self._newest_loaded_at, file.st_mtime)
-
-    @property
-    def has_loaded_file_of_run(self) -> bool:
-        """Whether the script has loaded a file that is newer than the run."""
-        return self._newest_loaded_at >= self.run_began_at
-
     def progress(self, training: int, steps: Steps) -> Progress | None:
         """Return where an earlier job has left a training, unless the script has loaded a file of this run."""
         if not self.is_of(training):
             return None
         _, state = file_format.read(self.path)  # files of gosgd 0.2.0 have neither of the two entries
-        numbers, self.run_began_at = state.get("progress"), state.get("began_at") or self.run_began_at
-        if self.has_loaded_file_of_run:
+        numbers, self._file.run_began_at = state.get("progress"), state.get("began_at") or self._file.run_began_at
+        if self._file.has_loaded_file_of_run:
             return None
         if numbers is None or steps == "equal":
             _log.warning(

@@ -4,51 +4,35 @@ from __future__ import annotations
 
 import pickle
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from types import FrameType
 from typing import Any
 
-from gosgd.trainers.user_scripts.local_steps.shared_epoch import Batch, SharedEpoch, share_record
+from gosgd.trainers.user_scripts.local_steps.shared_epoch import SharedEpoch, share_record
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.ranks.status import Position
+from gosgd.trainers.user_scripts.watched_pass import Batch, WatchedPass
 
 _TAKEN = -1
 _LONGEST_HISTORY = 10_000
 """A pass that has drawn more batches without a backward pass is not that of a training."""
 
 
-class LoaderPass(Iterator[Batch]):
-    """Takes the place of the iterator over a loader's batch sampler.
-
-    A batch goes through three stages, between which loaders read ahead: the loader draws its indices, then `accepts`
-    the loaded batch, and at last the loop gets it.
-
-    Args:
-        sampler: yields the indices of each batch.
-        samples: length of the data set, or None if batches cannot move between ranks.
+class LoaderPass(WatchedPass):
+    """A pass whose batches can move between ranks, unless `samples` is None.
 
     Attributes:
-        length: number of batches, if it is known.
         handed_over: batches that the loop has got.
-        is_wrapped: whether a library reads one batch ahead, and tells when the loop gets a batch.
-        is_exhausted: whether the loader has yielded its last batch.
-        is_abandoned: whether the loop has dropped the iterator.
         callers: the frames that have asked for the first batch, with their lines.
         on_first_draw: is called before the first batch is drawn. Loaders also make iterators that they never use.
     """
 
     def __init__(self, sampler: Iterable[Batch], samples: int | None) -> None:
-        self.sampler = sampler
-        self.samples = samples
-        self.length = None if samples is None else length_of(sampler)
+        super().__init__(sampler, samples)
         self.shared: SharedEpoch | None = None
         self.handed_over = 0
-        self.is_wrapped = False
-        self.is_exhausted = False
-        self.is_abandoned = False
         self.callers: list[tuple[FrameType, int]] = []
         self.on_first_draw: Callable[[LoaderPass], None] | None = None
-        self._source = iter(sampler)
         self._history: list[Batch] | None = None if samples is None else []
         self._next = 0
         self._drawn: deque[int] = deque()
@@ -76,10 +60,6 @@ class LoaderPass(Iterator[Batch]):
         self._drawn.append(number)
         return batch
 
-    def next_batch(self, load: Callable[[], Any]) -> Any:
-        """Return the next batch, which `load` takes from the loader."""
-        return load()
-
     def _held(self) -> int:
         """Return the batches that the loop will use before one that is accepted now."""
         return self._accepted - self.handed_over
@@ -97,8 +77,7 @@ class LoaderPass(Iterator[Batch]):
         return self.is_exhausted and not self._held()
 
     def abandon(self) -> None:
-        """Take note that the iterator has been dropped."""
-        self.is_abandoned = True
+        super().abandon()
         self.callers = []
 
     def whole_share(self) -> list[Batch]:
@@ -151,11 +130,3 @@ class EarlyOffers:
             ranks.board.replace(name, record)
         elif ranks.board.put(name, record):
             self._offered = epoch
-
-
-def length_of(sized: Any) -> int | None:
-    """Return the length of a data set or a sampler, or None if it has none."""
-    try:
-        return len(sized)
-    except (TypeError, NotImplementedError):
-        return None

@@ -12,16 +12,15 @@ from collections.abc import Callable, Iterable, Iterator
 from types import CodeType, FrameType
 from typing import Any, NamedTuple
 
+from gosgd.trainers.user_scripts.call_places import is_installed, stack
 from gosgd.trainers.user_scripts.local_steps.counter_uses import CounterUses, counters_in, counters_in_attributes
 from gosgd.trainers.user_scripts.local_steps.step_mode import Obstacle
 from gosgd.trainers.user_scripts.local_steps.syntax_trees import (
     Names,
     callee_of,
     function_of,
-    is_installed,
     loops_around,
     place,
-    stack,
     targets_of,
     text,
     value_of,

@@ -24,7 +24,6 @@ class ScriptModels:
         self._forwarded: list[nn.Module] = []
         self._unwrapped: nn.Module | None = None
         self._hooks: list[RemovableHandle] = []
-        self.has_captured_graph = False
         self.in_training: weakref.WeakSet[nn.Module] = weakref.WeakSet()
 
     def add(self, module: nn.Module) -> None:
@@ -80,11 +79,11 @@ class ScriptModels:
         self.in_training = weakref.WeakSet(chosen)
         return [module for module in self._known if module in chosen]
 
-    def keep_addresses(self) -> None:
+    def keep_addresses(self, has_captured_graph: bool) -> None:
         """Let the parameters stay where they are if a CUDA graph or another tensor may read their memory."""
         for module in self.in_training:
             for parameter in module.parameters():
-                if self.has_captured_graph or _has_alias(parameter):
+                if has_captured_graph or _has_alias(parameter):
                     keep_address(parameter)
 
     @contextlib.contextmanager

@@ -23,9 +23,7 @@ from gosgd.trainers.user_scripts.local_steps.meeting import met_record
 from gosgd.trainers.user_scripts.local_steps.step_mode import Obstacle, StepMode
 from gosgd.trainers.user_scripts.ranks.ranks import Presence, Ranks
 from gosgd.trainers.user_scripts.ranks.status import END, Position, Status
-
-Batch = Any
-"""The indices of the samples in a batch, or a single index if the loader makes no batches."""
+from gosgd.trainers.user_scripts.watched_pass import Batch
 
 _PARTS = 1000
 """Largest number of claims on one share. Each is a file in shared memory."""

@@ -10,11 +10,9 @@ from torch.optim import Optimizer
 
 from gosgd.trainers.user_scripts.config import Steps
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
+from gosgd.trainers.user_scripts.terminal import NOTE
 
 _log = logging.getLogger("gosgd")
-
-NOTE = logging.WARNING - 1
-"""Level of the lines that the launcher shows although they are no warnings."""
 
 
 class Obstacle(NamedTuple):

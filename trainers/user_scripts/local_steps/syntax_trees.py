@@ -7,11 +7,12 @@ import functools
 import inspect
 import linecache
 import operator
-import sysconfig
 from collections.abc import Callable, Iterator, Mapping, Sized
 from pathlib import Path
-from types import CodeType, FrameType, FunctionType
+from types import CodeType, FunctionType
 from typing import Any
+
+from gosgd.trainers.user_scripts.call_places import is_installed
 
 Names = Mapping[str, Any]
 
@@ -21,18 +22,6 @@ _ARITHMETIC: dict[type[ast.operator], Callable[[int, int], int]] = {
     ast.Mult: operator.mul,
     ast.FloorDiv: operator.floordiv,
 }
-
-
-def stack(frame: FrameType | None) -> Iterator[FrameType]:
-    """Yield a frame and its callers."""
-    while frame is not None:
-        yield frame
-        frame = frame.f_back
-
-
-def is_installed(code: CodeType) -> bool:
-    """Return whether code belongs to Python or to an installed package."""
-    return code.co_filename.startswith((sysconfig.get_path("stdlib"), sysconfig.get_path("purelib"), "<"))
 
 
 @functools.cache

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import logging
 import math
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator
@@ -13,15 +12,12 @@ from typing import Any
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from gosgd.trainers.user_scripts.call_places import KNOWN_LIBRARIES
+from gosgd.trainers.user_scripts.call_places import KNOWN_LIBRARIES, stack
 from gosgd.trainers.user_scripts.local_steps.loader_pass import LoaderPass
 from gosgd.trainers.user_scripts.local_steps.loop_source import hook_obstacle
 from gosgd.trainers.user_scripts.local_steps.loops import EpochStart, Loop
-from gosgd.trainers.user_scripts.local_steps.step_mode import NOTE, Obstacle
-from gosgd.trainers.user_scripts.local_steps.syntax_trees import stack
-from gosgd.trainers.user_scripts.process import ScriptProcess
-
-_log = logging.getLogger("gosgd")
+from gosgd.trainers.user_scripts.local_steps.step_mode import Obstacle
+from gosgd.trainers.user_scripts.local_steps.trainings import Trainings
 
 
 class TrainerSteps(Loop):
@@ -39,8 +35,9 @@ class TrainerSteps(Loop):
         end: the counter at the end of the epoch.
     """
 
-    def __init__(self, process: ScriptProcess, epoch: int, first: int, steps: float) -> None:
-        self._process = process
+    def __init__(self, trainings: Trainings, epoch: int, first: int, steps: float) -> None:
+        self._trainings = trainings
+        self._process = trainings.process
         self._epoch = epoch
         self.shown = first
         self.reached = first
@@ -85,30 +82,30 @@ class TrainerSteps(Loop):
         Args:
             model: as the trainer calls it. With one rank it is not in DDP, but workers may still join.
         """
-        process = self._process
-        process.drive(self)
+        trainings = self._trainings
+        trainings.drive(self)
         model = uncompiled(model)
-        if not isinstance(model, DistributedDataParallel) and process.ranks.size == 1:
-            process.models.train_without_ddp(model)
+        if not isinstance(model, DistributedDataParallel) and trainings.ranks.size == 1:
+            trainings.models.train_without_ddp(model)
         self._limit_schedulers()
         try:
             yield
             self.meet(ends_epoch=True)
         finally:
-            process.drive(None)
+            trainings.drive(None)
 
     @property
     def may_differ(self) -> bool:
         """Whether the ranks may make different numbers of steps in this epoch."""
-        training, obstacle = self._process.ddp_training, self.obstacle()
+        training, obstacle = self._trainings.with_ddp, self.obstacle()
         if training is not None and training.mode.is_chosen:
             return training.mode.by_speed
-        return self._process.choices.steps != "equal" and not (obstacle and obstacle.is_certain)
+        return self._trainings.choices.steps != "equal" and not (obstacle and obstacle.is_certain)
 
     @property
     def by_speed(self) -> bool:
         """Whether the counter follows the job."""
-        training = self._process.ddp_training
+        training = self._trainings.with_ddp
         return training is not None and training.mode.by_speed and training.current is not None
 
     @property
@@ -122,7 +119,7 @@ class TrainerSteps(Loop):
         Args:
             is_last: whether this rank has no further batch in this epoch.
         """
-        training = self._process.ddp_training
+        training = self._trainings.with_ddp
         assert training is not None
         training.mode.note_unequal_steps()
         self.reached = max(self.shown, int(self.end) - (0 if is_last else max(training.division.steps_left() or 0, 1)))
@@ -146,22 +143,11 @@ class TrainerSteps(Loop):
 
     def meet(self, ends_epoch: bool) -> None:
         """Wait for the other ranks at the step that is shown, and give the model their consensus."""
-        if self._has_ended or self._process.ddp_training is None:
+        if self._has_ended or self._trainings.with_ddp is None:
             return
         self._has_ended = ends_epoch
         steps_left = int(self.end - self.shown) if math.isfinite(self.end) else 0
-        self._process.meet(None if ends_epoch else 2 * self.shown, steps_left)
-
-
-def follow_without_ddp(process: ScriptProcess) -> None:
-    """Let a trainer with one rank train with gossip, because `balanced_sync` needs a model in DDP.
-
-    Alone it makes the same updates, and it can still be restarted, resumed and joined.
-    """
-    balanced = process.balanced
-    if process.ranks.size == 1 and balanced is not None and not (balanced.follows or balanced.is_plain):
-        process.use_local_steps()
-        _log.log(NOTE, "method: gosgd, because a trainer that begins with one worker has no DDP")
+        self._trainings.meet(None if ends_epoch else 2 * self.shown, steps_left)
 
 
 def uncompiled(model: nn.Module) -> nn.Module:

@@ -11,9 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from gosgd.configs.support.patches import patch, patched, when_imported, wrap
-from gosgd.trainers.user_scripts.local_steps.syntax_trees import is_installed, stack
-from gosgd.trainers.user_scripts.local_steps.with_attach import AttachedTraining
-from gosgd.trainers.user_scripts.process import in_main_thread
+from gosgd.trainers.user_scripts.call_places import is_installed, stack
+from gosgd.trainers.user_scripts.process import current_strategy, in_main_thread
 
 _OWN_EXCHANGE = re.compile(r"gosgd\.(attach|build|GoSGD)\b|from gosgd import .*\b(attach|build|GoSGD)\b")
 
@@ -39,9 +38,7 @@ def _patch_loaders(module: Any) -> None:
 
     @wrap("accelerate", module, "synchronize_rng_states")
     def synchronize(original: Any, kinds: Any, generator: Any = None) -> None:
-        process = in_main_thread()
-        training = None if process is None else process.active
-        if not isinstance(training, AttachedTraining):
+        if not current_strategy().has_own_exchange:
             original(kinds, generator)
         elif generator is not None and generator not in seeded:  # its workers may be in different epochs
             generator.manual_seed(len(seeded))
@@ -67,7 +64,7 @@ def _patch_accelerator(module: Any) -> None:
     def prepare_model(original: Any, accelerator: Any, model: Any, *arguments: Any, **options: Any) -> Any:
         """Leave DDP out for a script that builds its own exchange, which takes the bare model."""
         process = in_main_thread()
-        if process is None or not (isinstance(process.active, AttachedTraining) or _caller_builds_exchange()):
+        if process is None or not (process.strategy.has_own_exchange or _caller_builds_exchange()):
             return original(accelerator, model, *arguments, **options)
         kind = accelerator.state.distributed_type
         patch("accelerate", accelerator.state, distributed_type=module.DistributedType.NO)

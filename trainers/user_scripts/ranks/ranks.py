@@ -22,7 +22,8 @@ from gosgd.trainers.user_scripts.ranks.status import START, Position, Status
 from gosgd.trainers.user_scripts.ranks.worker_group import WorkerGroup
 
 RESTART_S = 30.0
-"""Time for which the others wait, once, until a restarted process has caught up."""
+"""Time for which the others wait, once, until a restarted process has caught up, with local steps."""
+_USUAL_WAIT_S = 120.0
 STOPPED_S = 10.0
 """Time after which a process that is stopped, or whose host is silent, is no longer waited for."""
 _BEAT_S = 1.0
@@ -86,6 +87,7 @@ class Ranks:
         self._known = set(range(size)) - {rank}
         self._searched_at = -math.inf
         self._since: dict[tuple[object, ...], float] = {}
+        self._restart_s, self._awaits_hosts = 0.0, False
         self._signs = SignsOnBoard(self.board, rank, self._host)
         self._detector = FailureDetector(self._signs, STOPPED_S)
         self._link = None
@@ -213,7 +215,25 @@ class Ranks:
         if presence is not Presence.RETURNING or not restart_s:
             return presence is Presence.PRESENT
         assert status is not None
-        death = rank, max(status.position, status.earlier) if status.in_step else status.earlier
+        return self._is_within(rank, status, restart_s)
+
+    def set_wait_for_restart(self, seconds: float | None) -> None:
+        """Choose the time for `is_returning`. By default, with None, it is only for restarts that are under way."""
+        self._restart_s, self._awaits_hosts = _USUAL_WAIT_S if seconds is None else seconds, seconds is not None
+
+    def is_returning(self, rank: int, status: Status | None) -> bool:
+        """Return whether the steps of `balanced_sync` wait for a rank that is dead or has not caught up."""
+        if status is None or status.ended or rank >= self.size or not self._restart_s:
+            return False
+        if self.responds(rank, status):
+            is_expected = not status.in_exchange
+        else:
+            is_on_lost_host = self._awaits_hosts and status.host != self._host
+            is_expected = is_on_lost_host or self.presence(rank, status) is Presence.RETURNING
+        return is_expected and self._is_within(rank, status, self._restart_s)
+
+    def _is_within(self, rank: int, status: Status, restart_s: float) -> bool:
+        death = rank, status.earlier if self.responds(rank, status) else max(status.position, status.earlier)
         now = time.monotonic()
         return now - self._since.setdefault(death, now) < restart_s
 

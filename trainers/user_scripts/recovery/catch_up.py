@@ -1,7 +1,8 @@
-"""The two sides of a return: a process that repeats the script until it reaches the members, and their help for it.
+"""A process that repeats the script until it reaches the members. synchronous/recovery_server.py is their side.
 
-The process never passes the members. When it is near, it applies, and they admit it at the beginning of their next
-step. Until then it asks them for their state wherever the script needs real weights.
+The process never passes the members. If they wait for it, it makes their present step and takes its seat at their sum.
+Otherwise it applies when it is near, and they admit it at the beginning of their next step. Until then it asks them for
+their state wherever the script needs real weights.
 """
 
 from __future__ import annotations
@@ -15,117 +16,23 @@ from gosgd.gossip.queue.joining_and_leaving import JobOverError
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.ranks.status import END, START, Position, Status
 from gosgd.trainers.user_scripts.recovery.script_state import ScriptState
-from gosgd.trainers.user_scripts.recovery.snapshots import Snapshot, Snapshots, admission_record, answer_record
-from gosgd.trainers.user_scripts.synchronous.step_group import StepGroup
+from gosgd.trainers.user_scripts.recovery.snapshots import (
+    COMPLETE,
+    Snapshot,
+    Snapshots,
+    admission_record,
+    answer_record,
+    seat_record,
+    weights_record,
+)
 
 _log = logging.getLogger("gosgd")
 
-_COMPLETE = "training-complete"
-_ALWAYS_KEPT_BYTES = 2**28
-"""A larger model is kept at an evaluation only while a rank is missing, because the others wait for the disk."""
 NEVER = Position(END)
 
 
 class NoMemberLeftError(RuntimeError):
     """No process has the state of the training."""
-
-
-def _weights_record(state: ScriptState) -> str:
-    return f"weights-{state.fingerprint()}"
-
-
-class Help:
-    """What a member does for processes that are not members."""
-
-    def __init__(self, ranks: Ranks, group: StepGroup) -> None:
-        self._ranks = ranks
-        self._group = group
-        self._snapshots = Snapshots(ranks.board)
-        self.applicant: tuple[int, int] | None = None
-        self._asking: list[tuple[int, Status]] = []
-
-    def look(self) -> None:
-        """Read what the other processes want. If the job has gone on elsewhere, stop being a member."""
-        ranks, group = self._ranks, self._group
-        group.serve()
-        self.applicant, self._asking = None, []
-        for rank, status in ranks.others().items():
-            if status is None:
-                continue
-            if rank in group.members and group.members[rank].generation in (None, status.generation):
-                if status.needs is not None and status.needs_at_once:  # it is admitted, and has not arrived yet
-                    self._asking.append((rank, status))
-                continue
-            if not ranks.responds(rank, status):
-                continue
-            if status.in_exchange and status.met.step > ranks.own.position.step + 2 and not group.is_waiting:
-                group.leave()  # a network has been split, and the other side is further
-            if status.wants is not None:
-                self.applicant = self.applicant or (rank, status.generation)
-            if status.needs is not None:
-                self._asking.append((rank, status))
-
-    def answer(self, state: ScriptState, is_waiting: bool) -> None:
-        """Send the state to those that have asked for it.
-
-        Args:
-            is_waiting: whether this member is in an operation of the script, perhaps because of them.
-        """
-        ranks = self._ranks
-        for rank, status in self._asking:
-            assert status.needs is not None
-            if status.needs <= ranks.own.position and (is_waiting or status.needs_at_once):
-                name = answer_record(rank, status.generation, status.needs)
-                if ranks.board.put(f"{name}-due"):
-                    self._snapshots.write(name, Snapshot(ranks.own.position, state.read(is_whole=True)))
-        self._asking = []
-
-    def admit(self, rank: int, generation: int, state: ScriptState, membership: Callable[[], Any]) -> None:
-        """Make a process a member. The lowest member that lives sends it the state."""
-        ranks, group = self._ranks, self._group
-        lower = [one for one in group.members if one < ranks.rank]
-        name = admission_record(rank, generation, ranks.own.position)
-        ranks.board.put(f"{name}-due")
-        seats = dict(group.members)
-        group.admit(rank, generation)
-        self.applicant = None
-
-        def will_send(member: int) -> bool:
-            status = ranks.status(member)
-            return bool(status and status.generation == seats[member].generation and ranks.responds(member, status))
-
-        ranks.wait(lambda: ranks.board.has(f"{name}-sent") or not any(map(will_send, lower)))
-        if not ranks.board.has(f"{name}-sent"):
-            self._snapshots.write(name, Snapshot(ranks.own.position, state.read(is_whole=True), membership()))
-            ranks.board.put(f"{name}-sent")
-
-    def keep(self, state: ScriptState) -> None:
-        """Keep the model that the script evaluates or saves, so that a restarted one repeats its decisions."""
-        ranks, position = self._ranks, self._ranks.own.position
-        self.note_weights(state)
-        lacks_founder = not self._group.members.keys() >= set(range(ranks.size))
-        if not lacks_founder and state.weight_bytes() > _ALWAYS_KEPT_BYTES:
-            return
-        if ranks.board.put(f"keeps-{position}-{ranks.own.host}") and not self._snapshots.has_kept(position):
-            self._snapshots.keep(Snapshot(position, state.read(is_whole=lacks_founder)), is_news=lacks_founder)
-
-    def note_weights(self, state: ScriptState) -> None:
-        """Let a restarted script find this position if it loads these weights, in whatever format it has saved them."""
-        self._ranks.board.put(_weights_record(state), pickle.dumps(self._ranks.own.position))
-
-    def steps_of_missing(self) -> dict[int, int]:
-        """Return how far the ranks have come that are not members. They have not written the files of later steps."""
-        missing = (rank for rank in range(self._ranks.size) if rank not in self._group.members)
-        statuses = {rank: self._ranks.status(rank) for rank in missing}
-        return {rank: max(one.position, one.earlier).step if one else 0 for rank, one in statuses.items()}
-
-    def all_kept(self) -> list[Snapshot]:
-        """Return what `keep` has kept on this host."""
-        return self._snapshots.all_kept()
-
-    def complete(self) -> None:
-        """Tell a process that returns later where the training has ended."""
-        self._ranks.board.put(_COMPLETE, pickle.dumps(self._ranks.own.position))
 
 
 class CatchUp:
@@ -136,6 +43,7 @@ class CatchUp:
 
     Attributes:
         is_near: whether the members may admit it within a few steps, so that it has to load real batches.
+        is_admitted: whether the last state of `begin_step` makes it a member.
         has_newer_state: whether its last state is of a later place in the script, for lack of the right one.
     """
 
@@ -146,7 +54,7 @@ class CatchUp:
         self._read_checkpoint = read_checkpoint
         self._has_whole_state = False
         self._used_at = NEVER
-        self.is_near = False
+        self.is_near = self.is_admitted = False
         self.has_newer_state = False
 
     def _members(self) -> list[Status | None]:
@@ -162,7 +70,7 @@ class CatchUp:
 
     def position_of_weights(self, state: ScriptState) -> Position:
         """Return where the members have had the weights with which this script begins, or their first position."""
-        record = self._board.get(_weights_record(state))
+        record = self._board.get(weights_record(state.fingerprint()))
         position: Position = Position(1, 0, 0) if record is None else pickle.loads(record)
         return position
 
@@ -178,7 +86,7 @@ class CatchUp:
     @property
     def end(self) -> Position:
         """The position at which the members have completed the script, or `NEVER`."""
-        record = self._board.get(_COMPLETE)
+        record = self._board.get(COMPLETE)
         return NEVER if record is None else pickle.loads(record)
 
     def _check_job(self) -> None:
@@ -207,6 +115,7 @@ class CatchUp:
             if name is not None and (snapshot := self._snapshots.read(name)) is not None:
                 self._board.remove(name)
                 found.append(snapshot)
+                self.is_admitted = name == admission
                 return True
             if not members:
                 self._check_job()
@@ -226,6 +135,19 @@ class CatchUp:
             self._has_whole_state, self.has_newer_state = True, False
             ranks.behind_until = found[0].position
         return found[0] if found else None
+
+    def await_seat(self) -> Any:
+        """Return what the members offer if they wait for this process in its sum, or None once they are past it."""
+        position = self._ranks.own.position
+        name = seat_record(position)
+
+        def are_past() -> bool:
+            members = [status for status in self._members() if status is not None]
+            return not members or any(status.position > position for status in members)
+
+        self._ranks.announce()
+        self._ranks.wait(lambda: self._board.has(name) or are_past())
+        return None if are_past() else pickle.loads(self._board.get(name) or b"")
 
     def states_for_use(self) -> list[Snapshot]:
         """Return the snapshots to load in this order, because the script is about to evaluate or save its model."""

@@ -1,4 +1,4 @@
-"""Makes the steps cheap that a restarted script repeats, so that it catches up with ranks that do not wait."""
+"""Makes the steps cheap that a restarted script repeats, so that it soon reaches the others."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_map_only
 
-from gosgd.trainers.user_scripts.division.batch_contents import tensors_in
+from gosgd.trainers.user_scripts.batch_contents import tensors_in
 
 _KEPT_SHAPES = 4
 

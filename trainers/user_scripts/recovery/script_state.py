@@ -50,14 +50,6 @@ class ScriptState:
         if not any(control is known for known in self.controls):
             self.controls.append(control)
 
-    def loss_scale(self) -> float:
-        """Return the factor by which the script multiplies its loss. This waits for the device."""
-        return next((one.get_scale() for one in self.controls if isinstance(one, torch.amp.GradScaler)), 1.0)
-
-    def has_own_parameters(self, optimizer: Optimizer) -> bool:
-        """Return whether an optimizer also trains tensors that are in no DDP."""
-        return any(id(one) not in self._names and one.grad is not None for one in _stepped(optimizer))
-
     def weight_bytes(self) -> int:
         """Return the size of the trained tensors and the buffers."""
         return sum(tensor.nbytes for tensor in self._model.weights().values())
@@ -108,10 +100,10 @@ class ScriptState:
             groups = [own | other for own, other in pairs] if with_schedules else own_groups
             optimizer.state.clear()  # torch would keep it until the new one is on the device
             optimizer.load_state_dict(_cloned(theirs) | {"param_groups": _cloned(groups)})
-        for control, (kind, numbers) in zip(self.controls, state["controls"], strict=False) if with_schedules else ():
+        for control, (kind, numbers) in zip(self.controls, state["controls"], strict=False):
             if kind == type(control).__name__ and isinstance(control, torch.amp.GradScaler):
-                control.load_state_dict(numbers)
-            elif kind == type(control).__name__:
+                control.load_state_dict(numbers)  # repeated steps have no overflows, so its own scale is wrong
+            elif kind == type(control).__name__ and with_schedules:
                 vars(control).update(numbers)
 
     def _outside(self) -> Iterator[tuple[str, Tensor]]:

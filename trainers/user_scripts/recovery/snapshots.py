@@ -10,13 +10,16 @@ from gosgd.trainers.user_scripts.ranks.history import History
 from gosgd.trainers.user_scripts.ranks.status import Position
 from gosgd.trainers.user_scripts.ranks.tensor_records import decode, encode
 
+COMPLETE = "training-complete"
+"""The record with the position at which the members have completed the script."""
+
 
 class Snapshot(NamedTuple):
     """A state and its place in the script.
 
     Attributes:
         state: from `ScriptState.read`.
-        membership: what a rank needs to be a member from here on, if it has been admitted.
+        membership: what else a rank needs to go on as the members do, if the snapshot is sent to it.
     """
 
     position: Position
@@ -71,3 +74,13 @@ def answer_record(rank: int, generation: int, position: Position) -> str:
 def admission_record(rank: int, generation: int, position: Position) -> str:
     """Return the name of the snapshot with which a process becomes a member at a position."""
     return f"admission-of-{rank}.{generation}-{position}"
+
+
+def seat_record(position: Position) -> str:
+    """Return the name of the record with which a restarted process takes part in the sum at a position."""
+    return f"seat-at-{position}"
+
+
+def weights_record(fingerprint: str) -> str:
+    """Return the name of the record with the position at which the members have had some weights."""
+    return f"weights-{fingerprint}"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -12,6 +12,8 @@ from torch import Tensor, nn
 from gosgd.trainers.user_scripts.collectives.call import Call
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.ranks.tensor_records import decode, encode
+from gosgd.trainers.user_scripts.recovery.replay import Replay
+from gosgd.trainers.user_scripts.recovery.script_state import ScriptState
 from gosgd.trainers.user_scripts.synchronous.bucket_restoration import BucketRestoration
 from gosgd.trainers.user_scripts.synchronous.step_group import StepGroup, broadcast_of
 
@@ -22,6 +24,7 @@ class DDPModel:
     Attributes:
         number: counts the script's calls of DDP, so it is the same on all ranks.
         group: the name of the process group through which its gradients go.
+        synchronized: the parameters whose gradients DDP sums.
         syncs: backward passes of this process that have summed its gradients.
         may_defer: whether its communication hook is known not to wait for its own all-reduce.
     """
@@ -33,6 +36,10 @@ class DDPModel:
         self.ddp: Callable[[], Any] = weakref.ref(ddp)
         self.reducer = ddp.reducer
         self.parameters = list(self.module.parameters())
+        named = self.module.named_parameters()
+        self.synchronized = [one for name, one in named if one.requires_grad and name not in ddp.parameters_to_ignore]
+        self._elements = sum(one.numel() for one in self.synchronized)
+        self._elements_to_sum = 0
         self.restoration = BucketRestoration(ddp)
         self.is_used = False
         self.syncs = 0
@@ -51,6 +58,29 @@ class DDPModel:
     def defers(self) -> bool:
         """Whether DDP waits for its sums only at the end of the backward pass."""
         return self.may_defer and not (self.syncs == 0 and getattr(self.ddp(), "static_graph", False))
+
+    @property
+    def takes_further_passes(self) -> bool:
+        """Whether passes for other ranks leave DDP as it is. A static graph counts all passes of its first step."""
+        return self.syncs > 0 or not getattr(self.ddp(), "static_graph", False)
+
+    def begin_sum(self, may_back_up: bool) -> None:
+        """Take note that a backward pass begins to sum the gradients."""
+        self._elements_to_sum = self._elements
+        self.restoration.begin_pass(may_back_up)
+
+    def count_bucket(self, call: Call) -> None:
+        """Take note of the all-reduce of a bucket."""
+        self._elements_to_sum -= call.inputs[0].numel()
+
+    @property
+    def has_begun_all_sums(self) -> bool:
+        """Whether the present backward pass has given all buckets to the group."""
+        return self._elements_to_sum <= 0
+
+    def note_sum(self) -> None:
+        """Take note of the end of a backward pass that has summed the gradients."""
+        self.syncs += 1
 
     def pause_sync(self) -> None:
         """Do what entering `no_sync` does."""
@@ -96,6 +126,57 @@ class DDPModel:
         for buffer in ddp.modules_buffers:
             by_type.setdefault(buffer.dtype, []).append(buffer.data)  # a graph may still need their versions
         return [_begin_broadcast(buffers, group) for buffers in by_type.values()]
+
+
+class Models:
+    """The models that a script has in DDP at present.
+
+    Attributes:
+        replay: answers their passes in steps that the script only repeats.
+    """
+
+    def __init__(self) -> None:
+        self._models: list[DDPModel] = []
+        self._count = 0
+        self._state: ScriptState | None = None
+        self.replay = Replay()
+
+    def __iter__(self) -> Iterator[DDPModel]:
+        return iter(self._models)
+
+    def __len__(self) -> int:
+        return len(self._models)
+
+    def add(self, ddp: Any, group: str) -> DDPModel:
+        """Take note of a new DDP, and forget those that the script has dropped."""
+        kept = [one for one in self._models if one.ddp() is not None and one.module is not ddp.module]
+        self._models = [*kept, DDPModel(self._count, ddp, group)]
+        self._count += 1
+        self._state = None
+        self.replay.end()
+        return self._models[-1]
+
+    def find(self, ddp: Any) -> DDPModel | None:
+        """Find a DDP by its reducer, because Accelerate's regional compilation calls a shallow copy."""
+        return next((one for one in self._models if one.reducer is ddp.reducer), None)
+
+    @property
+    def are_warm(self) -> bool:
+        """Whether a model has been used, and all that have been are past DDP's first iterations."""
+        used = [one for one in self._models if one.is_used]
+        return bool(used) and all(one.is_warm for one in used)
+
+    @property
+    def state(self) -> ScriptState:
+        """The state of the present models."""
+        if self._state is None:
+            self._state = ScriptState([model.module for model in self._models])
+        return self._state
+
+    def load(self, state: Mapping[str, Any], with_schedules: bool) -> None:
+        """Take the state of another process; see `ScriptState.write`."""
+        self.replay.end()  # its outputs are those of other weights, and the optimizer's state needs its memory
+        self.state.write(state, with_schedules)
 
 
 def _begin_broadcast(buffers: Sequence[Tensor], group: StepGroup) -> Callable[[], None]:

@@ -21,17 +21,16 @@ from gosgd.gossip.membership.member import Finish, JobPhase
 from gosgd.gossip.transports.shared_memory import SharedMemory
 from gosgd.gossip.transports.vector_layout import VectorSpec
 from gosgd.trainers.checkpoints import file_format
-from gosgd.trainers.run_files.run_directory import RunDirectory, packages
+from gosgd.trainers.run_files.run_directory import packages
 from gosgd.trainers.run_files.run_summary import RunSummary, empty_summary
-from gosgd.trainers.user_scripts.config import BALANCED, ScriptRun
-from gosgd.trainers.user_scripts.files.job_marks import JobMarks, Stopped
-from gosgd.trainers.user_scripts.files.metrics_and_summary import ScriptRecords
-from gosgd.trainers.user_scripts.local_steps.consensus_checkpoint import ConsensusCheckpoint
-from gosgd.trainers.user_scripts.local_steps.step_mode import NOTE
+from gosgd.trainers.user_scripts.config import BALANCED
+from gosgd.trainers.user_scripts.files.job_marks import Stopped
+from gosgd.trainers.user_scripts.files.run_files import RunFiles
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.ranks.status import Position
 from gosgd.trainers.user_scripts.recovery.snapshots import Snapshot
-from gosgd.trainers.user_scripts.synchronous.reports import Account
+from gosgd.trainers.user_scripts.synchronous.account import Account
+from gosgd.trainers.user_scripts.terminal import NOTE
 
 _log = logging.getLogger("gosgd")
 
@@ -42,7 +41,8 @@ class Saved(NamedTuple):
     Attributes:
         steps: the updates that it contains.
         is_at_step: whether it is of the beginning of a step. Otherwise the script may not have stepped its schedulers.
-        obstacle, limits: see `DivisionBySamples`.
+        obstacle: why all ranks start again with equal parts, or an empty text.
+        short_of_memory: see `Plan`.
         reached: the `Position.step` of each rank that was dead or behind.
     """
 
@@ -51,36 +51,23 @@ class Saved(NamedTuple):
     steps: int
     is_at_step: bool
     obstacle: str
-    limits: dict[int, int]
+    short_of_memory: list[int]
     reached: dict[int, int]
 
 
-class BalancedRun:
-    """Reports the progress of one process, and writes and reads the checkpoint of the run for it.
+class RunRecords:
+    """Reports the progress of one process, and writes and reads the checkpoint of the run for it."""
 
-    Args:
-        take_signals: lets a stop signal wait for the next step.
-    """
-
-    def __init__(
-        self,
-        run: ScriptRun,
-        directory: RunDirectory,
-        job: Job,
-        ranks: Ranks,
-        records: ScriptRecords,
-        checkpoint: ConsensusCheckpoint,
-        take_signals: Callable[[], None],
-    ) -> None:
-        self._run = run
-        self._directory = directory
+    def __init__(self, files: RunFiles, job: Job, ranks: Ranks) -> None:
+        self._run = files.run
+        self._directory = files.directory
         self._job = job
         self._ranks = ranks
-        self._marks = JobMarks(job.directory, directory)
-        self._records = records
-        self._checkpoint = checkpoint
-        self._evaluated = directory.checkpoints / "evaluated"
-        self.take_signals = take_signals
+        self._marks = files.marks
+        self._records = files.records
+        self._checkpoint = files.checkpoint
+        self._evaluated = files.directory.checkpoints / "evaluated"
+        self._said: set[str] = set()
         self._transport: SharedMemory | None = None
         self._began_at = math.inf
         self._first_step: int | None = None
@@ -100,8 +87,8 @@ class BalancedRun:
             self._transport.appear()
         if not self._ranks.is_guest:
             self.say(
-                f"method: {BALANCED}; every update is DDP's, fast workers get larger parts of its samples where that is"
-                " safe, and the others train on if a worker dies"
+                f"method: {BALANCED}; the script keeps its batches, fast workers compute rows of slow ones where"
+                " that is safe, and a worker that dies is restarted"
             )
 
     def earlier_deaths(self) -> dict[int, int]:
@@ -140,8 +127,9 @@ class BalancedRun:
 
     def say(self, line: str, level: int = NOTE, key: str = "") -> None:
         """Show a line on the terminal. Of the lines with one `key`, the job shows the first."""
-        if not key or self._job.directory.claim(f"said-{key}"):
+        if not key or (key not in self._said and self._job.directory.claim(f"said-{key}")):
             _log.log(level, "%s", line)
+        self._said.add(key)
 
     def mark_plain(self, why: str) -> None:
         """Tell the launcher and the user that the script runs as under torchrun."""
@@ -202,8 +190,8 @@ class BalancedRun:
             "position": saved.snapshot.position.step,
             "state": state,
             "is_at_step": saved.is_at_step,
-            "obstacle": saved.obstacle,
-            "limits": saved.limits,
+            "equal_parts": saved.obstacle,
+            "short_of_memory": saved.short_of_memory,
             "reached": saved.reached,
         }
         content = {"vector": vector, "began_at": self._checkpoint.run_began_at, "script": script}
@@ -230,8 +218,9 @@ class BalancedRun:
         parts = content["vector"].split([shape.numel() for shape in shapes.values()])
         state["weights"] |= {name: part.view(shape) for (name, shape), part in zip(shapes.items(), parts, strict=False)}
         snapshot = Snapshot(Position(1, 0, script["position"]), state)
-        facts = (script[name] for name in ("is_at_step", "obstacle", "limits", "reached"))
-        return Saved(snapshot, about.workers, about.step, *facts)
+        # gosgd 0.4.0 has other entries here, about batches that it cut in the loader.
+        division = script.get("equal_parts", ""), script.get("short_of_memory", [])
+        return Saved(snapshot, about.workers, about.step, script["is_at_step"], *division, script["reached"])
 
     def check_ranks(self, saved: Saved) -> None:
         """Raise a `UserError` unless this job can continue from a checkpoint."""
@@ -267,7 +256,7 @@ class BalancedRun:
             for path, snapshot in paths.items():
                 if not path.exists():
                     self._evaluated.mkdir(mode=0o700, exist_ok=True)
-                    self._write(Saved(snapshot, self._ranks.size, 0, False, "", {}, {}), path)
+                    self._write(Saved(snapshot, self._ranks.size, 0, False, "", [], {}), path)
         except (OSError, UserError) as error:
             _log.warning("the weights of earlier evaluations are not written: %s", error)
 

@@ -13,11 +13,10 @@ from gosgd.trainers.user_scripts.collectives.call import CPU
 
 
 class StepClock:
-    """Measures a rank's own work between two sums: all but its waits in collective operations.
+    """Measures a rank's own work between two sums: all but its waits for other ranks.
 
     Attributes:
         is_timed: False if the time since the last sum has more in it than a step.
-        batches: backward passes since the last sum.
     """
 
     def __init__(self) -> None:
@@ -28,7 +27,7 @@ class StepClock:
         """Begin anew with the timer of a device."""
         self._timer = WorkTimer(device)
         self._began_at = time.perf_counter()
-        self.is_timed, self.batches = False, 0
+        self.is_timed = False
         self._timer.start()
 
     @contextlib.contextmanager
@@ -45,15 +44,12 @@ class StepClock:
             if is_measured:
                 self._timer.start()
 
-    def seconds(self) -> float:
-        """Return the time of the work so far, or 0 if it is not timed. Call it in a pause."""
-        return self._timer.seconds() if self.is_timed else 0.0
+    def seconds(self) -> tuple[float, float]:
+        """Return the time of the work so far, or 0 if it is not timed, and the whole time. Call it in a pause."""
+        return self._timer.seconds() if self.is_timed else 0.0, time.perf_counter() - self._began_at
 
-    def restart(self, is_timed: bool = True) -> tuple[float, int, bool]:
-        """Begin anew, and return the whole time, the batches, and whether they were timed."""
-        now = time.perf_counter()
-        result = now - self._began_at, self.batches, self.is_timed
-        self._began_at, self.batches, self.is_timed = now, 0, is_timed
+    def restart(self, is_timed: bool = True) -> None:
+        """Begin anew."""
+        self._began_at, self.is_timed = time.perf_counter(), is_timed
         self._timer.reset()
         self._timer.start()
-        return result

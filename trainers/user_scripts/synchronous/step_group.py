@@ -3,6 +3,7 @@
 The operations of a backward pass run in the background. Then the members *commit* them by the rule of
 gossip/synchronous/commits.py: each sends all others a report, and one that has all reports knows that all have the
 results. After a failure a member either learns that another one has committed, or all repeat the operations together.
+A member that has committed may be busy for long, so it publishes its standing instead of bringing it to the next group.
 
 gloo works on copies, because its threads may write to a tensor long after a failure. NCCL works in place, so that a
 GPU needs no further memory, and its inputs are restored before they are used again.
@@ -10,18 +11,20 @@ GPU needs no further memory, and its inputs are restored before they are used ag
 
 from __future__ import annotations
 
+import hashlib
 import math
 import pickle
 import time
 from collections.abc import Callable, Iterator, Sequence
 from datetime import timedelta
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch.futures import Future
 
+from gosgd.gossip.synchronous.commits import Action, Commits, Standing, reconcile
 from gosgd.gossip.synchronous.group import GroupBrokenError, text_of
 from gosgd.trainers.user_scripts.collectives.call import CPU, Call, Restore
 from gosgd.trainers.user_scripts.collectives.operations import ScriptWork
@@ -32,8 +35,20 @@ from gosgd.trainers.user_scripts.ranks.status import START, Status
 _CONNECTED = "founders-connected"
 
 
-class GradientLostError(RuntimeError):
-    """A failed all-reduce has overwritten the only copy of this member's gradient."""
+class Listener(Protocol):
+    """The member that a group belongs to."""
+
+    def report(self) -> bytes:
+        """Return what this member tells the others with each commit. Its length is the same in all of them."""
+
+    def note_loss(self, rank: int) -> None:
+        """Take note that the process of a rank is no longer a member."""
+
+    def note_lost_gradient(self, missing: Sequence[int]) -> None:
+        """Take note that a sum is repeated with zeros for this member's gradient, after the loss of some ranks."""
+
+    def may_wait_for(self, rank: int, has_gradient: bool) -> bool:
+        """Return whether a rank that is being restarted can take part in the present sum of gradients."""
 
 
 class Seat(NamedTuple):
@@ -75,6 +90,11 @@ class StepWork(ScriptWork):
         self._is_overwritten = True
         return work, list(self.call.results)
 
+    @property
+    def can_be_restored(self) -> bool:
+        """Whether `restore` will find the inputs."""
+        return not self._is_overwritten or self._restore is not None
+
     def restore(self) -> bool:
         """Undo `start_in_place` after its group is closed. Return False if the inputs are lost; they are zero then."""
         if not self._is_overwritten:
@@ -109,7 +129,6 @@ class StepWork(ScriptWork):
 class _Sums(NamedTuple):
     """Results that this member has, and that may have been committed."""
 
-    record: str
     ranks: list[int]
     values: list[list[Tensor]]
 
@@ -117,45 +136,43 @@ class _Sums(NamedTuple):
 class StepGroup:
     """The members of a training, as one of them knows them.
 
-    Args:
-        report: returns what this member tells the others with each commit. Its length is the same in all of them.
-        on_loss: is called with each rank that is no longer a member.
-        on_lost_gradient: is called with those ranks, before a sum is repeated with zeros for this member's gradient.
-
     Attributes:
         members: by rank. It is empty in a process that is not one of them, whose operations have no effect.
         device, timeout_s, options: those of the script's models and of its process group.
-        commits: their number so far.
         reports: of the last commit, by rank.
         is_waiting: whether this process is inside `finish`.
+        awaits_restart: whether it waits there for a rank that is being restarted.
     """
 
-    def __init__(
-        self,
-        ranks: Ranks,
-        report: Callable[[], bytes],
-        on_loss: Callable[[int], None],
-        on_lost_gradient: Callable[[list[int]], None],
-    ) -> None:
+    def __init__(self, ranks: Ranks, listener: Listener) -> None:
         self._ranks = ranks
         self._board = ranks.board
-        self._report = report
-        self._on_loss = on_loss
-        self._on_lost_gradient = on_lost_gradient
+        self._listener = listener
         self.device = CPU
         self.timeout_s = math.inf
         self.options: Any = None
         self._roll_calls: RollCalls | None = None
         self._team: Team | None = None
+        self._commits = Commits("start", 0)
         self._pending: list[StepWork] = []
         self._sums: _Sums | None = None
-        self._last_record = ""
+        self._has_gradients = self._expects_return = self._is_unpublished = False
         self._began_at = 0.0
         self._spare: list[Tensor] = []
+        self._messages: dict[int, bytes] = {}
         self.members: dict[int, Seat] = {}
-        self.commits = 0
         self.reports: dict[int, bytes] = {}
-        self.is_waiting = False
+        self.is_waiting = self.awaits_restart = False
+
+    @property
+    def standing(self) -> Standing:
+        """How far this member is. Its `sums` are all commits so far."""
+        return self._commits.standing._replace(pending=None)
+
+    @property
+    def has_pending(self) -> bool:
+        """Whether an operation has begun that is not committed."""
+        return bool(self._pending)
 
     # ---- operations
 
@@ -171,6 +188,13 @@ class StepGroup:
         if self._team is not None:
             self._start(work, self._team)
         return work
+
+    def begin_gradients(self, call: Call, is_deferred: bool, prepare_restore: Callable[[], Restore | None]) -> StepWork:
+        """Begin a sum of gradients, which waits for ranks that are being restarted."""
+        if self._expects_return and not self._pending:
+            self._leave_team()
+        self._has_gradients, self._expects_return = bool(self.members), False
+        return self.begin(call, is_deferred, prepare_restore)
 
     def gather(self, value: Any) -> list[Any]:
         """Return a small value of each member."""
@@ -216,7 +240,7 @@ class StepGroup:
                 if self._team is None or not self._try_to_commit(self._team):
                     self._finish_in_new_team()
         finally:
-            self.is_waiting = False
+            self.is_waiting = self.awaits_restart = self._has_gradients = False
             works, self._pending, self._sums = self._pending, [], None
         for work in works:
             work.complete()
@@ -230,25 +254,29 @@ class StepGroup:
                 if work.running is not None:
                     team.group.wait(work.running[0])
                 values.append(list(work.call.results) if work.running is None else work.running[1])
-            self._sums = _Sums(f"committed-{team.name}-{self.commits}", team.ranks, values)
-            reports = team.group.gather_bytes(self._report())
+            self._sums = _Sums(team.ranks, values)
+            self._commits.sum_arrived()
+            messages = team.group.gather_bytes(bytes([self._sees_return()]) + self._listener.report())
         except GroupBrokenError as error:
             team.give_up(str(error))
             self._leave_team()
             return False
-        self._commit(dict(zip(team.ranks, reports, strict=True)))
+        self._commit(dict(zip(team.ranks, messages, strict=True)))
         return True
 
-    def _commit(self, reports: dict[int, bytes]) -> None:
+    def _commit(self, messages: dict[int, bytes]) -> None:
         assert self._sums is not None
-        record, present, values = self._sums
+        present, values = self._sums
+        founders = sum(rank < self._ranks.size for rank in present)  # a guest has no samples of its own
         for work, results in zip(self._pending, values, strict=True):
-            work.call.scale(results, self._ranks.size / len(present))
+            work.call.scale(results, self._ranks.size / max(1, founders))
             work.call.deliver(results)
         if len(present) > 1:  # the first touch of new host memory takes several times as long as a copy
             self._spare = [one for results in values for one in results if one.is_cpu and not one.is_sparse]
-        self.commits += 1
-        self.reports, self._last_record = reports, record
+        self._commits.commit()
+        self._messages, self._is_unpublished = messages, True
+        self._expects_return = any(message[0] for message in messages.values())
+        self.reports = {rank: message[1:] for rank, message in messages.items()}
 
     # ---- changes of the members
 
@@ -279,10 +307,9 @@ class StepGroup:
 
     def _finish_in_new_team(self) -> None:
         self._began_at = time.monotonic()
-        name, subject = f"steps-{self.commits}", "the all-reduce of the gradients"
-        candidates = lambda: [rank for rank in sorted(self.members) if not self._is_dropped(rank)]  # noqa: E731
+        name, subject = f"steps-{_short(self.standing.committed)}", "the all-reduce of the gradients"
         invitation = Invitation(
-            name, subject, None, self.device, candidates, self._awaits, self._is_decided, self.options
+            name, subject, None, self.device, self._candidates, self._awaits, self._is_decided, self.options
         )
         for team in self._attempts(invitation):
             self._enter(team)
@@ -290,51 +317,97 @@ class StepGroup:
                 self._start(work, team)
             if self._try_to_commit(team):
                 return
-        if self._is_dropped(self._ranks.rank):
+        if (messages := self._committed_elsewhere()) is not None and not self._is_dropped(self._ranks.rank):
+            self._commit(messages)
+            self._publish_commit()
+        else:
             self._restore_inputs()
             self.members = {}
-            return
-        assert self._sums is not None
-        self._commit(pickle.loads(self._board.get(self._sums.record) or b""))
-        self._publish_commit()
+
+    def _candidates(self) -> list[int]:
+        """Return the members, and at a sum of gradients the ranks that may take their seats again."""
+        founders = range(self._ranks.size) if self._has_gradients else ()
+        return [rank for rank in sorted({*self.members, *founders}) if not self._is_dropped(rank)]
 
     def _awaits(self, rank: int, status: Status | None) -> bool:
-        ranks, generation = self._ranks, self.members[rank].generation
-        if generation is None:  # a founder that dies before the training begins again, and is waited for
+        will_come = self._is_seated(rank, status)
+        if will_come and time.monotonic() - self._began_at > self.timeout_s:
+            raise LostRankError(f"the all-reduce of the gradients has waited for rank {rank} until its timeout")
+        if will_come or not self._has_gradients or not self._ranks.is_returning(rank, status):
+            return will_come
+        assert status is not None
+        has_gradient = all(work.can_be_restored for work in self._pending)
+        is_in_time = status.position <= self._ranks.own.position or not self._ranks.responds(rank, status)
+        is_awaited = is_in_time and self._listener.may_wait_for(rank, has_gradient)
+        self.awaits_restart |= is_awaited
+        self._began_at = time.monotonic()
+        return is_awaited
+
+    def _is_seated(self, rank: int, status: Status | None) -> bool:
+        """Return whether the process with a status is a member that runs."""
+        ranks, seat = self._ranks, self.members.get(rank)
+        if status is not None and self._board.has(self._seated_record(rank, status.generation)):
+            return ranks.responds(rank, status)
+        if seat is None:
+            return False
+        if seat.generation is None:  # a founder that dies before the training begins again, and is waited for
             has_trained = status is not None and (
                 status.earlier > START or (status.position > START and not ranks.is_running(rank, status))
             )
-            will_come = not has_trained and ranks.is_awaited(rank, status, math.inf)
-        else:
-            will_come = status is not None and status.generation == generation and ranks.responds(rank, status)
-        if will_come and time.monotonic() - self._began_at > self.timeout_s:
-            raise LostRankError(f"the all-reduce of the gradients has waited for rank {rank} until its timeout")
-        return will_come
+            return not has_trained and ranks.is_awaited(rank, status, math.inf)
+        return status is not None and status.generation == seat.generation and ranks.responds(rank, status)
+
+    def _sees_return(self) -> bool:
+        """Return whether a rank that is no member is being restarted, so that the next sum should wait for it."""
+        ranks = self._ranks
+        return any(
+            ranks.is_returning(rank, ranks.status(rank)) for rank in range(ranks.size) if rank not in self.members
+        )
 
     def _is_decided(self) -> bool:
         """Return whether another member has committed the sums that this one has, or the others go on without it."""
-        return self._is_dropped(self._ranks.rank) or (self._sums is not None and self._board.has(self._sums.record))
+        return self._is_dropped(self._ranks.rank) or self._committed_elsewhere() is not None
 
-    def _drop_record(self, rank: int) -> str:
-        return f"dropped-{rank}-{self.members[rank].since}"
+    def _committed_elsewhere(self) -> dict[int, bytes] | None:
+        """Return the messages of the commit of this member's pending sums, if another member has published it."""
+        own = self._commits.standing
+        record = None if own.pending is None else self._board.get(f"committed-{_short(own.pending)}")
+        if record is None:
+            return None
+        other, messages = pickle.loads(record)
+        return messages if reconcile([own, other])[1][0] is Action.COMMIT else None
+
+    def _seated_record(self, rank: int, generation: int) -> str:
+        return f"seated-{rank}.{generation}-{_short(self.standing.committed)}"
 
     def _is_dropped(self, rank: int) -> bool:
-        return self._board.has(self._drop_record(rank))
+        seat = self.members.get(rank)
+        return seat is not None and self._board.has(_drop_record(rank, seat.since))
 
     def _restore_inputs(self) -> bool:
         """Return whether all pending operations have their inputs again."""
         self._sums = None  # those that NCCL has formed are overwritten now
+        self._commits.discard()
         return all([work.restore() for work in self._pending])  # noqa: C419
 
     def _enter(self, team: Team) -> None:
-        lost = sorted(self.members.keys() - set(team.ranks))
+        now, seats = self.standing.sums, {}
+        for rank, entry in team.entries.items():
+            seat = self.members.get(rank)
+            is_new = seat is None or self._board.has(self._seated_record(rank, entry.generation))
+            seats[rank] = Seat(entry.generation, now if seat is None or is_new else seat.since)
+        lost = [rank for rank, seat in self.members.items() if not _stays(seat, seats.get(rank))]
         if not self._restore_inputs():
-            self._on_lost_gradient(lost)
+            self._listener.note_lost_gradient(lost)
+        if self.awaits_restart:  # a rank that has taken its seat too late has to catch up again
+            for rank in set(range(self._ranks.size)) - seats.keys():
+                self._board.put(_drop_record(rank, now))
         for rank in lost:
-            self._board.put(self._drop_record(rank))
-            self._on_loss(rank)
-        self.members = {rank: Seat(entry.generation, self.members[rank].since) for rank, entry in team.entries.items()}
-        self._team = team
+            if rank not in seats:
+                self._board.put(_drop_record(rank, self.members[rank].since))
+            self._listener.note_loss(rank)
+        self.members, self._team, self.awaits_restart = seats, team, False
+        self._commits.enter_group(team.name)
 
     def _leave_team(self) -> None:
         self._publish_commit()
@@ -343,9 +416,10 @@ class StepGroup:
             self._team = None
 
     def _publish_commit(self) -> None:
-        if self._last_record:
-            self._board.put(self._last_record, pickle.dumps(self.reports))
-            self._last_record = ""
+        if self._is_unpublished:
+            self._is_unpublished = False
+            standing = self.standing
+            self._board.put(f"committed-{_short(standing.committed)}", pickle.dumps((standing, self._messages)))
 
     def serve(self) -> None:
         """Tell the others of the last commit if it has failed for one of them."""
@@ -354,8 +428,15 @@ class StepGroup:
 
     def admit(self, rank: int, generation: int) -> None:
         """Add a member. All members call this between the same two commits."""
-        self.members[rank] = Seat(generation, self.commits)
+        self.members[rank] = Seat(generation, self.standing.sums)
         self._leave_team()
+
+    def enter(self, members: dict[int, Seat], standing: Standing) -> None:
+        """Become one of some members, who have admitted this process or wait for it."""
+        ranks = self._ranks
+        self._commits.received(standing)
+        self.members = members | {ranks.rank: Seat(ranks.own.generation, standing.sums)}
+        self._board.put(self._seated_record(ranks.rank, ranks.own.generation))
 
     def expect_departure(self) -> None:
         """Begin the next operation only after a roll call. All members that stay call this between the same commits."""
@@ -364,7 +445,7 @@ class StepGroup:
     def leave(self) -> None:
         """Stop being a member. The others do not wait for this process."""
         if self.members:
-            self._board.put(self._drop_record(self._ranks.rank))
+            self._board.put(_drop_record(self._ranks.rank, self.members[self._ranks.rank].since))
         self.members = {}
         self._leave_team()
 
@@ -373,6 +454,19 @@ class StepGroup:
         self._publish_commit()
         if self._roll_calls is not None:
             self._roll_calls.close()
+
+
+def _stays(before: Seat, after: Seat | None) -> bool:
+    return after is not None and before.generation in (None, after.generation)
+
+
+def _drop_record(rank: int, since: int) -> str:
+    return f"dropped-{rank}-{since}"
+
+
+def _short(commit: str) -> str:
+    """Return a name for the records of a commit, whose own name has a slash."""
+    return hashlib.blake2b(commit.encode(), digest_size=8).hexdigest()
 
 
 def sum_of(tensor: Tensor, reduction: Any = dist.ReduceOp.SUM) -> Call:

@@ -1,60 +1,142 @@
-"""Lets transformers' Trainer, and TRL's `SFTTrainer`, compute accumulated batches of other ranks."""
+"""What `balanced_sync` replaces in transformers' Trainer, and in TRL's `SFTTrainer`, while it trains."""
 
 from __future__ import annotations
 
 import contextlib
+import functools
+import statistics
 from collections.abc import Iterator
 from typing import Any
 
 import torch
-from torch import nn
+import torch.distributed as dist
+from torch import Tensor, nn
 
 from gosgd.configs.support.patches import patched
-from gosgd.trainers.user_scripts.synchronous.training import BalancedTraining
+from gosgd.trainers.torch_settings.rng_state import seeded
+from gosgd.trainers.user_scripts.process import ScriptProcess
+from gosgd.trainers.user_scripts.recovery.trainer_records import note_logs, save_checkpoint
+from gosgd.trainers.user_scripts.synchronous.division import Mode
+from gosgd.trainers.user_scripts.synchronous.passes import Passes
+from gosgd.trainers.user_scripts.synchronous.steps import Role, Steps
+from gosgd.trainers.user_scripts.synchronous.whole_batches import WholeBatch
 
 _KNOWN_STEPS = ("transformers.trainer", "trl.trainer.sft_trainer")
 
 
-def has_known_step(trainer: Any) -> bool:
+@contextlib.contextmanager
+def following(process: ScriptProcess, steps: Steps, passes: Passes, trainer: Any) -> Iterator[None]:
+    """Count tokens among the ranks that train, move whole batches, and keep a restarted script from saving again."""
+    handler = trainer.callback_handler
+
+    def count_items(original: Any, *arguments: Any, **options: Any) -> Any:
+        if not steps.is_followed:
+            return original(*arguments, **options)
+        with patched("accelerate", trainer.accelerator, gather=_sum_over_ranks):  # the Trainer sums the result
+            return original(*arguments, **options)
+
+    def begin(original: Any, args: Any, state: Any, *arguments: Any, **options: Any) -> Any:
+        process.note_plan(state.max_steps)
+        return original(args, state, *arguments, **options)
+
+    def log(original: Any, args: Any, state: Any, control: Any, logs: Any, **options: Any) -> Any:
+        if "grad_norm" in logs and steps.role in (Role.REPEATS, Role.SHADOWS) and not process.repeats:
+            del logs["grad_norm"], state.log_history[-1]["grad_norm"]  # it has not had the gradient of the job
+        return note_logs(process, original, args, state, control, logs, **options)
+
+    of_trainer = {"_save_checkpoint": functools.partial(save_checkpoint, process, trainer, trainer._save_checkpoint)}
+    if hasattr(trainer, "_get_num_items_in_batch"):
+        of_trainer["_get_num_items_in_batch"] = functools.partial(count_items, trainer._get_num_items_in_batch)
+    of_handler = {
+        "on_log": functools.partial(log, handler.on_log),
+        "on_train_begin": functools.partial(begin, handler.on_train_begin),
+    }
+    with (
+        _MovingBatches(steps, passes, trainer).installed() if _has_known_step(trainer) else contextlib.nullcontext(),
+        patched("transformers", trainer, **of_trainer),
+        patched("transformers", handler, **of_handler),
+    ):
+        yield
+
+
+def _sum_over_ranks(count: Tensor) -> Tensor:
+    """Unlike a gather, a sum has a meaning without a rank that is lost."""
+    total = count.clone()
+    dist.all_reduce(total)
+    return total
+
+
+def _has_known_step(trainer: Any) -> bool:
     """Return whether it does not matter which rank computes a batch. A subclass may count its calls, for example."""
     names = ("get_batch_samples", "training_step", "compute_loss")
     is_known = all(getattr(getattr(trainer, name, None), "__module__", "") in _KNOWN_STEPS for name in names)
     return is_known and not trainer.accelerator.gradient_state.plugin_kwargs.get("sync_each_batch")
 
 
-@contextlib.contextmanager
-def with_whole_batches(training: BalancedTraining, trainer: Any) -> Iterator[None]:
-    """Let the Trainer leave some batches of a step to other ranks, or compute theirs after its first one."""
-    division, args = training.division.whole_batches, trainer.args
-    get_batches, compute = trainer.get_batch_samples, trainer.training_step
-    tokens_before = 0
+class _MovingBatches:
+    """Lets the Trainer leave some batches of a step to other ranks, or compute theirs after its first one."""
 
-    def offer_batches(*arguments: Any, **options: Any) -> Any:
-        nonlocal tokens_before
-        tokens_before = getattr(trainer, "_total_train_tokens", 0)
-        batches, items = get_batches(*arguments, **options)
-        division.offer(batches, items)
+    def __init__(self, steps: Steps, passes: Passes, trainer: Any) -> None:
+        self._steps = steps
+        self._passes = passes
+        self._batches = passes.whole_batches
+        self._trainer = trainer
+        self._get_batches, self._compute = trainer.get_batch_samples, trainer.training_step
+        self._tokens_before = 0
+        self._model = trainer.model
+        self._redone_loss: Tensor | float = 0.0
+
+    @contextlib.contextmanager
+    def installed(self) -> Iterator[None]:
+        """Replace the Trainer's methods in a block."""
+        trainer = self._trainer
+        methods = {"get_batch_samples": self._offer_batches, "training_step": self._training_step}
+        if hasattr(trainer, "_finalize_training"):
+            methods["_finalize_training"] = functools.partial(self._finalize, trainer._finalize_training)
+        self._batches.redo = self._redo
+        accumulation = trainer.args.gradient_accumulation_steps
+        with self._batches.with_accumulation(accumulation), patched("transformers", trainer, **methods):
+            yield
+
+    def _offer_batches(self, *arguments: Any, **options: Any) -> Any:
+        self._tokens_before = getattr(self._trainer, "_total_train_tokens", 0)
+        batches, items = self._get_batches(*arguments, **options)
+        self._batches.offer(batches, items)
         return batches, items
 
-    def training_step(model: nn.Module, inputs: Any, items: Any = None) -> Any:
-        if not division.begin_batch():
-            training.skip_batch()
-            return torch.zeros((), device=args.device)
-        with division.computing():
-            loss = compute(model, inputs, items)
-            for batch, its_items in division.take():
-                with training.further_batch():
-                    loss = loss + compute(model, batch, trainer._prepare_input(its_items))
-        if division.counts and trainer.accelerator.sync_gradients and hasattr(trainer, "_total_train_tokens"):
+    def _training_step(self, model: nn.Module, inputs: Any, items: Any = None) -> Any:
+        trainer, batches = self._trainer, self._batches
+        if not batches.begin_batch():
+            self._passes.skip_batch(trainer.args.per_device_train_batch_size)
+            return torch.zeros((), device=trainer.args.device)
+        self._model, self._redone_loss = model, 0.0
+        with batches.computing():
+            loss = self._compute(model, inputs, items) + self._redone_loss
+            for batch in batches.take():
+                loss = loss + self._compute_moved(batch)
+        if batches.has_same_members and trainer.accelerator.sync_gradients and hasattr(trainer, "_total_train_tokens"):
             # TRL has counted the batches of this rank once for every rank.
-            counted = sum(training.values_of_members(trainer._total_train_tokens - tokens_before))
-            trainer._total_train_tokens = tokens_before + counted // args.world_size
+            counted = sum(batches.values_of_members(trainer._total_train_tokens - self._tokens_before))
+            trainer._total_train_tokens = self._tokens_before + counted // trainer.args.world_size
             trainer._metrics["train"]["num_tokens"] = [trainer._total_train_tokens]
         return loss
 
-    division.accumulation, division.batch_size = args.gradient_accumulation_steps, args.per_device_train_batch_size
-    try:
-        with patched("transformers", trainer, get_batch_samples=offer_batches, training_step=training_step):
-            yield
-    finally:
-        division.accumulation, division.counts = 0, {}
+    def _compute_moved(self, batch: WholeBatch) -> Any:
+        with self._passes.further_batch(), seeded(batch.number, self._trainer.args.device):
+            return self._compute(self._model, dict(batch.inputs), self._trainer._prepare_input(batch.items))
+
+    def _redo(self, batch: WholeBatch, factor: float) -> None:
+        accelerator = self._trainer.accelerator
+        backward = accelerator.backward
+        with (
+            accelerator.no_sync(self._model),
+            patched("accelerate", accelerator, backward=lambda loss, **options: backward(loss * factor, **options)),
+        ):
+            self._redone_loss += self._compute_moved(batch) * (1 if factor > 0 else -1)
+
+    def _finalize(self, original: Any, *arguments: Any, **options: Any) -> Any:
+        """The Trainer takes this rank's losses since the last log for those of all."""
+        if self._steps.is_member and self._batches.mode is Mode.BATCHES:
+            losses = self._trainer._tr_loss
+            losses.fill_(statistics.fmean(self._batches.values_of_members(losses.item())))
+        return original(*arguments, **options)

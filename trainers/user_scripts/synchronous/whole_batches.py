@@ -1,166 +1,153 @@
 """Moves whole batches from slow to fast members, if a trainer accumulates batches that cannot be cut.
 
 The sum of the gradients does not depend on who computes a batch, so this is exact for any loss and any loader, and
-needs no memory. A rank keeps its first batch, at which the step begins, and its last one, in which DDP sums.
+needs no memory.
 """
 
 from __future__ import annotations
 
 import contextlib
-import logging
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
-from typing import Any
+import functools
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
 
 from gosgd.configs.support.errors import UserError
-from gosgd.gossip.synchronous.split import Split, SplitOption, SplitState
 from gosgd.gossip.weights.state_tree import from_tree, to_tree
-from gosgd.trainers.user_scripts.local_steps.step_mode import NOTE
+from gosgd.trainers.user_scripts.collectives.call import Call
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.ranks.tensor_records import decode, encode
-from gosgd.trainers.user_scripts.synchronous.lag import Lag
-from gosgd.trainers.user_scripts.synchronous.reports import Report
-
-_log = logging.getLogger("gosgd")
-
-_KEPT = 2
-
-WholeBatch = tuple[dict[str, Any], Any]
-"""A batch, and the count of items by which its rank would divide its loss."""
+from gosgd.trainers.user_scripts.synchronous.division import Division, Mode, MovedWorkError
+from gosgd.trainers.user_scripts.synchronous.ledger import Entry, Ledger
+from gosgd.trainers.user_scripts.synchronous.step_group import Seat, StepGroup
 
 
-@dataclass
-class Agreement:
-    """What all members know. One that joins gets it from them.
+class WholeBatch(NamedTuple):
+    """A batch that moves.
 
     Attributes:
-        counts: the batches of each rank in the next step; empty if none moves.
-        is_refused: whether a batch calls a collective operation, so that every rank needs as many.
+        number: in the ledger, and the seed of its random numbers.
+        items: the count by which its rank would divide its loss.
     """
 
-    split: SplitState = field(default_factory=SplitState)
-    lag: Lag = field(default_factory=Lag)
-    counts: dict[int, int] = field(default_factory=dict)
-    is_refused: bool = False
-    is_announced: bool = False
+    number: int
+    inputs: dict[str, Any]
+    items: Any
 
 
-class DivisionByBatches:
-    """The division as one rank sees it.
+class WholeBatches:
+    """The batches of the present step, as one rank sees them.
 
     Attributes:
-        accumulation: the batches of each rank in a step; 0 unless a trainer can compute those of other ranks.
-        batch_size: the samples in each of them.
-        counts: the batches that each rank computes in the present step; empty if none has moved.
-        is_computing: whether the trainer is at work on a batch.
+        has_moved: whether batches have moved in this step.
+        redo: computes a batch again, and adds its gradient times a factor. The trainer sets it.
     """
 
-    def __init__(self, ranks: Ranks, option: SplitOption) -> None:
+    def __init__(self, ranks: Ranks, division: Division, group: StepGroup, ledger: Ledger, say: Callable[..., None]):
         self._ranks = ranks
-        self._option = option
-        self._split = Split(option)
-        self.agreed = Agreement()
-        self.accumulation = self.batch_size = 0
-        self.counts: dict[int, int] = {}
-        self.is_computing = False
-        self._offered: list[WholeBatch] = []
+        self._division = division
+        self._group = group
+        self._ledger = ledger
+        self._say = say
+        self._offered: list[tuple[dict[str, Any], Any]] = []
         self._taken: list[WholeBatch] = []
-        self._number = 0
+        self._members: dict[int, Seat] = {}
+        self._given = self._number = 0
+        self._is_computing = self.has_moved = False
+        self.redo: Callable[[WholeBatch, float], None] = lambda batch, factor: None
+
+    @contextlib.contextmanager
+    def with_accumulation(self, batches: int) -> Iterator[None]:
+        """Take note that a trainer runs in a block, which has so many batches in a step."""
+        self._division.accumulation = batches
+        try:
+            yield
+        finally:
+            self._division.accumulation, self.has_moved = 0, False
 
     @property
-    def is_possible(self) -> bool:
-        """Whether batches may move."""
-        return self.accumulation > _KEPT and self._option != "equal" and not self.agreed.is_refused
-
-    def would_move(self, costs: Sequence[float]) -> bool:
-        """Return whether batches would move between ranks that need these times for one."""
-        return self.is_possible and len(set(self._counts(costs))) > 1
-
-    def refuse(self) -> None:
-        """Leave all batches with their ranks from now on. All members call this in the same step."""
-        self.agreed.is_refused, self.agreed.counts = True, {}
+    def mode(self) -> Mode:
+        """What moves in the job."""
+        return self._division.plan.mode
 
     # ---- one step, in the order of the calls
 
     def offer(self, batches: Sequence[Any], items: Any) -> None:
         """Take note of this rank's batches for the next step."""
-        is_usual = len(batches) == self.accumulation and all(isinstance(batch, Mapping) for batch in batches)
+        is_usual = len(batches) == self._division.accumulation and all(isinstance(one, Mapping) for one in batches)
         self._offered = [(dict(batch), items) for batch in batches] if is_usual else []
-        self._taken, self.counts, self._number = [], {}, 0
+        self._taken, self._given, self._number, self.has_moved = [], 0, 0, False
 
-    def move(self, members: Collection[int], gather: Callable[[bytes], dict[int, bytearray]], is_cut: bool) -> None:
-        """Send and receive batches. All members call this at the beginning of a step.
-
-        Args:
-            gather: returns the bytes of each member that has not died meanwhile.
-            is_cut: whether this rank still holds batches that were cut before an obstacle was found.
-        """
-        planned, own = self.agreed.counts, self._ranks.rank
-        if list(planned) != sorted(members) or not self.accumulation:
+    def move(self) -> None:
+        """Send and receive batches. All members call this at the beginning of a step."""
+        plan, own = self._division.plan, self._ranks.rank
+        if plan.mode is not Mode.BATCHES or not plan.transfers:
             return
-        given = max(0, self.accumulation - planned[own])
-        records = gather(_packed(self._offered[1 : 1 + given] if self._offered and not is_cut else None))
+        count = sum(one.units for one in plan.transfers if one.owner == own)
+        given = [WholeBatch(self._ledger.new_number(), *offered) for offered in self._offered[1 : 1 + count]]
+        records = self._group.gather_bytes(_packed(given if self._offered else None))
         surplus = {rank: _unpacked(record) for rank, record in records.items()}
-        if surplus.keys() != planned.keys() or None in surplus.values():
+        if surplus.keys() != plan.parts.keys() or None in surplus.values():
             return
-        batches = [batch for rank in planned for batch in surplus[rank] or ()]
-        lacking = [rank for rank, count in planned.items() for _ in range(count - self.accumulation)]
-        self._taken = [batch for batch, rank in zip(batches, lacking, strict=True) if rank == own]
-        self.counts = planned
+        queues = {rank: iter(batches or ()) for rank, batches in surplus.items()}
+        moved = [(one.helper, next(queues[one.owner])) for one in plan.transfers for _ in range(one.units)]
+        self._taken = [batch for helper, batch in moved if helper == own]
+        for batch in (*given, *self._taken):
+            self._ledger.add(Entry(batch.number, bool(given), None, functools.partial(self.redo, batch)))
+        self._given, self._members = len(given), dict(self._group.members)
+        self.has_moved = True
+        self._division.note_move()
+        batches = plan.units * len(plan.parts)
+        line = f"batches: the {batches} batches of a step are divided into {self._division.describe(plan.units)}"
+        self._say(line, key="moved-batches")
 
     def begin_batch(self) -> bool:
         """Take note of this rank's next batch, and return whether it computes that itself."""
         self._number += 1
-        given = self.accumulation - self.counts.get(self._ranks.rank, self.accumulation)
-        return not 1 < self._number <= 1 + given
+        return not 1 < self._number <= 1 + self._given
 
     @contextlib.contextmanager
     def computing(self) -> Iterator[None]:
         """Take note that the trainer is at work on batches in a block."""
-        self.is_computing = True
+        self._is_computing = True
         try:
             yield
         finally:
-            self.is_computing = False
+            self._is_computing = False
 
     def take(self) -> list[WholeBatch]:
         """Return the batches of other ranks, once."""
         taken, self._taken = self._taken, []
         return taken
 
-    def decide(self, reports: Mapping[int, Report]) -> None:
-        """Choose the counts of the next step."""
-        agreed, ranks = self.agreed, sorted(reports)
-        self._split.state = agreed.split
-        counts = [self.counts.get(rank, self.accumulation) for rank in ranks]
-        seconds = [reports[rank].seconds for rank in ranks]
-        if self._option == "auto" and all(seconds) and self._offered:
-            costs = [time / count for time, count in zip(seconds, counts, strict=True)]
-            agreed.lag = agreed.lag.after(ranks, costs, max(seconds))
-            self._split.observe(ranks, counts, seconds, 1)
-        costs = list(self._split.costs(ranks))
-        is_wanted = agreed.lag.is_certain or self._option != "auto"
-        has_guests = ranks[-1] >= self._ranks.size
-        moves = is_wanted and not has_guests and self.would_move(costs)
-        agreed.counts = dict(zip(ranks, self._counts(costs), strict=True)) if moves else {}
-        if moves and not agreed.is_announced:
-            agreed.is_announced = True
-            parts = ", ".join(f"{count} on rank {rank}" for rank, count in agreed.counts.items())
-            _log.log(NOTE, "batches: the %d batches of a step are divided into %s", sum(agreed.counts.values()), parts)
+    def note_operation(self, call: Call, is_for_log: bool) -> bool:
+        """Take note of a collective operation, and return whether all ranks call it equally often.
 
-    def _counts(self, costs: Sequence[float]) -> list[int]:
-        """Give each batch to the rank that would end it first."""
-        counts = [_KEPT] * len(costs)
-        for _ in range((self.accumulation - _KEPT) * len(costs)):
-            ends = [(count + 1) * cost for count, cost in zip(counts, costs, strict=True)]
-            counts[ends.index(min(ends))] += 1
-        return counts
+        Raises:
+            MovedWorkError: they do not, and the script needs its result.
+        """
+        if not self._is_computing:
+            return True
+        if not is_for_log:
+            reason = f"the loss calls torch.distributed.{call.name}"
+            if self.has_moved:
+                raise MovedWorkError(reason)
+            self._division.forbid_batches(reason)
+        return not self.has_moved
+
+    @property
+    def has_same_members(self) -> bool:
+        """Whether batches have moved in this step, and no member has come or gone since."""
+        return self.has_moved and self._group.members == self._members
+
+    def values_of_members(self, own: Any) -> list[Any]:
+        """Return a small value of each member."""
+        return self._group.gather(own)
 
 
 def _packed(batches: list[WholeBatch] | None) -> bytes:
     """Return a record of batches. None stands for a short step, or for batches that cannot be sent."""
     try:
-        tree, tensors = to_tree(batches)
+        tree, tensors = to_tree(None if batches is None else [list(batch) for batch in batches])
     except UserError:
         tree, tensors = to_tree(None)
     _, parts = encode((tree, list(tensors)), list(tensors.values()))  # type: ignore[arg-type]
@@ -169,5 +156,5 @@ def _packed(batches: list[WholeBatch] | None) -> bytes:
 
 def _unpacked(record: bytearray) -> list[WholeBatch] | None:
     (tree, names), tensors = decode(record)
-    batches: list[WholeBatch] | None = from_tree(tree, dict(zip(names, tensors, strict=True)))
-    return batches
+    batches = from_tree(tree, dict(zip(names, tensors, strict=True)))
+    return None if batches is None else [WholeBatch(*batch) for batch in batches]

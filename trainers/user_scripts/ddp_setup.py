@@ -1,0 +1,38 @@
+"""What DDP's constructor does among the ranks, in a way that a restarted script can repeat."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from gosgd.configs.support.errors import UserError
+from gosgd.gossip.weights.tensor_pieces import checksum
+
+IGNORED = "_ddp_params_and_buffers_to_ignore"
+"""The attribute of a module with the names of the tensors that DDP leaves alone."""
+
+
+def is_data_parallel(module: nn.Module, group: Any, mesh: Any) -> bool:
+    """Return whether the arguments of DDP give each rank of the job a whole model."""
+    size = mesh.size() if mesh is not None else dist.get_world_size(group)
+    is_sharded = any(type(parameter).__name__ == "DTensor" for parameter in module.parameters())
+    return size == dist.get_world_size() and not is_sharded
+
+
+def take_weights_of_rank_0(module: nn.Module, with_buffers: bool = True) -> None:
+    """Broadcast the tensors that differ between ranks. Pretrained weights are equal, and may be very large."""
+    ignored = getattr(module, IGNORED, ())
+    named = (*module.named_parameters(), *(module.named_buffers() if with_buffers else ()))
+    tensors = [one for name, one in named if name not in ignored and one.numel() and one.layout == torch.strided]
+    own = [(tuple(tensor.shape), int(checksum(tensor))) for tensor in tensors]
+    found: list[Any] = [None] * dist.get_world_size()
+    dist.all_gather_object(found, own)
+    if any([shape for shape, _ in other] != [shape for shape, _ in own] for other in found):
+        raise UserError("got models with different shapes on the ranks, expected the same one, as DDP does")
+    for index, tensor in enumerate(tensors):
+        # A restarted process may have other random weights than its predecessor, and gets those of a peer later.
+        if any(other[index] != found[0][index] for other in found):
+            dist.broadcast(tensor.detach(), 0)

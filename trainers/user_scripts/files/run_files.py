@@ -1,0 +1,45 @@
+"""The files through which a worker of `gosgd run` and its launcher inform each other, for both strategies."""
+
+from __future__ import annotations
+
+import os
+import time
+
+from gosgd.gossip.job import Job
+from gosgd.trainers.run_files.run_directory import RunDirectory
+from gosgd.trainers.user_scripts.config import ScriptRun
+from gosgd.trainers.user_scripts.files.job_marks import JobMarks
+from gosgd.trainers.user_scripts.files.metrics_and_summary import ScriptRecords
+
+
+class CheckpointFile:
+    """The file `checkpoints/consensus.safetensors` of a run directory, and whether the script has a newer one.
+
+    Attributes:
+        run_began_at: the time of the run's first job, once the file has been read.
+    """
+
+    def __init__(self, directory: RunDirectory) -> None:
+        self.path = directory.checkpoints / "consensus.safetensors"
+        self.run_began_at = time.time()
+        self._newest_loaded_at = 0.0
+
+    def note_file_of_script(self, file: os.stat_result) -> None:
+        """Take note that the script has loaded a file, which may be a checkpoint of its own."""
+        self._newest_loaded_at = max(self._newest_loaded_at, file.st_mtime)
+
+    @property
+    def has_loaded_file_of_run(self) -> bool:
+        """Whether the script has loaded a file that is newer than the run, and so resumes by itself."""
+        return self._newest_loaded_at >= self.run_began_at
+
+
+class RunFiles:
+    """The files of one worker."""
+
+    def __init__(self, run: ScriptRun, directory: RunDirectory, job: Job) -> None:
+        self.run = run
+        self.directory = directory
+        self.marks = JobMarks(job.directory, directory)
+        self.records = ScriptRecords(run, directory, job.rank)
+        self.checkpoint = CheckpointFile(directory)

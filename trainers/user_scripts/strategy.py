@@ -1,0 +1,185 @@
+"""The events of a script. The replaced functions in patches/ report them, and a strategy decides what they mean.
+
+There are two: synchronous/strategy.py and local_steps/strategy.py. The methods here do what torch would do.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager
+from types import FrameType
+from typing import Any, NamedTuple
+
+import torch.distributed as dist
+from torch import nn
+from torch.optim import Optimizer
+
+from gosgd.trainers.user_scripts.collectives.call import Call
+from gosgd.trainers.user_scripts.collectives.operations import GroupState, Situation
+from gosgd.trainers.user_scripts.watched_pass import Batch, WatchedPass
+
+Function = Callable[..., Any]
+
+
+class Forward(NamedTuple):
+    """What becomes of a forward pass through DDP.
+
+    Attributes:
+        output: takes the place of the pass, unless it is None.
+        end: is called with the output of a real pass, or with None after an error.
+    """
+
+    output: Any = None
+    end: Callable[[Any], None] | None = None
+
+
+class Strategy:
+    """Follows the training of one process."""
+
+    # ---- facts
+
+    @property
+    def is_in_backward(self) -> bool:
+        """Whether the script is inside a backward pass. Gradient checkpointing has passes within it."""
+        return False
+
+    @property
+    def is_training(self) -> bool:
+        """Whether a training has begun, and gosgd has a part in it."""
+        return False
+
+    @property
+    def has_trained(self) -> bool:
+        """Whether that has been so at any time."""
+        return self.is_training
+
+    @property
+    def is_plain(self) -> bool:
+        """Whether the rest of the script runs as under torchrun."""
+        return False
+
+    @property
+    def has_own_exchange(self) -> bool:
+        """Whether the script has built the exchange of the present training."""
+        return False
+
+    @property
+    def repeats_earlier_job(self) -> bool:
+        """Whether this rank has done all that the script does here, in the job that this one resumes."""
+        return False
+
+    # ---- models
+
+    def build_ddp(self, construct: Function, ddp: Any, options: dict[str, Any]) -> None:
+        """Call DDP's constructor, for which the script has given `options`."""
+        construct(ddp, **options)
+
+    def register_comm_hook(self, register: Function, ddp: Any, state: Any, hook: Function) -> None:
+        """Give DDP a communication hook."""
+        register(ddp, state, hook)
+
+    def sends_buffers(self, ddp: Any) -> bool:
+        """Return whether DDP's broadcast of its buffers is to be left out."""
+        return False
+
+    def note_other_parallelism(self, name: str) -> None:
+        """Take note that the script does not train whole models in the processes of the job."""
+
+    def note_join(self) -> None:
+        """Take note that the script enters `Join`, with which ranks make different numbers of steps."""
+
+    def before_use(self, module: nn.Module | None, frame: FrameType, evaluates: bool = False) -> None:
+        """Take note that the script evaluates, saves or loads a module, or with None any object."""
+
+    # ---- one step, in the order of the calls
+
+    def new_pass(self, sampler: Iterable[Batch], samples: int | None, dataset: Any, frame: FrameType) -> WatchedPass:
+        """Return the iterator over the batch sampler of a loader."""
+        return WatchedPass(sampler, samples)
+
+    def hand_over(self, loader_pass: WatchedPass, frame: FrameType) -> None:
+        """Take note that a loop gets a batch."""
+
+    def begin_forward(self, ddp: Any, inputs: Any, frame: FrameType) -> Forward:
+        """Take note of a forward pass through DDP, with its positional and its named inputs."""
+        return Forward()
+
+    def backward(self, run: Callable[[], None], roots: Any, is_usual: bool, frame: FrameType) -> None:
+        """Make a backward pass from some tensors.
+
+        Args:
+            is_usual: whether it adds to the gradients of all leaves, and builds no graph.
+        """
+        run()
+
+    def note_gradient_call(self, creates_graph: bool) -> None:
+        """Take note that the script calls `torch.autograd.grad`."""
+
+    def before_update(self, optimizer: Optimizer, closure: Function | None) -> Function | None:
+        """Take note of the beginning of `optimizer.step()`, and return the closure that it is to get."""
+        return closure
+
+    def after_update(self, optimizer: Optimizer, frame: FrameType) -> None:
+        """Take note of the end of `optimizer.step()`."""
+
+    def after_scaler(self, scaler: Any, frame: FrameType) -> None:
+        """Take note of the end of `GradScaler.step`, which may have skipped the update."""
+
+    def step_scheduler(self, scheduler: Any, step: Callable[[], None], has_arguments: bool) -> None:
+        """Do what the script's call of `scheduler.step()` means."""
+        step()
+
+    def finish_pass(self, loader_pass: WatchedPass) -> None:
+        """Take note that a loop has got all batches."""
+
+    # ---- collective operations
+
+    def operation_of_ddp(self, group: GroupState, call: Call) -> dist.Work | None:
+        """Begin an operation if it is one of DDP's own, and otherwise return None."""
+        return None
+
+    def situation_of(self, call: Call, frame: FrameType) -> Situation | None:
+        """Return where the script calls a collective operation, or None if the other ranks are at other batches."""
+        return Situation()
+
+    def while_waiting(self) -> None:
+        """Answer the other processes during a wait."""
+
+    # ---- trainers; each context lasts for the call that it is named after
+
+    def transformers_train(self, trainer: Any) -> AbstractContextManager[None]:
+        """Return the context of `Trainer.train`."""
+        return contextlib.nullcontext()
+
+    def transformers_epoch(self, trainer: Any, arguments: dict[str, Any]) -> AbstractContextManager[None]:
+        """Return the context of `Trainer._run_epoch`, which may change its arguments."""
+        return contextlib.nullcontext()
+
+    def lightning_fit(self, loop: Any) -> AbstractContextManager[None]:
+        """Return the context of `_FitLoop.run`."""
+        return contextlib.nullcontext()
+
+    def lightning_epoch(self, package: Any, loop: Any, fetcher: Any) -> AbstractContextManager[Any]:
+        """Return the context of `_TrainingEpochLoop.run`, which gives it its fetcher."""
+        return contextlib.nullcontext(fetcher)
+
+    # ---- the end, under `gosgd run`
+
+    def complete(self) -> None:
+        """Complete the training after the script has ended without an error."""
+
+    def save_for_restart(self, error: BaseException) -> bool:
+        """Save the state if gosgd may have caused an error, and return whether all ranks are to start again."""
+        return False
+
+    def save_after_error(self) -> None:
+        """Save the newest weights, because the job cannot go on."""
+
+    @property
+    def is_outside_steps(self) -> bool:
+        """Whether the script evaluates or saves, or has left its loop. A restart would repeat an error there."""
+        return False
+
+    def close(self) -> None:
+        """Release all that the training holds."""

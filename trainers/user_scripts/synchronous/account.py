@@ -1,0 +1,114 @@
+"""The account of a job: the speed, the part, the waits and the deaths of each rank."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict, deque
+from collections.abc import Mapping
+from statistics import median
+
+from gosgd.trainers.user_scripts.synchronous.reports import Report
+
+_COMPARED_STEPS = 3
+_LINK_STEPS, _LINK_S = 20, 10.0
+"""The steps and the seconds after which the time of the all-reduce is judged."""
+
+
+class _UsualTime:
+    """Estimates the time of a rank for the script's own batch, from its time for another one.
+
+    A part of a step takes equally long for any batch. The steps just before and after the first move show how much.
+    """
+
+    def __init__(self) -> None:
+        self.seconds = 0.0
+        self._before: deque[float] = deque(maxlen=_COMPARED_STEPS)
+        self._after: list[float] = []
+
+    def add(self, seconds: float, fraction: float) -> None:
+        """Take note of a step with a fraction of the script's own batch."""
+        self.seconds = seconds / fraction
+        if fraction == 1:
+            self._before.append(seconds)
+            self._after.clear()
+        elif self._before:
+            self._after = [*self._after, self.seconds][:_COMPARED_STEPS]
+            self.seconds *= median(self._before) / median(self._after)
+
+
+class Account:
+    """The times of all ranks in the steps without an evaluation, a start or a change of the members.
+
+    Attributes:
+        deaths: of each rank.
+        parts: the samples of each rank in the last step; empty if they are not known.
+    """
+
+    def __init__(self) -> None:
+        self.deaths: Counter[int] = Counter()
+        self.parts: dict[int, int] = {}
+        self._work_s: dict[int, float] = defaultdict(float)
+        self._waited_s: dict[int, float] = defaultdict(float)
+        self._samples: Counter[int] = Counter()
+        self._rank_steps: Counter[int] = Counter()
+        self._left_out: Counter[int] = Counter()
+        self._lacking_steps: Counter[int] = Counter()
+        self._usual: dict[int, _UsualTime] = defaultdict(_UsualTime)
+        self._steps = 0
+        self._seconds = self._link_s = self._torchrun_s = 0.0
+
+    def add(self, reports: Mapping[int, Report], batches: Mapping[int, float], founders: int) -> None:
+        """Count a step in which each member has computed some multiple of a rank's own work."""
+        own = [one.samples for rank, one in reports.items() if rank < founders]
+        usual = sum(own) / len(own)
+        self.parts = parts = {rank: round(usual * batches[rank]) for rank in reports}
+        for rank in set(range(founders)) - reports.keys():
+            self._left_out[rank] += round(usual)
+            self._lacking_steps[rank] += 1
+        if not all(one.seconds for one in reports.values()):
+            return
+        step_s = min(one.whole_s for one in reports.values())
+        for rank, one in reports.items():
+            self._work_s[rank] += one.seconds
+            self._waited_s[rank] += max(0.0, step_s - one.seconds)
+            self._samples[rank] += parts[rank]
+            self._rank_steps[rank] += 1
+            self._usual[rank].add(one.seconds, batches[rank] or 1.0)
+        link_s = max(0.0, step_s - max(one.seconds for one in reports.values()))
+        self._steps += 1
+        self._seconds += step_s
+        self._link_s += link_s
+        self._torchrun_s += link_s + max(one.seconds for rank, one in self._usual.items() if rank < founders)
+
+    @property
+    def link_fraction(self) -> float:
+        """The part of the time in which even the slowest rank waits for the all-reduce; 0 until that is known."""
+        return self._link_s / self._seconds if self._steps >= _LINK_STEPS and self._seconds >= _LINK_S else 0.0
+
+    def figures(self, rank: int) -> dict[str, float | None]:
+        """Return the entries of a rank's metrics, with the names that a YAML job has."""
+        speed = self._samples[rank] / self._work_s[rank] if self._samples[rank] else None
+        return {"part": self.parts.get(rank), "speed": speed, "waited_s": self._waited_s[rank]}
+
+    def lines(self) -> list[str]:
+        """Describe the job for the terminal."""
+        lines = []
+        for rank in sorted({*self._rank_steps, *self.deaths}):
+            facts = []
+            if steps := self._rank_steps[rank]:
+                work_s, samples = self._work_s[rank], self._samples[rank]
+                facts.append(f"{samples / work_s:,.0f} samples/s" if samples else f"{steps / work_s:,.1f} steps/s")
+                facts.append(f"{samples / self._samples.total():.0%} of the samples" if samples else "an equal part")
+                facts.append(f"waited {self._waited_s[rank]:.1f} s")
+            deaths = self.deaths[rank]
+            facts.append(f"{deaths} death{'s' * (deaths > 1)}" if deaths else "no death")
+            lines.append(f"rank {rank}: {', '.join(facts)}")
+        for rank, steps in sorted(self._lacking_steps.items()):
+            what = f"{self._left_out[rank]:,} samples" if self._left_out[rank] else "the samples"
+            lines.append(f"the job has left out {what} of rank {rank}, in {steps:,} step{'s' * (steps > 1)}")
+        if self._steps:
+            ends = "; it would have ended at the first death" if self.deaths else ""
+            lines.append(
+                f"{self._steps:,} timed steps took {self._seconds:.1f} s; torchrun would need about"
+                f" {self._torchrun_s:.1f} s for them{ends}"
+            )
+        return lines

@@ -1,0 +1,36 @@
+"""What `balanced_sync` replaces in Lightning's Trainer while it trains."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from typing import Any
+
+from gosgd.configs.support.patches import patched
+from gosgd.trainers.user_scripts.process import ScriptProcess
+from gosgd.trainers.user_scripts.recovery.trainer_records import without_repeated_checkpoints
+from gosgd.trainers.user_scripts.synchronous.passes import Passes
+
+
+@contextlib.contextmanager
+def following(process: ScriptProcess, passes: Passes, fit_loop: Any) -> Iterator[None]:
+    """Let the steps go on without rank 0, and a restarted script skip `training_step`."""
+    trainer = fit_loop.trainer
+    redirect, logs = trainer.strategy._forward_redirection, trainer._logger_connector
+    log_step = logs.update_train_step_metrics
+
+    def call_through_ddp(ddp: Any, module: Any, *arguments: Any, **options: Any) -> Any:
+        """Lightning replaces `forward` by a function that puts it back, and that a skipped pass does not call."""
+        forward = module.forward
+        try:
+            return redirect(ddp, module, *arguments, **options)
+        finally:
+            module.forward = forward
+
+    with (
+        without_repeated_checkpoints(process, trainer.strategy),
+        patched("lightning", trainer.strategy, _forward_redirection=call_through_ddp),
+        patched("lightning", fit_loop.epoch_loop, _broadcast_sigterm_tensor=lambda: None),  # gosgd handles signals
+        patched("lightning", logs, update_train_step_metrics=lambda: process.repeats or log_step()),
+    ):
+        yield

@@ -1,0 +1,428 @@
+"""The place of one process among the members: it founds the job, catches up, admits others, stops and completes."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Sequence
+from types import FrameType
+from typing import NamedTuple
+
+from gosgd.configs.support.errors import UserError
+from gosgd.configs.support.stop_signals import handle_stop_signals
+from gosgd.gossip.membership.member import Finish
+from gosgd.gossip.synchronous.commits import Standing
+from gosgd.trainers.user_scripts.collectives.roll_call import LostRankError
+from gosgd.trainers.user_scripts.files.job_marks import Stopped
+from gosgd.trainers.user_scripts.process import ScriptProcess
+from gosgd.trainers.user_scripts.ranks.status import START, Position
+from gosgd.trainers.user_scripts.recovery.catch_up import NEVER, CatchUp
+from gosgd.trainers.user_scripts.recovery.stand_in_batches import StandInBatches
+from gosgd.trainers.user_scripts.synchronous.checkpoints import Checkpoints
+from gosgd.trainers.user_scripts.synchronous.division import EQUAL_PARTS, Division, Plan
+from gosgd.trainers.user_scripts.synchronous.ledger import Ledger
+from gosgd.trainers.user_scripts.synchronous.models import Models
+from gosgd.trainers.user_scripts.synchronous.recovery_server import RecoveryServer
+from gosgd.trainers.user_scripts.synchronous.reports import Report
+from gosgd.trainers.user_scripts.synchronous.run_records import RunRecords
+from gosgd.trainers.user_scripts.synchronous.step_clock import StepClock
+from gosgd.trainers.user_scripts.synchronous.step_group import Seat, StepGroup
+from gosgd.trainers.user_scripts.synchronous.steps import Role, Step, Steps
+
+_log = logging.getLogger("gosgd")
+
+_LOOK_S = 0.02
+_SLOW_LINK = 1 / 3
+_NO_BACKUP = "its GPU has no room for a backup of the gradient during the all-reduce"
+ADVICE_TO_JOIN = "start the job with --exchange method=gosgd"
+
+
+class StepAbandonedError(RuntimeError):
+    """The sum of a backward pass cannot be right, and all ranks can start again from the beginning of its step."""
+
+
+class Membership(NamedTuple):
+    """What a process needs beside the state of the script to go on as the members do.
+
+    Attributes:
+        used: the numbers of the models that have been trained.
+        is_at_start: whether the step has had no update yet, so that the schedules are those of its beginning.
+    """
+
+    steps: int
+    used: set[int]
+    seats: dict[int, Seat]
+    standing: Standing
+    plan: Plan
+    is_at_start: bool
+
+
+class Member:
+    """One process, whether or not it is a member at present.
+
+    Attributes:
+        stop_is_asked: whether this process has got a stop signal.
+    """
+
+    def __init__(self, process: ScriptProcess, run: RunRecords, steps: Steps, models: Models, division: Division):
+        self._process = process
+        self._ranks = ranks = process.ranks
+        self._run = run
+        self._steps = steps
+        self._models = models
+        self._division = division
+        self.group = StepGroup(ranks, self)
+        self.ledger = Ledger(ranks, self.group)
+        self.clock = StepClock()
+        self.stand_ins = StandInBatches(self._is_far)
+        self.catch_up = CatchUp(ranks, run.read_snapshot)
+        self._server = RecoveryServer(ranks, self.group, models, self._membership)
+        self.checkpoints = Checkpoints(ranks, run, steps, models, division, self._server)
+        self._due = Report()
+        self._look_at = 0.0
+        self._shadowed_steps = -1
+        self._lacking: set[int] = set()
+        self.stop_is_asked = False
+        ranks.waiting = self.clock.paused
+        self.is_behind = ranks.own.earlier > START or ranks.is_guest
+        if self.is_behind:
+            ranks.behind_until = NEVER
+
+    def _is_far(self) -> bool:
+        if self._steps.role is Role.RESUMES:
+            return self.checkpoints.distance > self.stand_ins.lead
+        return self._steps.role is Role.REPEATS and not self.catch_up.is_near
+
+    # ---- the beginning of a step
+
+    def begin_step(self) -> None:
+        """Take the role that this process has in the next step."""
+        steps, own, checkpoints = self._steps, self._ranks.own, self.checkpoints
+        if steps.role is Role.STARTS:
+            self._begin_training()
+        steps.present = Step(own.position, has_updated=False)
+        steps.present.is_in_forward = True
+        for model in self._models:
+            model.rebuild_buckets()
+        self.check()
+        if steps.role in (Role.REPEATS, Role.SHADOWS):
+            self._approach()
+        if checkpoints.saved is not None and checkpoints.distance <= 0:
+            checkpoints.load(with_schedules=checkpoints.saved.is_at_step)
+            steps.count, checkpoints.saved = checkpoints.saved.steps, None
+            self._become_member()
+        if steps.role is Role.TRAINS:
+            self._serve_between_steps()
+        if steps.is_member:
+            own.met = own.position
+        self._ranks.announce()
+
+    def _begin_training(self) -> None:
+        """Begin as a founder, from the checkpoint of the run, or behind the others."""
+        ranks, own, state = self._ranks, self._ranks.own, self._models.state
+        self._run.begin()
+        state.weight_bytes()  # it has to see the models before they change
+        own.position = Position(1, 0, 0)
+        if self.is_behind:
+            own.position = self._process.own_checkpoint or self.catch_up.position_of_weights(state)
+            self._steps.role, self.checkpoints.saved = Role.REPEATS, None
+        else:
+            self._server.note_weights()
+            self._steps.role = Role.TRAINS
+            self.group.members = dict.fromkeys(range(ranks.size), Seat(None))
+            self._division.plan.account.deaths.update(self._run.earlier_deaths())
+            own.in_exchange = own.in_step = True
+            ranks.announce()
+            self.checkpoints.resume(self.group)
+        handle_stop_signals(self._interrupt)
+        self._show_files_and_output()
+
+    def _approach(self) -> None:
+        """Wait if this process has reached the members, and take what they send."""
+        ranks, steps = self._ranks, self._steps
+        self.check_use_of_guest()
+        snapshot = self.catch_up.begin_step(self._models.are_warm, self.stand_ins.lead)
+        steps.role = Role.REPEATS if snapshot is None else Role.SHADOWS
+        if snapshot is None:
+            return
+        membership: Membership = snapshot.membership
+        self._models.load(snapshot.state, with_schedules=membership.is_at_start)
+        self._division.plan, self._shadowed_steps = membership.plan, membership.steps
+        if self.catch_up.is_admitted:
+            if not membership.used <= {one.number for one in self._models if one.is_used}:
+                raise LostRankError(f"the restarted rank {ranks.rank} has not used all models that the others have")
+            self._enter(membership)
+
+    def check_use_of_guest(self) -> None:
+        """Raise a `UserError` if this process has joined a job in which it would get no rows."""
+        if self._ranks.is_guest and (reason := self._ranks.board.get(EQUAL_PARTS)) is not None:
+            self.group.leave()
+            raise UserError(f"a further worker would get no samples, because {reason.decode()}; {ADVICE_TO_JOIN}")
+
+    def take_seat(self) -> None:
+        """Become a member at a sum of gradients, if the others wait for it there and have not changed their weights."""
+        membership: Membership | None = self.catch_up.await_seat()
+        if membership is not None and membership.steps == self._shadowed_steps:
+            rank = self._ranks.rank
+            membership.plan.account.deaths[rank] += rank in membership.seats  # the others count it when they meet
+            self._enter(membership)
+            self._ranks.own.met = self._steps.present.began_at
+            self._ranks.announce()
+
+    def _enter(self, membership: Membership) -> None:
+        self._steps.count, self._division.plan = membership.steps, membership.plan
+        self.group.enter(membership.seats, membership.standing)
+        self._become_member()
+        self._run.say(
+            f"rank {self._ranks.rank} trains from step {membership.steps} on, with the state of the others; what the"
+            " script has added up from the losses of its earlier steps is not exact"
+        )
+
+    def _membership(self) -> Membership:
+        used, group = {one.number for one in self._models if one.syncs}, self.group
+        is_at_start = not self._steps.present.updates
+        return Membership(self._steps.count, used, group.members, group.standing, self._division.plan, is_at_start)
+
+    def _become_member(self) -> None:
+        ranks, own = self._ranks, self._ranks.own
+        self._steps.role, self._due = Role.TRAINS, Report()
+        self.stand_ins.forget()
+        self._models.replay.end()
+        self.clock.restart(is_timed=False)
+        ranks.behind_until = START
+        own.earlier = min(own.earlier, own.position)
+        own.wants, own.in_exchange, own.in_step = None, True, not ranks.is_guest
+        self._show_files_and_output()
+
+    def check(self) -> None:
+        """Begin to catch up if the others have left this member behind."""
+        if self._steps.is_member and not self.group.members:
+            _log.warning("rank %d was left behind at step %d, and catches up", self._ranks.rank, self._steps.count)
+            self._steps.role, self.checkpoints.saved = Role.REPEATS, None
+            own = self._ranks.own
+            own.in_exchange = own.in_step = False
+            self._ranks.behind_until = NEVER
+            self._ranks.announce()
+
+    def _serve_between_steps(self) -> None:
+        """Do what needs the state at rest: admit a process, write the metrics and the checkpoint, stop."""
+        due, self._due = self._due, Report()
+        account = self._division.plan.account
+        if due.applicant >= 0 and int(due.applicant) not in self.group.members:
+            self.clock.is_timed = False
+            self._server.admit(int(due.applicant), int(due.generation))
+        if time.monotonic() >= self._look_at:
+            self._look(is_waiting=False)
+            self.check()
+            if account.link_fraction > _SLOW_LINK:
+                advice = "on a slow link, --exchange method=async_diloco needs far fewer bytes"
+                self._run.say(f"the all-reduce takes {account.link_fraction:.0%} of a step; {advice}", key="link")
+        self._run.count_step(self._steps.count, account)
+        if due.stops and self.stop_is_asked:
+            self._stop(is_at_step=True)
+        if self._run.is_checkpoint_due:
+            self.clock.is_timed = False
+            self.checkpoints.save(is_at_step=True)
+        if due.stops:  # a sum in place that began without the leaving rank might destroy this one's gradient
+            self.group.expect_departure()
+
+    # ---- the rest of a step
+
+    def move_to(self, step: int) -> None:
+        """Take note of a new position."""
+        self._ranks.own.position = Position(1, 0, step)
+        if self._steps.role is not Role.TRAINS:
+            self._show_files_and_output()
+
+    def read_reports(self) -> None:
+        """Take note of the last sum of a backward pass."""
+        reports = {rank: Report.decode(data) for rank, data in self.group.reports.items()}
+        self.clock.restart()
+        self._division.add_reports(reports)
+        applying = next((one for one in reports.values() if one.applicant >= 0), self._due)
+        self._due = applying._replace(stops=self._due.stops or any(one.stops for one in reports.values()))
+        lacking = set(range(self._ranks.size)) - reports.keys()
+        for rank in sorted(lacking - self._lacking):
+            self._run.say(f"from step {self._steps.count} on the job lacks the samples of rank {rank}")
+        self._lacking = lacking
+        if len(lacking) == self._ranks.size:
+            raise LostRankError("all ranks that have samples are lost, and workers that have joined have none")
+        summed = self._steps.present.summed
+        parameters = [one for model in summed for one in model.synchronized]
+        self.ledger.settle([model.number for model in summed], parameters, reports.values())
+
+    def count_update(self) -> None:
+        """Count the first update after a backward pass, also if a `GradScaler` has skipped it."""
+        step, own, checkpoints = self._steps.present, self._ranks.own, self.checkpoints
+        if step.has_updated or own.position.step == 0:
+            return
+        step.has_updated, step.holds_sum = True, False
+        step.updates += 1
+        self._steps.count += 1
+        self.move_to(own.position.step + 1)
+        if checkpoints.saved is not None and not checkpoints.saved.is_at_step and checkpoints.distance <= 0:
+            step.is_last_repeated = True  # a second optimizer may follow, and has to be skipped too
+            checkpoints.load(with_schedules=False)
+            self._show_files_and_output()
+        elif self._steps.role is Role.REPEATS and own.position == self.catch_up.end:
+            self._models.load(self.catch_up.final_state().state, with_schedules=False)
+
+    def show_model(self) -> bool:
+        """Let a script that repeats its steps see the model that the job has had here.
+
+        Returns:
+            False if an earlier job has not kept it.
+        """
+        self._steps.present.is_in_step = False
+        if self.checkpoints.is_ahead:
+            earlier = self._run.read_evaluated(self._ranks.own.position)
+            if earlier is None:
+                return False
+            self._models.load(earlier.state, with_schedules=False)
+        if self._steps.is_member:
+            self._server.keep()
+        else:
+            for snapshot in self.catch_up.states_for_use():
+                self._models.load(snapshot.state, with_schedules=False)
+        return True
+
+    def _show_files_and_output(self) -> None:
+        ranks = self._ranks
+        self._models.replay.hide_output(self.checkpoints.repeats_earlier_job or ranks.own.position < ranks.own.earlier)
+        ranks.on_announcement()
+
+    # ---- what the group asks; see `StepGroup`
+
+    def report(self) -> bytes:
+        rank, generation = self._server.applicant or (-1, 0)
+        seconds, whole_s = self.clock.seconds()
+        ledger = self.ledger.checksum([model.number for model in self._steps.present.summed])
+        own = {"applicant": rank, "generation": generation, "stops": self.stop_is_asked, "ledger": ledger}
+        return self._division.report()._replace(seconds=seconds, whole_s=whole_s, **own).encode()
+
+    def note_loss(self, rank: int) -> None:
+        self._run.end_if_all_start_again()
+        self._abandon_step_if_stopping()
+        self.clock.is_timed = False
+        status = self._ranks.status(rank)
+        if (status is None or not status.ended) and not self._run.has_stopped:
+            self._division.plan.account.deaths[rank] += 1
+        elif rank < self._ranks.size and self.catch_up.end != NEVER:
+            raise LostRankError(
+                f"the script has ended on rank {rank} after {self._steps.count} steps, while this rank trains on; all"
+                " ranks must make the same number of steps, as under torchrun"
+            )
+
+    def may_wait_for(self, rank: int, has_gradient: bool) -> bool:
+        step = self._steps.present
+        self._run.end_if_all_start_again()
+        self._abandon_step_if_stopping()
+        if self.stop_is_asked or self._steps.role is not Role.TRAINS:
+            return False
+        if not has_gradient:
+            self._abandon_step_if_possible([rank], self._lost_gradient)
+        if step.holds_sum:  # the restarted rank would lack that part of its gradient
+            self._abandon_step_if_possible([rank], f"rank {rank} has died between two sums of one update")
+            return False
+        count, status = self._steps.count, self._ranks.status(rank)
+        if status is not None and (status.host != self._ranks.own.host or self._ranks.responds(rank, status)):
+            self._run.say(f"step {count} waits for the restart of rank {rank}", key=f"waits-{rank}-{count}")
+        self._server.offer_seat()
+        return True
+
+    @property
+    def _lost_gradient(self) -> str:
+        return f"rank {self._ranks.rank} has lost its gradient with another rank, because {_NO_BACKUP}"
+
+    def note_lost_gradient(self, missing: Sequence[int]) -> None:
+        self._abandon_step_if_possible(missing, self._lost_gradient)
+        line = f"step {self._steps.count} lacks the gradient of rank {self._ranks.rank}, because {_NO_BACKUP}"
+        self._run.say(line, logging.WARNING)
+
+    def _abandon_step_if_stopping(self) -> None:
+        """A job that stops restarts no rank. It resumes with the whole step."""
+        step = self._steps.present
+        if self.stop_is_asked and step.is_in_backward and step.can_be_repeated:
+            raise StepAbandonedError
+
+    def _abandon_step_if_possible(self, missing: Sequence[int], reason: str) -> None:
+        ranks, step = self._ranks, self._steps.present
+        will_return = bool(missing) and not any(ranks.is_lost(rank, ranks.status(rank)) for rank in missing)
+        if will_return and step.is_in_backward and step.can_be_repeated and self._run.can_start_all_again:
+            raise StepAbandonedError(reason)
+
+    def leave_step(self, error: StepAbandonedError) -> None:
+        """End the script, which must not catch the error and go on with this gradient."""
+        if not self.stop_is_asked:
+            self._run.start_all_again(self.checkpoints.save_to_start_again(str(error)))
+        self._stop(is_at_step=True)
+
+    def _stop(self, is_at_step: bool) -> None:
+        has_saved = self.checkpoints.save(is_at_step)
+        self.group.leave()
+        self._run.stop(has_saved)
+
+    # ---- waits, signals and the end
+
+    def while_waiting(self) -> None:
+        """Answer the other processes during a wait."""
+        if time.monotonic() < self._look_at:
+            return
+        self._look_at = time.monotonic() + _LOOK_S
+        self._process.collectives.serve()
+        if not self._steps.is_member or self._server.is_admitting:
+            return
+        # In a sum they wait only for a restart. An admitted process may pass the end of an epoch on its way there.
+        is_waiting = not self.group.is_waiting or self.group.awaits_restart
+        if is_waiting:
+            self._ranks.announce()
+        self._look(is_waiting)
+        if self.stop_is_asked and not self.group.is_waiting:
+            self._stop_if_waiting_in_vain()
+
+    def _stop_if_waiting_in_vain(self) -> None:
+        """Stop in an operation of the script for which a rank has left, or is dead. A stopping job restarts none."""
+        ranks = self._ranks
+        if self._run.has_stopped:
+            self._run.stop(has_saved=True)
+        is_missing = any(ranks.is_returning(rank, status) for rank, status in ranks.others().items())
+        if is_missing and self._steps.present.can_be_repeated:
+            self._stop(is_at_step=not self._steps.present.has_updated)
+
+    def _look(self, is_waiting: bool) -> None:
+        self._look_at = time.monotonic() + _LOOK_S
+        self._server.look()
+        self._server.answer(is_waiting)
+
+    def _interrupt(self, number: int, frame: FrameType | None) -> None:
+        if self._steps.role is not Role.TRAINS:
+            raise Stopped(0)
+        self.stop_is_asked = True
+
+    def complete(self) -> None:
+        """Complete the training after the script has ended without an error.
+
+        Raises:
+            LostRankError: the script has ended before it had repeated its earlier steps.
+        """
+        steps, checkpoints = self._steps, self.checkpoints
+        if checkpoints.saved is not None and steps.present.is_last_repeated:
+            steps.count, checkpoints.saved, steps.role = checkpoints.saved.steps, None, Role.TRAINS
+        if steps.role is Role.TRAINS:
+            self._division.end_step()
+            account = self._division.plan.account
+            self._server.keep()
+            self._run.count_step(steps.count, account)
+            is_final = 0 in self.group.members  # otherwise a resume may have to write the script's files
+            checkpoints.save(is_at_step=False, is_final=is_final)
+            if is_final:
+                self._run.forget_evaluated()
+            self._server.complete()
+            self._run.complete(account.lines() if self._ranks.rank == min(self.group.members) else [])
+        elif steps.role is Role.PLAIN:
+            self._run.leave(Finish.ALL_STEPS_DONE)
+        elif steps.is_followed and (checkpoints.saved or self.catch_up.members_are_past(self._ranks.own.position)):
+            raise LostRankError(
+                f"the script has ended after {steps.count} steps on rank {self._ranks.rank}, while it repeated earlier"
+                " steps whose losses have no meaning; its model is not the final one"
+            )

@@ -1,0 +1,244 @@
+"""The forward and backward passes of a script, and the sums of their gradients."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Callable, Iterator
+from types import FrameType
+from typing import Any
+
+import torch
+from torch import nn
+
+from gosgd.trainers.user_scripts.batch_contents import leading_size
+from gosgd.trainers.user_scripts.call_places import place_of
+from gosgd.trainers.user_scripts.collectives.call import CPU, Call
+from gosgd.trainers.user_scripts.collectives.operations import GroupState, ScriptWork
+from gosgd.trainers.user_scripts.ranks.ranks import Ranks
+from gosgd.trainers.user_scripts.strategy import Forward
+from gosgd.trainers.user_scripts.synchronous.division import Division
+from gosgd.trainers.user_scripts.synchronous.member import Member, StepAbandonedError
+from gosgd.trainers.user_scripts.synchronous.models import DDPModel, Models
+from gosgd.trainers.user_scripts.synchronous.run_records import RunRecords
+from gosgd.trainers.user_scripts.synchronous.steps import Role, Steps
+from gosgd.trainers.user_scripts.synchronous.whole_batches import WholeBatches
+
+
+class Passes:
+    """Follows the passes of one process, and skips those that it only repeats.
+
+    Attributes:
+        hook_model: the model whose communication hook is running.
+    """
+
+    def __init__(
+        self, ranks: Ranks, run: RunRecords, steps: Steps, models: Models, division: Division, member: Member
+    ) -> None:
+        self._ranks = ranks
+        self._steps = steps
+        self._models = models
+        self._division = division
+        self._member = member
+        self._group = member.group
+        self._first_place = 0
+        self.whole_batches = WholeBatches(ranks, division, member.group, member.ledger, run.say)
+        self.hook_model: DDPModel | None = None
+
+    def add_model(self, ddp: Any, state: GroupState) -> None:
+        """Follow a new DDP, whose gradients go through the process group with a state."""
+        group, member = self._group, self._member
+        if self._steps.is_followed:
+            self._first_place = 0
+            self._steps.present.has_updated = True
+            member.stand_ins.forget()
+        model = self._models.add(ddp, state.name)
+        group.device = ddp.device if state.uses_gpus else CPU
+        group.timeout_s, group.options = state.timeout_s, state.options
+        if not model.number:
+            member.checkpoints.read()
+            if not member.is_behind:
+                group.connect_founders()
+        self._read_buckets(model)
+        member.clock.measure_on(ddp.device)
+        batch_norms = (one for one in ddp.module.modules() if isinstance(one, nn.modules.batchnorm._BatchNorm))
+        self._division.has_batch_norm |= any(one.training for one in batch_norms)
+
+    def _read_buckets(self, model: DDPModel) -> None:
+        if self._group.device != CPU and (ddp := model.ddp()) is not None:
+            model.restoration.read_layout(ddp)
+
+    # ---- forward passes
+
+    def forward(self, model: DDPModel, ddp: Any, inputs: Any, frame: FrameType) -> Forward:
+        """Take note of a forward pass with gradients."""
+        step, stand_ins = self._steps.present, self._member.stand_ins
+        end = functools.partial(self._end_forward, model, inputs)
+        if step.is_in_further_batch:
+            step.is_in_forward = True
+            return Forward(end=end)
+        self._member.check()
+        if not step.forwarded:
+            stand_ins.begin_batch()
+            if step.has_updated and self._is_first_place(frame):
+                self._begin_step()
+                step = self._steps.present
+            self._division.count_batch(leading_size(inputs))
+        model.is_used = True
+        step.skips_work &= model.is_warm
+        step.forwarded.append(model)
+        is_skipped = step.skips_work and stand_ins.is_any_batch
+        output = self._models.replay.output(model.number, inputs) if is_skipped else None
+        step.is_in_forward = output is None
+        if step.skips_work and output is None:
+            model.pause_sync()  # DDP would otherwise expect the backward pass, and sum the next one
+        return Forward(output, end)
+
+    def _is_first_place(self, frame: FrameType) -> bool:
+        """Return whether a step can begin here. With several models, an earlier forward pass may still be needed."""
+        if len(self._models) == 1:
+            return True
+        self._first_place = self._first_place or place_of(frame)
+        return self._first_place == place_of(frame)
+
+    def _begin_step(self) -> None:
+        steps, member, models = self._steps, self._member, self._models
+        member.begin_step()
+        is_repeated = steps.role in (Role.REPEATS, Role.RESUMES)
+        is_warm = all(one.is_warm for one in models if one.is_used)
+        steps.present.skips_work = is_repeated and is_warm and models.replay.is_possible
+        if steps.role is not Role.TRAINS:
+            self._division.forget_work()
+            member.ledger.clear()
+            return
+        member.check_use_of_guest()
+        self._division.begin_step(self._group.members, may_move=all(one.takes_further_passes for one in models))
+        self.whole_batches.move()
+        member.check()
+
+    def _end_forward(self, model: DDPModel, inputs: Any, output: Any) -> None:
+        self._steps.present.is_in_forward = False
+        model.resume_sync()
+        self._read_buckets(model)
+        is_repeated = self._steps.role in (Role.REPEATS, Role.RESUMES)
+        if is_repeated and output is not None and self._member.stand_ins.is_any_batch:
+            self._models.replay.keep(model.number, inputs, output)
+
+    # ---- backward passes
+
+    def backward(self, run: Callable[[], None], roots: Any, is_usual: bool) -> None:
+        """Make a backward pass; see `Strategy.backward`."""
+        step, replay = self._steps.present, self._models.replay
+        if step.is_in_further_batch:
+            with self._in_backward():
+                run()
+            return
+        step.summed = []
+        if step.skips_work and step.forwarded:
+            replay.backward(parameter for model in step.forwarded for parameter in model.parameters)
+        else:
+            with self._in_backward():
+                run()
+                self._finish_sums()
+        if not step.forwarded and not step.summed:  # it has not gone through DDP
+            return
+        replay.is_possible &= bool(step.forwarded) and not step.is_in_forward
+        for model in step.summed:
+            model.note_sum()
+        step.holds_sum |= bool(step.summed)
+        self._end_batch()
+        if step.summed and self._steps.role is Role.TRAINS:
+            with self._in_backward():
+                self._member.read_reports()
+
+    @contextlib.contextmanager
+    def _in_backward(self) -> Iterator[None]:
+        step = self._steps.present
+        was_in_backward, step.is_in_backward = step.is_in_backward, True
+        try:
+            yield
+        except StepAbandonedError as error:
+            self._member.leave_step(error)
+        finally:
+            step.is_in_backward = was_in_backward
+
+    def _end_batch(self) -> None:
+        step = self._steps.present
+        step.forwarded, step.has_updated, step.is_in_step = [], False, True
+        self._member.move_to(self._ranks.own.position.step // 2 * 2 + 2)
+        self._member.check()
+
+    def skip_batch(self, rows: int) -> None:
+        """Count a batch of this rank that another one computes."""
+        self._member.stand_ins.begin_batch()
+        self._division.count_batch(rows)
+        self._end_batch()
+
+    @contextlib.contextmanager
+    def further_batch(self) -> Iterator[None]:
+        """Let the passes in a block be those of a batch that is counted elsewhere."""
+        step = self._steps.present
+        step.is_in_further_batch = True
+        try:
+            yield
+        finally:
+            step.is_in_further_batch = False
+
+    # ---- collective operations
+
+    def operation_of_ddp(self, group: GroupState, call: Call) -> ScriptWork | None:
+        """Begin an operation if it is one of DDP's own, and otherwise return None."""
+        step = self._steps.present
+        model = self.hook_model or next((one for one in self._models if one.group == group.name), None)
+        if model is not None and call.name == "all_reduce" and step.is_in_backward:
+            return self._sum_gradients(model, call)
+        if model is not None and call.name == "broadcast" and step.is_in_forward:
+            model.agree_on_buckets(call, self._ranks, self._group, self._member.catch_up.has_members)
+            return ScriptWork(call)
+        return None
+
+    def _sum_gradients(self, model: DDPModel, call: Call) -> ScriptWork:
+        """Begin an all-reduce of DDP or of its communication hook."""
+        steps, step = self._steps, self._steps.present
+        if not step.summed and steps.role is Role.SHADOWS and not self._ranks.is_guest:
+            self._member.take_seat()
+        if model not in step.summed:
+            step.summed.append(model)
+            step.with_own_buffers.append(model)
+            # The job may have been restarted because this step ran out of memory beside the backups. So it runs without
+            # them, and its peak then decides whether later steps have room.
+            model.begin_sum(may_back_up=steps.count != self._member.checkpoints.resumed_at)
+        model.count_bucket(call)
+        prepare_restore = functools.partial(model.restoration.prepare, call, is_of_hook=self.hook_model is not None)
+        work = self._group.begin_gradients(call, model.defers, prepare_restore)
+        if not model.defers:
+            self._finish_sums()
+        elif not step.is_finish_queued:  # DDP queues its own wait after its last all-reduce, and so behind this one
+            step.is_finish_queued = True
+            torch.autograd.Variable._execution_engine.queue_callback(self._end_graph)
+        return work
+
+    def _end_graph(self) -> None:
+        """Commit the sums if DDP is about to wait for them. Reentrant checkpoints end graphs of their own earlier."""
+        step = self._steps.present
+        step.is_finish_queued = False
+        if any(model.has_begun_all_sums for model in step.summed):
+            self._finish_sums()
+
+    def _finish_sums(self) -> None:
+        step = self._steps.present
+        # The buffers go last, so that their copy takes no memory beside the activations.
+        models, step.with_own_buffers = step.with_own_buffers, []
+        deliveries = [deliver for model in models for deliver in model.begin_to_sync_buffers(self._group)]
+        has_sums = self._group.has_pending
+        self._group.finish()
+        for deliver in deliveries:
+            deliver()
+        step.holds_sum |= has_sums
+
+    def note_operation(self, call: Call, is_for_log: bool) -> bool:
+        """Take note of a collective operation of the script, and return whether the other ranks call it too."""
+        return self.whole_batches.note_operation(call, is_for_log)
+
+    def close(self) -> None:
+        """End the connections."""

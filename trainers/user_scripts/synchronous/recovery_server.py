@@ -1,0 +1,139 @@
+"""The members' side of a return: they send their state, and admit the process. recovery/catch_up.py is the other."""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Callable
+from typing import Any
+
+from gosgd.trainers.user_scripts.ranks.ranks import Ranks
+from gosgd.trainers.user_scripts.ranks.status import Status
+from gosgd.trainers.user_scripts.recovery.snapshots import (
+    COMPLETE,
+    Snapshot,
+    Snapshots,
+    admission_record,
+    answer_record,
+    seat_record,
+    weights_record,
+)
+from gosgd.trainers.user_scripts.synchronous.models import Models
+from gosgd.trainers.user_scripts.synchronous.step_group import StepGroup
+
+_ALWAYS_KEPT_BYTES = 2**28
+"""A larger model is kept at an evaluation only while a rank is missing, because the others wait for the disk."""
+
+
+class RecoveryServer:
+    """What a member does for processes that are not members.
+
+    Args:
+        membership: returns what such a process needs beside the state of the script.
+    """
+
+    def __init__(self, ranks: Ranks, group: StepGroup, models: Models, membership: Callable[[], Any]) -> None:
+        self._models = models
+        self._membership = membership
+        self.is_admitting = False
+        self._ranks = ranks
+        self._group = group
+        self._snapshots = Snapshots(ranks.board)
+        self.applicant: tuple[int, int] | None = None
+        self._asking: list[tuple[int, Status]] = []
+
+    def look(self) -> None:
+        """Read what the other processes want. If the job has gone on elsewhere, stop being a member."""
+        ranks, group = self._ranks, self._group
+        group.serve()
+        self.applicant, self._asking = None, []
+        for rank, status in ranks.others().items():
+            if status is None:
+                continue
+            if rank in group.members and group.members[rank].generation in (None, status.generation):
+                if status.needs is not None and status.needs_at_once:  # it is admitted, and has not arrived yet
+                    self._asking.append((rank, status))
+                continue
+            if not ranks.responds(rank, status):
+                continue
+            if status.in_exchange and status.met.step > ranks.own.position.step + 2 and not group.is_waiting:
+                group.leave()  # a network has been split, and the other side is further
+            if status.wants is not None:
+                self.applicant = self.applicant or (rank, status.generation)
+            if status.needs is not None:
+                self._asking.append((rank, status))
+
+    def answer(self, is_waiting: bool) -> None:
+        """Send the state to those that have asked for it.
+
+        Args:
+            is_waiting: whether this member cannot go on, perhaps because of them.
+        """
+        ranks = self._ranks
+        for rank, status in self._asking:
+            assert status.needs is not None
+            is_due = status.needs <= ranks.own.position if status.needs_at_once else status.needs <= ranks.own.met
+            if is_due and (is_waiting or status.needs_at_once):
+                name = answer_record(rank, status.generation, status.needs)
+                if ranks.board.put(f"{name}-due"):
+                    self._send(name)
+        self._asking = []
+
+    def _send(self, name: str) -> None:
+        state = self._models.state.read(is_whole=True)
+        self._snapshots.write(name, Snapshot(self._ranks.own.position, state, self._membership()))
+
+    def offer_seat(self) -> None:
+        """Let restarted processes take part in the sum of gradients in which this member waits."""
+        name = seat_record(self._ranks.own.position)
+        if not self._ranks.board.has(name):
+            self._ranks.board.put(name, pickle.dumps(self._membership()))
+
+    def admit(self, rank: int, generation: int) -> None:
+        """Make a process a member. The lowest member that lives sends it the state."""
+        ranks, group = self._ranks, self._group
+        lower = [one for one in group.members if one < ranks.rank]
+        name = admission_record(rank, generation, ranks.own.position)
+        ranks.board.put(f"{name}-due")
+        seats = dict(group.members)
+        group.admit(rank, generation)
+        self.applicant = None
+
+        def will_send(member: int) -> bool:
+            status = ranks.status(member)
+            return bool(status and status.generation == seats[member].generation and ranks.responds(member, status))
+
+        self.is_admitting = True
+        ranks.wait(lambda: ranks.board.has(f"{name}-sent") or not any(map(will_send, lower)))
+        self.is_admitting = False
+        if not ranks.board.has(f"{name}-sent"):
+            self._send(name)
+            ranks.board.put(f"{name}-sent")
+
+    def keep(self) -> None:
+        """Keep the model that the script evaluates or saves, so that a restarted one repeats its decisions."""
+        ranks, position, state = self._ranks, self._ranks.own.position, self._models.state
+        self.note_weights()
+        lacks_founder = not self._group.members.keys() >= set(range(ranks.size))
+        if not lacks_founder and state.weight_bytes() > _ALWAYS_KEPT_BYTES:
+            return
+        if ranks.board.put(f"keeps-{position}-{ranks.own.host}") and not self._snapshots.has_kept(position):
+            self._snapshots.keep(Snapshot(position, state.read(is_whole=lacks_founder)), is_news=lacks_founder)
+
+    def note_weights(self) -> None:
+        """Let a restarted script find this position if it loads these weights, in whatever format it has saved them."""
+        name = weights_record(self._models.state.fingerprint())
+        self._ranks.board.put(name, pickle.dumps(self._ranks.own.position))
+
+    def steps_of_missing(self) -> dict[int, int]:
+        """Return how far the ranks have come that are not members. They have not written the files of later steps."""
+        missing = (rank for rank in range(self._ranks.size) if rank not in self._group.members)
+        statuses = {rank: self._ranks.status(rank) for rank in missing}
+        return {rank: max(one.position, one.earlier).step if one else 0 for rank, one in statuses.items()}
+
+    def all_kept(self) -> list[Snapshot]:
+        """Return what `keep` has kept on this host."""
+        return self._snapshots.all_kept()
+
+    def complete(self) -> None:
+        """Tell a process that returns later where the training has ended."""
+        self._ranks.board.put(COMPLETE, pickle.dumps(self._ranks.own.position))

@@ -1,0 +1,336 @@
+"""The strategy of `balanced_sync`: DDP's own steps, in which work moves to fast ranks and dead ones return."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import logging
+from collections.abc import Callable, Iterable, Iterator
+from datetime import timedelta
+from types import FrameType
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
+from torch.optim import Optimizer
+
+from gosgd.configs.support.errors import UserError
+from gosgd.gossip.devices.out_of_memory import is_out_of_memory
+from gosgd.trainers.user_scripts.call_places import RoutineUses, is_trainers_own, place_of
+from gosgd.trainers.user_scripts.collectives.call import Call
+from gosgd.trainers.user_scripts.collectives.operations import GroupState, ScriptWork, Situation
+from gosgd.trainers.user_scripts.collectives.roll_call import LostRankError
+from gosgd.trainers.user_scripts.ddp_setup import is_data_parallel, take_weights_of_rank_0
+from gosgd.trainers.user_scripts.files.run_files import RunFiles
+from gosgd.trainers.user_scripts.process import ScriptProcess
+from gosgd.trainers.user_scripts.ranks.status import START
+from gosgd.trainers.user_scripts.recovery.script_state import can_be_sent
+from gosgd.trainers.user_scripts.recovery.stand_in_batches import SkippingPass
+from gosgd.trainers.user_scripts.strategy import Forward, Function, Strategy
+from gosgd.trainers.user_scripts.synchronous import lightning_trainer, transformers_trainer
+from gosgd.trainers.user_scripts.synchronous.division import Division, MovedWorkError
+from gosgd.trainers.user_scripts.synchronous.member import ADVICE_TO_JOIN, Member
+from gosgd.trainers.user_scripts.synchronous.models import Models
+from gosgd.trainers.user_scripts.synchronous.passes import Passes
+from gosgd.trainers.user_scripts.synchronous.run_records import RunRecords
+from gosgd.trainers.user_scripts.synchronous.steps import Role, Steps
+from gosgd.trainers.user_scripts.watched_pass import Batch, WatchedPass
+
+_LINEAR_HOOKS = (default_hooks.allreduce_hook, default_hooks.fp16_compress_hook, default_hooks.bf16_compress_hook)
+_UNFOLLOWED_OPTIONS = ("delay_all_reduce_named_params", "mixed_precision", "skip_all_reduce_unused_params")
+
+
+class Synchronous(Strategy):
+    """Decides whether gosgd can follow a script, and passes its events on to `Passes` and `Member`.
+
+    Attributes:
+        has_updated_without_ddp: whether an optimizer has made a step before there was a model in DDP.
+    """
+
+    def __init__(self, process: ScriptProcess, files: RunFiles) -> None:
+        self._process = process
+        self._ranks = ranks = process.ranks
+        self._marks = files.marks
+        options = files.run.run
+        self._run = run = RunRecords(files, process.job, ranks)
+        self._steps = steps = Steps()
+        self._models = models = Models()
+        split: Any = "equal" if options.steps == "equal" else options.exchange.get("split", "auto")
+        self._division = Division(ranks, split, lambda line, key: run.say(line, key=key))
+        self._member = Member(process, run, steps, models, self._division)
+        self._passes = Passes(ranks, run, steps, models, self._division, self._member)
+        self._uses = RoutineUses(2)
+        self._is_marked_plain = self.has_updated_without_ddp = False
+        ranks.set_wait_for_restart(options.wait_for_restart_s)
+
+    @property
+    def is_in_backward(self) -> bool:
+        return self._steps.present.is_in_backward
+
+    @property
+    def is_training(self) -> bool:
+        return self._steps.is_followed
+
+    @property
+    def is_plain(self) -> bool:
+        return self._steps.role is Role.PLAIN
+
+    @property
+    def repeats_earlier_job(self) -> bool:
+        return self._member.checkpoints.repeats_earlier_job
+
+    @property
+    def is_outside_steps(self) -> bool:
+        steps = self._steps
+        return steps.role is Role.TRAINS and steps.count > 0 and not steps.present.is_in_step
+
+    # ---- scripts that gosgd cannot follow
+
+    def _become_plain(self, why: str) -> None:
+        """Leave the rest of the script to torch. All ranks call this at the same place."""
+        steps = self._steps
+        if self.is_plain:
+            return
+        if self._ranks.is_guest:
+            raise UserError(f"a worker cannot join this job, because {why}; {ADVICE_TO_JOIN}")
+        if steps.role in (Role.REPEATS, Role.SHADOWS, Role.RESUMES):
+            raise LostRankError(f"rank {self._ranks.rank} cannot repeat its earlier steps, because {why}")
+        if steps.role is Role.STARTS:
+            self._member.group.close()  # its communicator would only take memory
+        steps.role, self._member.checkpoints.saved = Role.PLAIN, None
+        self._run.mark_plain(why)
+        self._process.collectives.agree_anew()
+
+    def note_other_parallelism(self, name: str) -> None:
+        self._become_plain(f"it uses {name}")
+
+    def note_join(self) -> None:
+        self._become_plain("DDP's join lets its ranks make different numbers of steps")
+
+    def note_training_without_ddp(self) -> None:
+        """Tell the launcher and the user that the script runs as under torchrun, unless it builds a DDP later."""
+        if not self._is_marked_plain and not self.is_plain:
+            self._is_marked_plain = True
+            self._run.mark_plain("it trains without DistributedDataParallel")
+
+    def _begin_to_follow(self) -> None:
+        if self.has_updated_without_ddp:
+            self._marks.unmark_plain()
+            self._process.collectives.agree_anew()
+        self._is_marked_plain = self.has_updated_without_ddp = False
+
+    def withdraw(self) -> None:
+        """Leave the process to another strategy, before any training."""
+        self._begin_to_follow()
+        self._ranks.behind_until, self._ranks.waiting = START, contextlib.nullcontext
+
+    # ---- models
+
+    def build_ddp(self, construct: Function, ddp: Any, options: dict[str, Any]) -> None:
+        module, collectives = options["module"], self._process.collectives
+        if not is_data_parallel(module, options.get("process_group"), options.get("device_mesh")):
+            self._become_plain("its DDP has only some ranks, or a sharded model")
+        if unfollowed := [name for name in _UNFOLLOWED_OPTIONS if options.get(name)]:
+            self._become_plain(f"its DDP has the option {unfollowed[0]}")
+        if self.is_plain:
+            construct(ddp, **options)
+            return
+        self._begin_to_follow()
+        if options.get("init_sync", True):
+            take_weights_of_rank_0(module, with_buffers=options.get("broadcast_buffers") is not False)
+        # A group of its own tells the sums of gradients from the script's operations.
+        whole, backend = collectives.default_group, dist.get_backend(options.get("process_group"))
+        group = dist.new_group(None, timedelta(seconds=whole.timeout_s), backend, whole.options)
+        construct(ddp, **options | {"process_group": group, "device_mesh": None, "init_sync": False})
+        self._passes.add_model(ddp, collectives.newest_group)
+
+    def register_comm_hook(self, register: Function, ddp: Any, state: Any, hook: Function) -> None:
+        model = self._models.find(ddp)
+        if model is not None and not (state is None or isinstance(state, dist.ProcessGroup)):
+            self._become_plain("DDP's communication hook has a state, which a restarted worker would lack")
+        if model is None or self.is_plain:
+            register(ddp, state, hook)
+            return
+        if hook not in _LINEAR_HOOKS:
+            model.may_defer = False
+            self._division.request_equal_split("DDP has a communication hook of the script, which may not be linear")
+
+        @functools.wraps(hook)
+        def sum_bucket(state: Any, bucket: Any) -> Any:
+            self._passes.hook_model = model
+            try:
+                return hook(state, bucket)
+            finally:
+                self._passes.hook_model = None
+
+        register(ddp, state, sum_bucket)
+
+    def sends_buffers(self, ddp: Any) -> bool:
+        """Return True for a model that gosgd follows, whose buffers have come with the last gradients."""
+        is_followed = self._models.find(ddp) is not None
+        if is_followed and hasattr(ddp, "buffer_hook"):
+            self._become_plain("DDP has a hook for its buffers")
+        return is_followed and not self.is_plain
+
+    def before_use(self, module: nn.Module | None, frame: FrameType, evaluates: bool = False) -> None:
+        steps, member, rank = self._steps, self._member, self._ranks.rank
+        is_other = module is not None and not any(module is model.module for model in self._models)
+        if (
+            not steps.is_followed
+            or steps.present.is_in_forward
+            or is_other
+            or self._uses.is_routine(frame, steps.count)
+        ):
+            return
+        member.clock.is_timed = False
+        if not member.show_model():
+            line = "the resumed script repeats earlier evaluations with newer weights, so its best one may be wrong"
+            self._run.say(line, logging.WARNING, key="newer-weights")
+        if module is None and member.catch_up.has_newer_state and not steps.is_member:
+            line = f"the restarted rank {rank} saves its file of step {steps.count} with later weights"
+            self._run.say(line, logging.WARNING, key=f"later-weights-{rank}-{steps.count}")
+
+    # ---- one step
+
+    def new_pass(self, sampler: Iterable[Batch], samples: int | None, dataset: Any, frame: FrameType) -> WatchedPass:
+        return self._member.stand_ins.new_pass(sampler, samples, dataset, place_of(frame))
+
+    def hand_over(self, loader_pass: WatchedPass, frame: FrameType) -> None:
+        if isinstance(loader_pass, SkippingPass):
+            self._member.stand_ins.hand_over(loader_pass, may_train=torch.is_grad_enabled())
+
+    def begin_forward(self, ddp: Any, inputs: Any, frame: FrameType) -> Forward:
+        model = None if self.is_plain else self._models.find(ddp)
+        if model is None:
+            return Forward()
+        if not torch.is_grad_enabled():
+            self.before_use(model.module, frame)
+            return Forward()
+        return self._passes.forward(model, ddp, inputs, frame)
+
+    def backward(self, run: Callable[[], None], roots: Any, is_usual: bool, frame: FrameType) -> None:
+        if self._steps.is_followed:
+            self._passes.backward(run, roots, is_usual)
+        else:
+            run()
+
+    def note_gradient_call(self, creates_graph: bool) -> None:
+        if creates_graph and self._steps.is_followed:
+            self._models.replay.is_possible = False
+
+    def before_update(self, optimizer: Optimizer, closure: Function | None) -> Function | None:
+        if closure is None:
+            self._begin_update(optimizer)
+            return None
+
+        def with_report() -> Any:
+            """Lightning makes the forward and the backward pass in here."""
+            self._steps.present.is_updating = False
+            loss = closure()
+            self._begin_update(optimizer)
+            return loss
+
+        return with_report
+
+    def _begin_update(self, optimizer: Optimizer) -> None:
+        """Take note that an optimizer has its gradients, and keep it from changing weights that are not the job's."""
+        steps = self._steps
+        if steps.role is Role.STARTS and not self._models:
+            self.has_updated_without_ddp = True
+        if not steps.is_followed or not self._models.state.add_optimizer(optimizer):
+            return
+        steps.present.is_updating = True
+        if steps.role is not Role.TRAINS:
+            for group in optimizer.param_groups:
+                for parameter in group["params"]:
+                    parameter.grad = None
+
+    def after_update(self, optimizer: Optimizer, frame: FrameType) -> None:
+        step = self._steps.present
+        was_updating, step.is_updating = step.is_updating, False
+        if was_updating:
+            if self._steps.count < 2 and not can_be_sent(optimizer):
+                self._become_plain(f"the state of {type(optimizer).__name__} cannot be sent to a restarted worker")
+            self._member.count_update()
+
+    def after_scaler(self, scaler: Any, frame: FrameType) -> None:
+        if self._steps.is_followed:
+            self._models.state.add_control(scaler)
+            self._member.count_update()
+
+    def step_scheduler(self, scheduler: Any, step: Callable[[], None], has_arguments: bool) -> None:
+        if self._steps.is_followed:
+            self._models.state.add_control(scheduler)
+        step()
+
+    def finish_pass(self, loader_pass: WatchedPass) -> None:
+        """After an epoch a script may read its model in any way."""
+        current = self._member.stand_ins.current
+        if self._steps.is_followed and loader_pass is current and not current.waiting:
+            self._member.show_model()
+
+    # ---- collective operations
+
+    def operation_of_ddp(self, group: GroupState, call: Call) -> ScriptWork | None:
+        return self._passes.operation_of_ddp(group, call) if self._steps.is_followed else None
+
+    def situation_of(self, call: Call, frame: FrameType) -> Situation | None:
+        steps, step = self._steps, self._steps.present
+        if step.is_updating:
+            self._become_plain(f"its optimizer calls torch.distributed.{call.name}")
+        if not steps.is_followed:
+            return Situation(is_plain=self.is_plain or self.has_updated_without_ddp)
+        self._member.check()
+        is_number = call.name in ("all_gather", "all_reduce") and call.inputs[0].numel() == 1
+        is_for_log = step.is_in_step and is_number and is_trainers_own(frame)
+        if not self._passes.note_operation(call, is_for_log):
+            return None
+        return Situation(step.is_in_step, steps.is_member, is_for_log, waits_for_restart=True)
+
+    def while_waiting(self) -> None:
+        self._member.while_waiting()
+
+    # ---- trainers
+
+    @contextlib.contextmanager
+    def transformers_train(self, trainer: Any) -> Iterator[None]:
+        follow = transformers_trainer.following(self._process, self._steps, self._passes, trainer)
+        with contextlib.nullcontext() if self.is_plain else follow:
+            yield
+
+    @contextlib.contextmanager
+    def lightning_fit(self, loop: Any) -> Iterator[None]:
+        follow = lightning_trainer.following(self._process, self._passes, loop)
+        with contextlib.nullcontext() if self.is_plain else follow:
+            yield
+
+    # ---- the end
+
+    def complete(self) -> None:
+        if self.has_updated_without_ddp:
+            self.note_training_without_ddp()
+        self._member.complete()
+
+    def save_for_restart(self, error: BaseException) -> bool:
+        checkpoints = self._member.checkpoints
+        if self._steps.role is not Role.TRAINS or not self._steps.present.can_be_repeated:
+            return False
+        if isinstance(error, MovedWorkError):
+            return checkpoints.save_to_start_again(f"the parts have to be equal, because {error}", str(error))
+        if not is_out_of_memory(error):
+            return False
+        if any(model.restoration.has_backups for model in self._models):
+            return checkpoints.save_to_start_again(f"rank {self._ranks.rank} needs the memory of its gradients' backup")
+        return False
+
+    def save_after_error(self) -> None:
+        step = self._steps.present
+        if self._steps.role is Role.TRAINS and not step.is_updating:
+            self._member.checkpoints.save(is_at_step=not step.has_updated)
+
+    def close(self) -> None:
+        self._models.replay.hide_output(False)
+        self._passes.close()
+        self._member.group.close()

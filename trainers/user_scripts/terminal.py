@@ -1,0 +1,8 @@
+"""Lines that a worker of a script shows on the launcher's terminal."""
+
+from __future__ import annotations
+
+import logging
+
+NOTE = logging.WARNING - 1
+"""Level of the lines that the launcher shows although they are no warnings."""
