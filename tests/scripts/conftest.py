@@ -1,6 +1,9 @@
 """Fixtures: runs of the scripts in forks of a process that has imported the large libraries."""
 
+import functools
+
 import pytest
+from own_loop import OF_GOSGD_ALONE, SCRIPT
 from script_cases import CASES
 from script_runs import Run
 from support.shared_folders import filled_once
@@ -26,3 +29,19 @@ def with_ddp(tmp_path_factory, with_libraries):
         return Run(filled_once(tmp_path_factory, f"ddp-{case.name}", train), with_libraries)
 
     return reference
+
+
+@pytest.fixture(scope="session")
+def with_torchrun(tmp_path_factory, with_libraries):
+    """Returns the run of balanced/train.py with some traits under torchrun, without their faults and delays."""
+
+    @functools.cache
+    def reference(traits, ranks):
+        ddp = Run(tmp_path_factory.mktemp("torchrun"), with_libraries)
+        ddp.under_torchrun(SCRIPT, traits, ranks)
+        return ddp
+
+    def without_faults(traits, ranks=2):
+        return reference(tuple(one for one in traits.split() if one.partition("=")[0] not in OF_GOSGD_ALONE), ranks)
+
+    return without_faults

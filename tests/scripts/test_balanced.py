@@ -1,6 +1,5 @@
-"""`gosgd run` with its default method gives torchrun's result, however the samples of a step are divided."""
+"""`gosgd run` with its default method gives torchrun's result, also after deaths and stops."""
 
-import functools
 import json
 import os
 import re
@@ -10,60 +9,11 @@ import threading
 
 import pytest
 import torch
+from own_loop import check_same_files, distance, evaluations, result, sizes, slow, train
 from script_runs import Run
 from support.remote_objects import until
 
-SCRIPT, WITHOUT_DDP = "../balanced/train", "../balanced/without_ddp"
-THREE_TO_ONE = ["--exchange", "split=[3,1]"]
-_OF_GOSGD_ALONE = ("slow", "die", "late", "stop", "freeze", "wait", "stuck", "memory", "processes")
-
-
-def slow(*values):
-    return pytest.param(*values, marks=pytest.mark.slow)
-
-
-@pytest.fixture(scope="session")
-def with_torchrun(tmp_path_factory, with_libraries):
-    """Returns the run of some traits under torchrun, without their faults, delays and loader processes."""
-
-    @functools.cache
-    def reference(traits, ranks):
-        ddp = Run(tmp_path_factory.mktemp("torchrun"), with_libraries)
-        ddp.under_torchrun(SCRIPT, traits, ranks)
-        return ddp
-
-    def without_faults(traits, ranks=2):
-        return reference(tuple(one for one in traits.split() if one.partition("=")[0] not in _OF_GOSGD_ALONE), ranks)
-
-    return without_faults
-
-
-def train(run, traits, options=(), code=0, **variables):
-    run.under_gosgd(SCRIPT, traits.split(), code, options, method=None, **variables)
-
-
-def result(run, name="result-0.pt"):
-    return torch.load(run.work / name)
-
-
-def evaluations(run):
-    return json.loads((run.work / "evaluations-0.json").read_text())
-
-
-def sizes(run, rank):
-    return [note["size"] for note in run.notes("forward", rank)]
-
-
-def check_same_files(run, ddp, tolerance=1e-9):
-    with run.output_on_failure():
-        assert {path.name for path in run.work.glob("*.pt")} == {path.name for path in ddp.work.glob("*.pt")}
-        for path in ddp.work.glob("*.pt"):
-            torch.testing.assert_close(result(run, path.name), result(ddp, path.name), rtol=tolerance, atol=tolerance)
-
-
-def distance(one, other):
-    return max(float((one["model"][name] - value).abs().max()) for name, value in other["model"].items())
-
+WITHOUT_DDP = "../balanced/without_ddp"
 
 # ---- no fault
 
@@ -159,7 +109,7 @@ def test_a_rank_that_is_not_waited_for_takes_the_whole_state_of_the_others(run, 
 @pytest.mark.slow
 def test_nobody_waits_for_a_rank_without_a_restart_and_the_job_counts_its_samples(run):
     train(run, "die=1:5", ["--restarts", "0"])
-    assert set(sizes(run, 0)) == {16, 4} and "waits" not in run.output, run.output
+    assert set(sizes(run, 0)) == {16, 4} and "waits for" not in run.output, run.output
     assert "from step 5 on the job lacks the samples of rank 1" in run.output
     assert f"the job has left out {3 * 164 - 5 * 16} samples of rank 1, in 28 steps" in run.output
     assert "rank 1: " in run.output and "1 death" in run.output

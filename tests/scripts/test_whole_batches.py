@@ -41,7 +41,7 @@ def batches_of_steps(run, rank):
     return collections.Counter(note["step"] for note in run.notes("forward", rank))
 
 
-@pytest.mark.parametrize("traits", ["trl", "own_tokens stream batch=2"])
+@pytest.mark.parametrize("traits", ["trl", "own_tokens stream"])
 def test_whole_batches_move_in_the_ratio_of_the_split(run, check_result, traits):
     train(run, traits, TWO_TO_ONE)
     check_result(traits)
@@ -59,7 +59,7 @@ def test_a_fast_worker_gets_batches_of_one_sample_from_a_slow_one(run, check_res
     train(run, "slow=0.1 epochs=3")
     check_result("epochs=3")
     assert max(batches_of_steps(run, 0).values()) > 6, run.output
-    assert "none is cut, because batches of 1 are too small to cut" in run.output
+    assert "whole ones of the others, because the model gets batches of one row" in run.output
     assert int(re.search(r"^rank 0: .* (\d+)% of the samples", run.output, re.MULTILINE)[1]) > 50
 
 
@@ -70,9 +70,11 @@ def test_batches_stay_with_their_ranks_once_the_model_calls_a_collective_operati
     assert "batches: equal parts, because the loss calls torch.distributed.all_reduce" in run.output
 
 
-def test_a_restarted_rank_gives_batches_away_again(run):
-    train(run, "die=1:4 epochs=6", TWO_TO_ONE)
+@pytest.mark.parametrize("rank", [0, 1], ids=["helper", "owner"])
+def test_no_batch_is_lost_or_counted_twice_if_a_rank_dies_after_they_have_moved(run, check_result, rank):
+    train(run, f"die={rank}:4", TWO_TO_ONE)
+    check_result("", ["model"])
     with run.output_on_failure():
-        step = int(re.search(r"^rank 1 trains from step (\d+) on", run.output, re.MULTILINE)[1])
+        step = int(re.search(r"^rank \d trains from step (\d+) on", run.output, re.MULTILINE)[1])
         assert 8 in [count for later, count in batches_of_steps(run, 0).items() if later > step]
-        torch.testing.assert_close(result(run, 1)["model"], result(run)["model"], rtol=0, atol=0)
+        assert step == 4 and "start again" not in run.output

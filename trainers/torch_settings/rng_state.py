@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import random
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import numpy as np
@@ -24,26 +24,33 @@ def seed_cpu(seed: int) -> None:
     torch.default_generator.manual_seed(seed)
 
 
-@contextlib.contextmanager
-def kept(device: torch.device) -> Iterator[None]:
-    """Give the generators of the host and of a device their states back after a block."""
-    of_python, of_numpy = random.getstate(), np.random.get_state()
-    try:
-        with torch.random.fork_rng([] if device.type == "cpu" else [device], device_type=device.type):
-            yield
-    finally:
+def remember(device: torch.device) -> Callable[[], None]:
+    """Return a function that gives the generators of the host and of a device their present states back."""
+    of_python, of_numpy, of_torch = random.getstate(), np.random.get_state(), torch.get_rng_state()
+    of_device = None if device.type == "cpu" else torch.get_device_module(device).get_rng_state(device)
+
+    def restore() -> None:
         random.setstate(of_python)
         np.random.set_state(of_numpy)
+        torch.set_rng_state(of_torch)
+        if of_device is not None:
+            torch.get_device_module(device).set_rng_state(of_device, device)
+
+    return restore
 
 
 @contextlib.contextmanager
 def seeded(seed: int, device: torch.device) -> Iterator[None]:
-    """Let a block draw the numbers of a seed, on the host and on the current device, and leave no trace."""
-    with kept(device):
+    """Let a block draw the numbers of a seed, on the host and on a device, and leave no trace."""
+    restore = remember(device)
+    try:
         seed_cpu(seed)
         if device.type != "cpu":
-            torch.get_device_module(device).manual_seed(seed)
+            with torch.accelerator.device_index(device.index):
+                torch.get_device_module(device).manual_seed(seed)
         yield
+    finally:
+        restore()
 
 
 def state_of_all(device: torch.device) -> dict[str, Any]:

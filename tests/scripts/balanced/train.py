@@ -1,7 +1,10 @@
 """An own loop in float64, whose traits are the words of its command line. `KEY=VALUE` gives a trait a value.
 
+memory=N,M      more rows in a pass raise an out-of-memory error, on rank 0 and on rank 1
 slow=S          rank 1 needs S seconds for a sample, and rank 0 a fifth of that
-die=RANK:STEP   that rank is killed once, before its forward pass; `late` kills it after its backward pass
+call=S          rank 0 needs S seconds for each call of its model, however few its rows are
+die=RANK:STEP   that rank is killed once, before its forward pass; `late` kills it after its backward pass,
+                and `in=forward` or `in=backward` inside its model
 stuck           the restarted rank does not get to its training; with `stuck=stops` it stops the job
 wait=STEP       from this step on the steps are slow until the job has all its ranks again
 """
@@ -27,15 +30,13 @@ traits = dict(word.partition("=")[::2] for word in sys.argv[1:])
 dist.init_process_group()
 rank, ranks, notes = dist.get_rank(), dist.get_world_size(), Path(os.environ["NOTES"])
 BATCH, EPOCHS, ACCUMULATION = 16, int(traits.get("epochs", 3)), int(traits.get("accumulate", 1))
-torch.set_default_dtype(torch.float32 if "scaler" in traits or "hook" in traits else torch.float64)
+torch.set_default_dtype(torch.float32 if {"scaler", "hook", "autocast"} & {*traits} else torch.float64)
 
-generator = torch.Generator().manual_seed(rank if "own_data" in traits else 0)
+generator = torch.Generator().manual_seed(0)
 features = torch.randn(int(traits.get("rows", 328)), 6, generator=generator)
 data = TensorDataset(features, (features[:, :3] + features[:, 3:].tanh()).argmax(1))
 sampler = DistributedSampler(data)
-loader = DataLoader(
-    data, BATCH, sampler=sampler, num_workers=int(traits.get("processes", 0)), drop_last="fixed" in traits
-)
+loader = DataLoader(data, BATCH, sampler=sampler, num_workers=int(traits.get("processes", 0)))
 
 
 def note(kind, **values):
@@ -56,9 +57,15 @@ class Net(nn.Module):
         if self.training:
             note("forward", step=step, size=len(x))
             time.sleep(len(x) * float(traits.get("slow", 0)) / (1 if rank == 1 else 5))
-            if len(x) > int(traits.get("memory", 1000)):
+            time.sleep(float(traits.get("call", 0)) * (rank == 0))
+            fail_if_asked(step, "forward")
+            if len(x) > int(traits.get("memory", "1000,1000").split(",")[rank % 2]):
                 raise torch.OutOfMemoryError("out of memory")
-        hidden = self.norm(self.first(x.view(BATCH, 6) if "fixed" in traits and self.training else x)).tanh()
+        hidden = self.norm(self.first(x)).tanh()
+        if traits.get("in") == "backward" and hidden.requires_grad:
+            hidden.register_hook(lambda gradient: fail_if_asked(step, "backward"))
+        if "dropout" in traits:
+            hidden = nn.functional.dropout(hidden, 0.2, self.training)
         if self.table is not None:
             hidden = hidden + self.table(x[:, :4].argmax(1))
         if self.sometimes is not None and step % 3 == 1:
@@ -66,27 +73,11 @@ class Net(nn.Module):
         return self.last(hidden)
 
 
-def loss_of(logits, y, step):
-    losses = cross_entropy(logits, y, reduction="none")
-    counted = (y > 0).sum()
-    if traits.get("loss") == "all_tokens":
-        dist.all_reduce(counted)
-    return {
-        "mean": lambda: cross_entropy(logits, y),
-        "sum": lambda: cross_entropy(logits, y, reduction="sum") / BATCH,
-        "sum_by_length": lambda: losses.sum() / len(y),
-        "mean_times_length": lambda: 0.1 * losses.mean() * len(y),
-        "penalty": lambda: losses.mean() + 0.01 * sum(one.square().sum() for one in model.parameters()),
-        "all_tokens": lambda: (losses * (y > 0)).sum() * ranks / counted,
-        "root": lambda: losses.mean().sqrt(),
-        "mixed": lambda: losses.mean() + 0.01 * logits.square().sum(),
-        "normalized": lambda: (losses * (y + 1) / (y + 1).sum()).sum(),
-        "over_features": lambda: 0.01 * logits.repeat(1, 8).square().sum(0).mean(),
-        "later_root": lambda: losses.mean() + (losses.mean().sqrt() if step == 7 else 0),
-        "later_sum": lambda: losses.mean() + (0.01 * logits.square().sum() if step > 7 else 0),
-        "class_weights": lambda: cross_entropy(logits, y, torch.tensor([1.0, 2.0, 3.0])),
-        "pairs": lambda: cross_entropy(logits @ logits.T, torch.arange(len(y))),
-    }[traits.get("loss", "mean")]()
+def loss_of(logits, y):
+    if traits.get("loss") != "all_tokens":
+        return cross_entropy(logits, y)
+    dist.all_reduce(counted := (y > 0).sum())
+    return (cross_entropy(logits, y, reduction="none") * (y > 0)).sum() * ranks / counted
 
 
 def batches():
@@ -104,11 +95,15 @@ def read_ahead(source):
     yield from held
 
 
-def fail_if_asked(step, is_late):
+def fail_if_asked(step, moment):
     for kind, number in (("die", signal.SIGKILL), ("stop", signal.SIGTERM), ("freeze", signal.SIGSTOP)):
         for place in traits.get(kind, "").split(","):
             mark = notes / f"{kind}-{place}"
-            if place == f"{rank}:{step}" and is_late == ("late" in traits) and not mark.exists():
+            if (
+                place == f"{rank}:{step}"
+                and moment == traits.get("in", "late" if "late" in traits else "")
+                and not mark.exists()
+            ):
                 mark.write_text(str(os.getpid()))
                 os.kill(os.getpid(), number)
 
@@ -146,11 +141,7 @@ if hook := traits.get("hook"):
     hooks = {"fp16": (None, default_hooks.fp16_compress_hook), "own": (None, own_hook)}
     model.register_comm_hook(*hooks.get(hook, (power, powerSGD_hook.powerSGD_hook)))
 parameters = [*model.parameters(), *second.parameters()]
-optimizer = (
-    torch.optim.SGD(parameters, 0.3)
-    if "sparse" in traits or "by_samples" in traits
-    else torch.optim.AdamW(parameters, 0.02)
-)
+optimizer = torch.optim.SGD(parameters, 0.3) if "sparse" in traits else torch.optim.AdamW(parameters, 0.02)
 other_optimizer = torch.optim.SGD(model.parameters(), 0.1)
 if "zero" in traits:
     from torch.distributed.optim import ZeroRedundancyOptimizer
@@ -160,44 +151,33 @@ scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.98)
 scaler = torch.amp.GradScaler("cpu", init_scale=2.0**127, growth_interval=4, enabled="scaler" in traits)
 average, shadows = copy.deepcopy(model.module), [one.detach().clone() for one in model.parameters()]
 
-step, seen, losses, evaluations = 0, 0, [], []
+step, losses, evaluations = 0, [], []
 with model.join() if "join" in traits else contextlib.nullcontext():
     for epoch in range(EPOCHS - ("join" in traits and rank == 1)):
         sampler.set_epoch(epoch)
-        targets = []
         for x, y in batches():
-            if "drops_short" in traits and len(x) != BATCH:
-                continue
-            if "ends_at_short" in traits and len(x) < BATCH:
-                break
-            if "twice" in traits:
-                loss_of(model(x), y, step).backward()
-            fail_if_asked(step, is_late=False)
+            fail_if_asked(step, "")
             wait_for_others(step)
             updates = (step + 1) % ACCUMULATION == 0
-            with contextlib.nullcontext() if updates or "always_sync" in traits else model.no_sync():
-                logits = second(model(x, step))
+            with contextlib.ExitStack() as contexts:
+                for one in (model, second) if not (updates or "always_sync" in traits) else ():
+                    contexts.enter_context(getattr(one, "no_sync", contextlib.nullcontext)())
+                with torch.autocast("cpu", enabled="autocast" in traits):
+                    logits = second(model(x, step)).to(x.dtype)
                 if "gather" in traits:
                     dist.all_gather([torch.empty_like(logits) for _ in range(ranks)], logits.detach())
-                loss = loss_of(logits, y, step)
-                if "penalizes_gradient" in traits:
-                    loss = loss + torch.autograd.grad(loss, logits, create_graph=True)[0].square().sum(1).mean()
+                loss = loss_of(logits, y)
                 scaler.scale(loss * (100 if "scaler" in traits else 1)).backward()
             if "two_updates" in traits:
                 other_optimizer.step()
                 optimizer.zero_grad()
-            fail_if_asked(step, is_late=True)
+            fail_if_asked(step, "late")
             if "two_updates" in traits:
                 second(x[:, :3]).square().mean().backward()
             if "logs" in traits:
                 losses.append(loss.item())
                 dist.all_reduce(loss.detach().clone())
             step += 1
-            targets.append(y)
-            seen += len(x) * ranks
-            if "by_samples" in traits:
-                for parameter in parameters:
-                    parameter.grad /= len(x) / BATCH
             if updates:
                 scaler.step(optimizer)
                 scaler.update()
@@ -207,12 +187,6 @@ with model.join() if "join" in traits else contextlib.nullcontext():
                     for own, one, other in zip(model.parameters(), average.parameters(), shadows, strict=True):
                         one.lerp_(own, 0.05)
                         other.lerp_(own, 0.02)
-            if "evaluates_with_graph" in traits and step % 4 == 3:
-                evaluations += [model(rows).mean().item() for rows in DataLoader(features[:64], BATCH)]
-            if seen >= int(traits.get("budget", 10**9)):
-                sys.exit()
-        if "gathers_epoch" in traits:
-            dist.all_gather([torch.empty_like(torch.cat(targets)) for _ in range(ranks)], torch.cat(targets))
         if rank == 0 and "join" not in traits:
             loss = cross_entropy(model.module.eval()(features), data.tensors[1]).item()
             evaluations.append(loss)

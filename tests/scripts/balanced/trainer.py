@@ -1,5 +1,6 @@
 """transformers' Trainer accumulates six batches of texts with unequal lengths. Its traits are as in train.py."""
 
+import collections
 import json
 import os
 import signal
@@ -16,7 +17,6 @@ from transformers import (
     LlamaConfig,
     LlamaForCausalLM,
     Trainer,
-    TrainerCallback,
     TrainingArguments,
     set_seed,
 )
@@ -30,7 +30,7 @@ size = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_a
 tokenizer = make_tokenizer()
 tokenizer.pad_token = tokenizer.eos_token
 model = LlamaForCausalLM(LlamaConfig(vocab_size=len(tokenizer), **size))
-woke_at, pass_s = {}, []
+woke_at, pass_s, passes = {}, [], collections.Counter()
 
 
 def slow_down(step):
@@ -49,19 +49,10 @@ def before_pass(module, inputs):
         slow_down(step)
     if step == int(traits.get("reduce", -1)):
         dist.all_reduce(torch.ones(1))
-    if traits.get("die") == f"{rank}:{step}" and not (notes / f"die-{rank}").exists():
+    passes[step] += 1
+    if traits.get("die") == f"{rank}:{step}" and passes[step] == 4 and not (notes / f"die-{rank}").exists():
         (notes / f"die-{rank}").touch()
         os.kill(os.getpid(), signal.SIGKILL)
-
-
-class WaitsForRestart(TrainerCallback):
-    """Leaves time for a restart, however slow the machine is."""
-
-    def on_step_end(self, args, state, control, **_):
-        logs = list(notes.parent.glob("run-*/logs/**/*.*"))
-        is_missing = any(notes.glob("die-*")) and not any("trains from step" in log.read_text() for log in logs)
-        if is_missing and not (notes / f"die-{rank}").exists():
-            time.sleep(3)
 
 
 model.get_input_embeddings().register_forward_pre_hook(before_pass)
@@ -78,7 +69,7 @@ options = {
     "disable_tqdm": True,
     "report_to": [],
 }
-parts = {"train_dataset": data.to_iterable_dataset() if "stream" in traits else data, "callbacks": [WaitsForRestart()]}
+parts = {"train_dataset": data.to_iterable_dataset() if "stream" in traits else data}
 if "stream" in traits:
     options |= {"max_steps": 4, "accelerator_config": {"dispatch_batches": False}}
 if "trl" in traits:

@@ -58,6 +58,7 @@ class Ranks:
         own: the status of this process, which the others see after `announce`.
         workers: number of workers that the job began with.
         address: at which other hosts reach this one.
+        key: the secret of a job on several hosts.
         is_elastic: whether other hosts may join.
         visible_rank: the rank that the script sees. A guest sees one of the last worker, as libraries check its range.
         while_waiting: is called often during every `wait`.
@@ -75,6 +76,7 @@ class Ranks:
         self.visible_rank = min(rank, size - group.size + group.index)
         self.is_guest = rank >= size
         self.address = "127.0.0.1" if hosts is None else listening_address(hosts)
+        self.key = b"" if hosts is None else hosts.key
         self.is_elastic = job.elastic
         self.board = Board(directory.path / "board-of-script", spill)
         self.while_waiting: Callable[[], None] = lambda: None

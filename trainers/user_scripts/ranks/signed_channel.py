@@ -5,9 +5,12 @@ from __future__ import annotations
 import hmac
 import itertools
 import json
+import os
 import secrets
+import select
 import socket
 import struct
+from collections.abc import Iterable
 from multiprocessing import AuthenticationError
 from typing import Any
 
@@ -62,6 +65,28 @@ class SignedChannel(SocketChannel):
             raise AuthenticationError("a message has a wrong signature")
         message, _, data = body.partition(b"\n")
         return json.loads(message), data
+
+    def await_message(self) -> bool:
+        """Wait without a time limit until a message begins or the connection ends, and return True."""
+        waiting = select.poll()
+        waiting.register(self._connection.fileno(), select.POLLIN)
+        return bool(waiting.poll())
+
+    def write_unsigned(self, parts: Iterable[bytes | bytearray | memoryview]) -> None:
+        """Send bytes that a message has announced, and that are too many to sign."""
+        for part in parts:
+            rest = memoryview(part).cast("B") if len(part) else memoryview(b"")
+            while rest:
+                rest = rest[os.write(self._connection.fileno(), rest) :]
+
+    def read_unsigned(self, size: int) -> bytearray:
+        """Receive the bytes of `write_unsigned`."""
+        rest = memoryview(data := bytearray(size))
+        while rest:
+            if not (count := os.readv(self._connection.fileno(), [rest])):
+                raise EOFError("the connection was closed in the middle of a message")
+            rest = rest[count:]
+        return data
 
 
 def _keys(key: bytes, *nonces: Any) -> tuple[bytes, bytes]:

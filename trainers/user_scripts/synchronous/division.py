@@ -58,6 +58,7 @@ class Plan:
         recomputing: the helpers that have no room for the activations of further rows.
         short_of_memory: the ranks that have run out of memory with such activations, in an earlier job.
         has_guests: whether a member has no samples of its own.
+        communicates_in_backward: whether the script does, so that no helper can wait for an owner before its pass.
         reports: of the present step so far.
         link_s: the part of a step with equal parts in which even the slowest member waits.
     """
@@ -71,6 +72,7 @@ class Plan:
     recomputing: set[int] = field(default_factory=set)
     short_of_memory: set[int] = field(default_factory=set)
     has_guests: bool = False
+    communicates_in_backward: bool = False
     reports: dict[int, Report] = field(default_factory=dict)
     rows: int = 0
     link_s: float = 0.0
@@ -84,14 +86,14 @@ class Plan:
     @property
     def sums_late(self) -> bool:
         """Whether DDP sums after the backward pass, because a helper computes the rows of others after its own."""
-        return bool(self.recomputing) or self.has_guests
+        return self.moves_rows and (bool(self.recomputing) or self.has_guests or self.communicates_in_backward)
 
 
 class Division:
     """The division as one rank sees it.
 
     Args:
-        say: shows a line on the terminal, once in the job for its key.
+        say: shows a line on the terminal, once in the job.
 
     Attributes:
         obstacle: the newest reason against moving work that this rank has found, or an empty text.
@@ -100,7 +102,7 @@ class Division:
         work: this rank's entries for the next report.
     """
 
-    def __init__(self, ranks: Ranks, option: SplitOption, say: Callable[[str, str], None]) -> None:
+    def __init__(self, ranks: Ranks, option: SplitOption, say: Callable[[str], None]) -> None:
         self._ranks = ranks
         self._option = option
         self._split = Split(option)
@@ -123,11 +125,19 @@ class Division:
         Args:
             allows_batches: whether another rank could still compute a whole batch.
         """
-        allows_batches &= self.accumulation > KEPT_BATCHES and not self._are_batches_forbidden
-        limit = Mode.BATCHES if allows_batches else Mode.EQUAL
+        limit = Mode.BATCHES if allows_batches and self.can_move_batches else Mode.EQUAL
         if limit > max(self._limit, self.plan.mode):
             self._limit, self.obstacle, self._has_said = limit, reason, False
             self._ranks.board.put(EQUAL_PARTS, reason.encode())
+
+    def begin_other_model(self) -> None:
+        """Forget the obstacles, because the script goes on with another model. All members call this together."""
+        if self._option != "equal":
+            self._limit, self.obstacle, self._are_batches_forbidden = Mode.ROWS, "", False
+            self.plan.reports = {rank: one._replace(limit=Mode.ROWS) for rank, one in self.plan.reports.items()}
+            self.plan.mode, self.plan.rows, self.plan.communicates_in_backward = Mode.ROWS, 0, False
+            self.has_batch_norm = False
+            self._ranks.board.remove(EQUAL_PARTS)
 
     def forbid_batches(self, reason: str) -> None:
         """Take note of a reason why each rank has to compute all its batches, at least in part."""
@@ -140,9 +150,23 @@ class Division:
         """Whether nothing is known against moving rows."""
         return max(self._limit, self.plan.mode) is Mode.ROWS
 
-    def smallest_part(self, rows: int) -> int:
+    @property
+    def can_move_batches(self) -> bool:
+        """Whether whole batches could move in place of rows."""
+        return self.accumulation > KEPT_BATCHES and not self._are_batches_forbidden
+
+    @property
+    def kept_fraction(self) -> float:
+        """The part of its rows that this rank computes beside each other. With a fixed ratio no more may fit."""
+        plan, rank = self.plan, self._ranks.rank
+        planned = min(1.0, plan.parts[rank] / plan.units) if rank in plan.parts and not self._ranks.is_guest else 1.0
+        if isinstance(self._option, str) or self._ranks.is_guest:
+            return planned
+        return min(planned, self._option[rank] * len(self._option) / sum(self._option))
+
+    def smallest_part(self, rows: int, has_batch_norm: bool = False) -> int:
         """Return the fewest rows of a pass. A single row has special cases, so it is allowed only in small batches."""
-        return _NORMALIZED_ROWS if self.has_batch_norm else 1 if rows < _NORMALIZED_ROWS else 2
+        return _NORMALIZED_ROWS if self.has_batch_norm or has_batch_norm else 1 if rows < _NORMALIZED_ROWS else 2
 
     # ---- one step
 
@@ -153,6 +177,10 @@ class Division:
     def note_move(self) -> None:
         """Take note that another member computes some of this rank's work."""
         self.work = self.work._replace(has_moved=True)
+
+    def note_room(self, batches: float) -> None:
+        """Take note of the batches whose activations fit into this rank's memory."""
+        self.work = self.work._replace(room=batches)
 
     def report(self) -> Report:
         """Return what the others need for the next decision."""
@@ -249,10 +277,9 @@ class Division:
     def _say_obstacle(self) -> None:
         self._has_said = True
         if self._limit is Mode.BATCHES:
-            self._say(f"batches: fast workers get whole ones of the others, because {self.obstacle}", "whole-batches")
+            self._say(f"batches: fast workers get whole ones of the others, because {self.obstacle}")
         else:
-            line = f"batches: equal parts, because {self.obstacle}; the job has the pace of its slowest worker"
-            self._say(line, EQUAL_PARTS)
+            self._say(f"batches: equal parts, because {self.obstacle}; the job has the pace of its slowest worker")
 
     def describe(self, own: int) -> str:
         """Return the parts of the present step, if each rank has `own` rows or batches."""

@@ -40,7 +40,7 @@ class Entry(NamedTuple):
     number: int
     is_own: bool
     model: int | None
-    redo: Callable[[float], None]
+    redo: Callable[[float], Any]
 
 
 class Ledger:
@@ -62,9 +62,12 @@ class Ledger:
         """Take note of work."""
         self._entries.append(entry)
 
-    def clear(self) -> None:
-        """Forget all work, because the script has discarded its gradients."""
-        self._entries = []
+    def clear(self, models: Collection[int] | None = None) -> None:
+        """Forget the work for some models or for all, because their gradients are summed or discarded."""
+        kept = (
+            one for one in self._entries if models is not None and one.model is not None and one.model not in models
+        )
+        self._entries = list(kept)
 
     def __bool__(self) -> bool:
         return bool(self._entries)
@@ -79,7 +82,7 @@ class Ledger:
     def settle(self, models: Collection[int], parameters: Sequence[Tensor], reports: Iterable[Report]) -> None:
         """Forget the work for some models after their sum, and correct their gradients if that is needed."""
         entries = self._of(models)
-        self._entries = [one for one in self._entries if one not in entries] if entries else self._entries
+        self.clear(models)
         if sum(int(one.ledger) for one in reports) % _MODULUS:
             self._correct(entries, parameters)
 

@@ -10,6 +10,7 @@ from gosgd.configs.support.patches import patched
 from gosgd.trainers.user_scripts.process import ScriptProcess
 from gosgd.trainers.user_scripts.recovery.trainer_records import without_repeated_checkpoints
 from gosgd.trainers.user_scripts.synchronous.passes import Passes
+from gosgd.trainers.user_scripts.synchronous.rows.module_state import TakenMethod
 
 
 @contextlib.contextmanager
@@ -22,8 +23,10 @@ def following(process: ScriptProcess, passes: Passes, fit_loop: Any) -> Iterator
     def call_through_ddp(ddp: Any, module: Any, *arguments: Any, **options: Any) -> Any:
         """Lightning replaces `forward` by a function that puts it back, and that a skipped pass does not call."""
         forward = module.forward
+        of_module = {"training_step": TakenMethod.of(module.training_step, _step, passes, module)}
         try:
-            return redirect(ddp, module, *arguments, **options)
+            with patched("lightning", module, **of_module) if passes.may_move_rows else contextlib.nullcontext():
+                return redirect(ddp, module, *arguments, **options)
         finally:
             module.forward = forward
 
@@ -34,3 +37,15 @@ def following(process: ScriptProcess, passes: Passes, fit_loop: Any) -> Iterator
         patched("lightning", logs, update_train_step_metrics=lambda: process.repeats or log_step()),
     ):
         yield
+
+
+def _step(passes: Passes, module: Any, training_step: Any, *arguments: Any, **options: Any) -> Any:
+    """Make `training_step`, in which the rows of the modules that it calls can move."""
+    log = TakenMethod.of(module.log, _log_whole_batch, passes)
+    with passes.lightning_step(module), patched("lightning", module, log=log):
+        return training_step(*arguments, **options)
+
+
+def _log_whole_batch(passes: Passes, log: Any, *arguments: Any, **options: Any) -> None:
+    passes.rows.guard.forbid("logs in its forward pass")
+    log(*arguments, **options)

@@ -27,7 +27,7 @@ from gosgd.trainers.user_scripts.synchronous.reports import Report
 from gosgd.trainers.user_scripts.synchronous.run_records import RunRecords
 from gosgd.trainers.user_scripts.synchronous.step_clock import StepClock
 from gosgd.trainers.user_scripts.synchronous.step_group import Seat, StepGroup
-from gosgd.trainers.user_scripts.synchronous.steps import Role, Step, Steps
+from gosgd.trainers.user_scripts.synchronous.steps import Role, Step, Steps, after_backward
 
 _log = logging.getLogger("gosgd")
 
@@ -239,6 +239,7 @@ class Member:
         reports = {rank: Report.decode(data) for rank, data in self.group.reports.items()}
         self.clock.restart()
         self._division.add_reports(reports)
+        self.move_to(after_backward(int(max(one.position for one in reports.values()))))
         applying = next((one for one in reports.values() if one.applicant >= 0), self._due)
         self._due = applying._replace(stops=self._due.stops or any(one.stops for one in reports.values()))
         lacking = set(range(self._ranks.size)) - reports.keys()
@@ -298,7 +299,11 @@ class Member:
         seconds, whole_s = self.clock.seconds()
         ledger = self.ledger.checksum([model.number for model in self._steps.present.summed])
         own = {"applicant": rank, "generation": generation, "stops": self.stop_is_asked, "ledger": ledger}
-        return self._division.report()._replace(seconds=seconds, whole_s=whole_s, **own).encode()
+        return (
+            self._division.report()
+            ._replace(seconds=seconds, whole_s=whole_s, position=self._ranks.own.position.step, **own)
+            .encode()
+        )
 
     def note_loss(self, rank: int) -> None:
         self._run.end_if_all_start_again()

@@ -32,6 +32,7 @@ class DDPModel:
     def __init__(self, number: int, ddp: Any, group: str) -> None:
         self.number = number
         self.module: nn.Module = ddp.module
+        self.device: torch.device = ddp.device
         self.group = group
         self.ddp: Callable[[], Any] = weakref.ref(ddp)
         self.reducer = ddp.reducer
@@ -44,7 +45,9 @@ class DDPModel:
         self.is_used = False
         self.syncs = 0
         self.may_defer = True
-        self._has_final_buckets = self._is_paused = False
+        self._has_final_buckets = False
+        self._paused: Any = None
+        self._static: list[Tensor] = []
         self._broadcasts = 0
 
     @property
@@ -81,16 +84,28 @@ class DDPModel:
     def note_sum(self) -> None:
         """Take note of the end of a backward pass that has summed the gradients."""
         self.syncs += 1
+        if self.syncs == 1 and getattr(self.ddp(), "static_graph", False):
+            self._static = [one for one in self.synchronized if one.grad is not None]
 
-    def pause_sync(self) -> None:
-        """Do what entering `no_sync` does."""
-        if (ddp := self.ddp()) is not None:
-            self._is_paused, ddp.require_backward_grad_sync = ddp.require_backward_grad_sync, False
+    def summed_parameters(self) -> list[Tensor]:
+        """Return the parameters whose hooks DDP expects in a backward pass."""
+        return [one for one in self._static or self.synchronized if one.requires_grad]
+
+    def pause_sync(self, ddp: Any) -> None:
+        """Do what entering `no_sync` does, for the DDP that is being called."""
+        if ddp.require_backward_grad_sync:
+            self._paused, ddp.require_backward_grad_sync = ddp, False
 
     def resume_sync(self) -> None:
         """Undo `pause_sync`, if it has been called."""
-        if self._is_paused:
-            self._is_paused, self.ddp().require_backward_grad_sync = False, True
+        if self._paused is not None:
+            self._paused.require_backward_grad_sync, self._paused = True, None
+
+    def prepare_sum(self, roots: Sequence[Tensor]) -> None:
+        """Do what a forward pass outside `no_sync` does, for the backward pass from some tensors."""
+        ddp = self.ddp()
+        self.reducer.prepare_for_forward()
+        self.reducer.prepare_for_backward(list(roots) if ddp.find_unused_parameters and not ddp.static_graph else [])
 
     def rebuild_buckets(self) -> None:
         """Let DDP order its buckets now instead of in its next forward pass, so that a joiner finds them ready."""

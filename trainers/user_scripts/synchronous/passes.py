@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import logging
 from collections.abc import Callable, Iterator
 from types import FrameType
 from typing import Any
@@ -11,18 +12,25 @@ from typing import Any
 import torch
 from torch import nn
 
-from gosgd.trainers.user_scripts.batch_contents import leading_size
+from gosgd.trainers.user_scripts.batch_contents import leading_size, tensors_in
 from gosgd.trainers.user_scripts.call_places import place_of
 from gosgd.trainers.user_scripts.collectives.call import CPU, Call
 from gosgd.trainers.user_scripts.collectives.operations import GroupState, ScriptWork
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.strategy import Forward
-from gosgd.trainers.user_scripts.synchronous.division import Division
+from gosgd.trainers.user_scripts.synchronous.division import Division, MovedWorkError
+from gosgd.trainers.user_scripts.synchronous.local_gradients import LocalGradients
 from gosgd.trainers.user_scripts.synchronous.member import Member, StepAbandonedError
 from gosgd.trainers.user_scripts.synchronous.models import DDPModel, Models
+from gosgd.trainers.user_scripts.synchronous.rows.memory import Room
+from gosgd.trainers.user_scripts.synchronous.rows.moved_rows import MovedRows
+from gosgd.trainers.user_scripts.synchronous.rows.trees import tensors_of_output
 from gosgd.trainers.user_scripts.synchronous.run_records import RunRecords
-from gosgd.trainers.user_scripts.synchronous.steps import Role, Steps
+from gosgd.trainers.user_scripts.synchronous.steps import Role, Steps, after_backward
 from gosgd.trainers.user_scripts.synchronous.whole_batches import WholeBatches
+
+_OBSERVED_STEPS = 2
+"""Of a process before it judges its memory. The first one creates the state of the optimizer."""
 
 
 class Passes:
@@ -41,7 +49,11 @@ class Passes:
         self._division = division
         self._member = member
         self._group = member.group
-        self._first_place = 0
+        self._run = run
+        self._first_place = self._own_steps = 0
+        self._room: Room | None = None
+        self._local_gradients = LocalGradients()
+        self.rows = MovedRows(ranks, division, member, run.say_once)
         self.whole_batches = WholeBatches(ranks, division, member.group, member.ledger, run.say)
         self.hook_model: DDPModel | None = None
 
@@ -52,6 +64,9 @@ class Passes:
             self._first_place = 0
             self._steps.present.has_updated = True
             member.stand_ins.forget()
+        if self._steps.role is Role.TRAINS:
+            self.rows.begin_other_model()
+            self._division.begin_other_model()
         model = self._models.add(ddp, state.name)
         group.device = ddp.device if state.uses_gpus else CPU
         group.timeout_s, group.options = state.timeout_s, state.options
@@ -61,6 +76,8 @@ class Passes:
                 group.connect_founders()
         self._read_buckets(model)
         member.clock.measure_on(ddp.device)
+        self._room, self._own_steps = Room(ddp.device), 0
+        self._division.note_room(0.0)
         batch_norms = (one for one in ddp.module.modules() if isinstance(one, nn.modules.batchnorm._BatchNorm))
         self._division.has_batch_norm |= any(one.training for one in batch_norms)
 
@@ -73,11 +90,13 @@ class Passes:
     def forward(self, model: DDPModel, ddp: Any, inputs: Any, frame: FrameType) -> Forward:
         """Take note of a forward pass with gradients."""
         step, stand_ins = self._steps.present, self._member.stand_ins
-        end = functools.partial(self._end_forward, model, inputs)
+        changes = contextlib.ExitStack()
+        end = functools.partial(self._end_forward, model, inputs, changes)
         if step.is_in_further_batch:
             step.is_in_forward = True
             return Forward(end=end)
         self._member.check()
+        self.check_local_gradients()
         if not step.forwarded:
             stand_ins.begin_batch()
             if step.has_updated and self._is_first_place(frame):
@@ -91,7 +110,11 @@ class Passes:
         output = self._models.replay.output(model.number, inputs) if is_skipped else None
         step.is_in_forward = output is None
         if step.skips_work and output is None:
-            model.pause_sync()  # DDP would otherwise expect the backward pass, and sum the next one
+            model.pause_sync(ddp)  # DDP would otherwise expect the backward pass, and sum the next one
+        if self.rows.is_active and output is None:
+            self.rows.sums.begin_forward(model, ddp)
+            if not hasattr(model.module, "training_step"):  # Lightning's step logs, so its calls are taken below it
+                changes.enter_context(self.rows.taking_calls(model))
         return Forward(output, end)
 
     def _is_first_place(self, frame: FrameType) -> bool:
@@ -107,17 +130,65 @@ class Passes:
         is_repeated = steps.role in (Role.REPEATS, Role.RESUMES)
         is_warm = all(one.is_warm for one in models if one.is_used)
         steps.present.skips_work = is_repeated and is_warm and models.replay.is_possible
-        if steps.role is not Role.TRAINS:
+        may_move = all(one.takes_further_passes for one in models)
+        self.rows.end_step()
+        if steps.role is Role.TRAINS:
+            member.check_use_of_guest()
+            self._measure_room()
+            self._division.begin_step(self._group.members, may_move)
+            self.whole_batches.move()
+            member.check()
+        else:
             self._division.forget_work()
             member.ledger.clear()
-            return
-        member.check_use_of_guest()
-        self._division.begin_step(self._group.members, may_move=all(one.takes_further_passes for one in models))
-        self.whole_batches.move()
-        member.check()
+        is_present = steps.role in (Role.TRAINS, Role.SHADOWS)
+        self.rows.begin_step(steps.count, steps.role is Role.TRAINS, is_present)
+        self.rows.is_active &= may_move
 
-    def _end_forward(self, model: DDPModel, inputs: Any, output: Any) -> None:
+    def _measure_room(self) -> None:
+        self._own_steps += 1
+        if self._own_steps == _OBSERVED_STEPS + 1 and self._room is not None:
+            self._division.note_room(self._room.batches())
+
+    def check_local_gradients(self) -> None:
+        """Look at what the script has done with gradients that DDP has not summed.
+
+        Raises:
+            MovedWorkError: they have contained work of other ranks, and the step can be made again.
+        """
+        reason, discarded = self._local_gradients.check()
+        if discarded:
+            self._member.ledger.clear([model.number for model in discarded])
+        if not reason:
+            return
+        self._division.request_equal_split(reason)
+        if not self._member.ledger:
+            return
+        if "weights" not in reason and self._steps.present.can_be_repeated and self._run.can_start_all_again:
+            raise MovedWorkError(reason)
+        self._member.ledger.clear()
+        line = f"step {self._steps.count} differs from torchrun's, because {reason}; --steps equal avoids that"
+        self._run.say(line, logging.WARNING, key="local-gradients")
+
+    @property
+    def may_move_rows(self) -> bool:
+        """Whether rows may move in the next pass, which may begin a step."""
+        division = self._division
+        is_wanted = division.is_fixed or division.plan.lag.steps or len(self._group.members) != self._ranks.size
+        return self.rows.is_active or self._ranks.is_guest or (bool(is_wanted) and division.allows_rows)
+
+    @contextlib.contextmanager
+    def lightning_step(self, module: nn.Module) -> Iterator[None]:
+        """Take the calls that a LightningModule makes in a block: of its own `forward`, and of its children."""
+        model = next((one for one in self._models if one.module is module), None)
+        with contextlib.nullcontext() if model is None else self.rows.taking_calls(model, with_children=True):
+            yield
+
+    def _end_forward(self, model: DDPModel, inputs: Any, changes: contextlib.ExitStack, output: Any) -> None:
+        changes.close()
         self._steps.present.is_in_forward = False
+        if self.rows.is_active and output is not None:
+            self.rows.sums.end_forward(model, tensors_of_output(output))
         model.resume_sync()
         self._read_buckets(model)
         is_repeated = self._steps.role in (Role.REPEATS, Role.RESUMES)
@@ -130,15 +201,19 @@ class Passes:
         """Make a backward pass; see `Strategy.backward`."""
         step, replay = self._steps.present, self._models.replay
         if step.is_in_further_batch:
-            with self._in_backward():
+            with self._watching_gradients([]), self._in_backward():
                 run()
             return
         step.summed = []
         if step.skips_work and step.forwarded:
             replay.backward(parameter for model in step.forwarded for parameter in model.parameters)
         else:
-            with self._in_backward():
-                run()
+            self.check_local_gradients()
+            with self._watching_gradients(step.summed), self._in_backward():
+                if self.rows.is_active:
+                    self.rows.backward(run, tensors_in(roots), is_usual)
+                else:
+                    run()
                 self._finish_sums()
         if not step.forwarded and not step.summed:  # it has not gone through DDP
             return
@@ -150,6 +225,11 @@ class Passes:
         if step.summed and self._steps.role is Role.TRAINS:
             with self._in_backward():
                 self._member.read_reports()
+            self._local_gradients.forget(step.summed)  # a correction may have had passes of its own
+
+    def _watching_gradients(self, summed: list[DDPModel]) -> contextlib.AbstractContextManager[None]:
+        may_move = bool(self._division.plan.lag.steps) or self._division.is_fixed  # values need a wait for the device
+        return self._local_gradients.in_backward(list(self._models), summed, with_values=may_move)
 
     @contextlib.contextmanager
     def _in_backward(self) -> Iterator[None]:
@@ -165,7 +245,7 @@ class Passes:
     def _end_batch(self) -> None:
         step = self._steps.present
         step.forwarded, step.has_updated, step.is_in_step = [], False, True
-        self._member.move_to(self._ranks.own.position.step // 2 * 2 + 2)
+        self._member.move_to(after_backward(self._ranks.own.position.step))
         self._member.check()
 
     def skip_batch(self, rows: int) -> None:
@@ -230,7 +310,8 @@ class Passes:
         # The buffers go last, so that their copy takes no memory beside the activations.
         models, step.with_own_buffers = step.with_own_buffers, []
         deliveries = [deliver for model in models for deliver in model.begin_to_sync_buffers(self._group)]
-        has_sums = self._group.has_pending
+        if has_sums := self._group.has_pending:
+            self.rows.note_operation()
         self._group.finish()
         for deliver in deliveries:
             deliver()
@@ -238,7 +319,11 @@ class Passes:
 
     def note_operation(self, call: Call, is_for_log: bool) -> bool:
         """Take note of a collective operation of the script, and return whether the other ranks call it too."""
+        self.rows.guard.forbid(f"calls torch.distributed.{call.name} in its pass")
+        self._division.plan.communicates_in_backward |= self._steps.present.is_in_backward
+        self.rows.note_operation()
         return self.whole_batches.note_operation(call, is_for_log)
 
     def close(self) -> None:
         """End the connections."""
+        self.rows.close()

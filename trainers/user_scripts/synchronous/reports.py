@@ -18,6 +18,7 @@ class Report(NamedTuple):
         room: the batches whose activations fit into its memory at once; 0 until that is known.
         limit: the `Mode` beyond which it has found a reason not to go.
         ledger: see `Ledger.checksum`.
+        position: its `Position.step`. Ranks may accumulate different numbers of batches.
         applicant, generation: a process that has caught up; the rank is -1 if there is none.
         stops: whether it has got a stop signal.
     """
@@ -30,6 +31,7 @@ class Report(NamedTuple):
     room: float = 0.0
     limit: float = 0.0
     ledger: float = 0.0
+    position: float = 0.0
     applicant: float = -1.0
     generation: float = 0.0
     stops: float = 0.0

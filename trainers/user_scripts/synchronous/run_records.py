@@ -8,6 +8,7 @@ import math
 import os
 import shutil
 import time
+import zlib
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
@@ -130,6 +131,10 @@ class RunRecords:
         if not key or (key not in self._said and self._job.directory.claim(f"said-{key}")):
             _log.log(level, "%s", line)
         self._said.add(key)
+
+    def say_once(self, line: str) -> None:
+        """Show a line on the terminal, unless a process of this host has."""
+        self.say(line, key=f"{zlib.crc32(line.encode()):x}")
 
     def mark_plain(self, why: str) -> None:
         """Tell the launcher and the user that the script runs as under torchrun."""

@@ -12,6 +12,11 @@ from gosgd.trainers.user_scripts.ranks.status import START, Position
 from gosgd.trainers.user_scripts.synchronous.models import DDPModel
 
 
+def after_backward(position: int) -> int:
+    """Return the `Position.step` after the next backward pass. These are even, and an update adds 1."""
+    return position // 2 * 2 + 2
+
+
 class Role(Enum):
     """What the steps of this process do."""
 

@@ -58,7 +58,7 @@ class Synchronous(Strategy):
         self._steps = steps = Steps()
         self._models = models = Models()
         split: Any = "equal" if options.steps == "equal" else options.exchange.get("split", "auto")
-        self._division = Division(ranks, split, lambda line, key: run.say(line, key=key))
+        self._division = Division(ranks, split, run.say_once)
         self._member = Member(process, run, steps, models, self._division)
         self._passes = Passes(ranks, run, steps, models, self._division, self._member)
         self._uses = RoutineUses(2)
@@ -211,12 +211,13 @@ class Synchronous(Strategy):
         return self._passes.forward(model, ddp, inputs, frame)
 
     def backward(self, run: Callable[[], None], roots: Any, is_usual: bool, frame: FrameType) -> None:
-        if self._steps.is_followed:
+        if self._steps.is_followed and not self._passes.rows.guard.is_in_part:
             self._passes.backward(run, roots, is_usual)
         else:
             run()
 
     def note_gradient_call(self, creates_graph: bool) -> None:
+        self._passes.rows.guard.forbid("needs a gradient in its forward pass")
         if creates_graph and self._steps.is_followed:
             self._models.replay.is_possible = False
 
@@ -241,6 +242,7 @@ class Synchronous(Strategy):
             self.has_updated_without_ddp = True
         if not steps.is_followed or not self._models.state.add_optimizer(optimizer):
             return
+        self._passes.check_local_gradients()
         steps.present.is_updating = True
         if steps.role is not Role.TRAINS:
             for group in optimizer.param_groups:
@@ -290,6 +292,7 @@ class Synchronous(Strategy):
         return Situation(step.is_in_step, steps.is_member, is_for_log, waits_for_restart=True)
 
     def while_waiting(self) -> None:
+        self._passes.rows.while_waiting()
         self._member.while_waiting()
 
     # ---- trainers
@@ -321,6 +324,9 @@ class Synchronous(Strategy):
             return checkpoints.save_to_start_again(f"the parts have to be equal, because {error}", str(error))
         if not is_out_of_memory(error):
             return False
+        if (obstacle := self._passes.rows.lacks_memory()) is not None:
+            reason = f"rank {self._ranks.rank} has run out of memory with rows of others"
+            return checkpoints.save_to_start_again(reason, obstacle)
         if any(model.restoration.has_backups for model in self._models):
             return checkpoints.save_to_start_again(f"rank {self._ranks.rank} needs the memory of its gradients' backup")
         return False
