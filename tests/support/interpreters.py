@@ -160,8 +160,8 @@ def run_in_fork(words: Sequence[str], environment: Mapping[str, str], own_sessio
     try:
         if own_session:
             os.setsid()
-        os.closerange(3, 1 << 20)
-        resource_tracker._resource_tracker._fd = None  # otherwise it writes to the next file with this number
+        _drop_descriptors()
+        resource_tracker._resource_tracker._fd = None  # otherwise it writes to /dev/null
         for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2):
             if signal.getsignal(number) is not signal.SIG_IGN:  # as after exec
                 signal.signal(number, signal.SIG_DFL)
@@ -179,6 +179,13 @@ def run_in_fork(words: Sequence[str], environment: Mapping[str, str], own_sessio
             sys.stdout.flush()
             sys.stderr.flush()
         os._exit(code if isinstance(code, int) else 1)
+
+
+def _drop_descriptors() -> None:
+    """Let all files but the standard ones be /dev/null. Objects of the parent may still close these numbers."""
+    nothing = os.open(os.devnull, os.O_RDWR)
+    for number in {int(path.name) for path in Path("/proc/self/fd").iterdir()} - {0, 1, 2, nothing}:
+        os.dup2(nothing, number, inheritable=False)
 
 
 def _show_environment() -> None:
