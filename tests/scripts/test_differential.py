@@ -19,10 +19,7 @@ CONVERGED = 0.8
 QUICK = ("loop_epochs", "trainer_epochs", "lightning_epochs")
 """The cases of `make test`."""
 DEPEND_ON_PARTS = {"loop_frozen_batch_norm"}
-NEED_EQUAL_PARTS = {
-    *("loop_gan", "loop_buckets", "loop_fixed_range", "loop_gather", "loop_stream", "loop_overlapping_shares"),
-    *("lightning_buckets", "lightning_manual"),
-}
+NEED_EQUAL_PARTS = {"loop_gan"}
 
 
 @pytest.mark.parametrize(
@@ -58,8 +55,9 @@ def test_same_models_as_ddp_with_balanced_sync(name, run, with_ddp):
             found, expected = held_out_logits(run.work / model), held_out_logits(ddp.work / model)
             torch.testing.assert_close(found, expected, atol=1e-4, rtol=1e-4)
         assert ("batches: equal parts, because" in run.output) == (name in NEED_EQUAL_PARTS)
-        is_cut = any(len(note["rows"]) == 3 * BATCH // 2 for note in run.notes("batch", 0)[5:])
-        assert is_cut or name in NEED_EQUAL_PARTS | DEPEND_ON_PARTS
+        assert " are divided into " in run.output or name in NEED_EQUAL_PARTS | DEPEND_ON_PARTS
+        if not name.startswith("trainer"):  # those scripts take their notes inside the model
+            assert run.notes("batch") == ddp.notes("batch")
 
 
 def test_every_script_is_a_case_and_only_the_old_ones_mention_gosgd():

@@ -62,19 +62,24 @@ def own_loop():
 
 
 def with_numpy():
-    """Its checkpoint is in a format that gosgd does not see."""
+    """Its checkpoint is in a format that gosgd does not see, and has nothing but the weights."""
     dist.init_process_group()
     last = Path("last.npy")
     first, *weights = np.load(last) if last.exists() else (0, *parameters_to_vector(net.parameters()).tolist())
     vector_to_parameters(torch.tensor(weights, dtype=torch.float32), net.parameters())
-    model, optimizer = nn.parallel.DistributedDataParallel(net), torch.optim.SGD(net.parameters(), 0.1)
+    model = nn.parallel.DistributedDataParallel(net, static_graph="static" in traits)
+    optimizer = torch.optim.Adam(net.parameters(), 0.01)
+    scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, EPOCHS)
+    scaler = torch.amp.GradScaler("cpu", growth_interval=5)
     for epoch in range(int(first), EPOCHS):
         for batch in DataLoader(rows, BATCH, sampler=torch.utils.data.DistributedSampler(rows)):
             if rank == 0 and epoch == 3:
                 fail_once("die", signal.SIGKILL)
             optimizer.zero_grad()
-            model(**batch)["loss"].backward()
-            optimizer.step()
+            scaler.scale(model(**batch)["loss"]).backward()
+            scaler.step(optimizer)
+            scaler.update()
+        scheduler.step()
         dist.all_gather_object(epochs := [None, None], epoch)
         assert epochs == [epoch, epoch]
         if rank == 0:

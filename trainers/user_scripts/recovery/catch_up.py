@@ -104,7 +104,7 @@ class CatchUp:
         """
         ranks, own = self._ranks, self._ranks.own
         admission = admission_record(ranks.rank, own.generation, own.position)
-        answer = answer_record(ranks.rank, own.generation, own.position)
+        answer = answer_record(ranks.rank, own.generation, own.position, at_once=False)
         ranks.behind_until, own.in_step, self._used_at = NEVER, False, NEVER
         found: list[Snapshot | None] = []
 
@@ -175,7 +175,7 @@ class CatchUp:
 
     def _ask(self) -> Snapshot:
         ranks, own = self._ranks, self._ranks.own
-        name = answer_record(ranks.rank, own.generation, own.position)
+        name = answer_record(ranks.rank, own.generation, own.position, at_once=True)
         self._board.remove(f"{name}-due")
         own.needs, own.needs_at_once = own.position, True
         ranks.announce()

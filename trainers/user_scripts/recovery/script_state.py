@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import functools
 import gc
 import hashlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -35,6 +36,8 @@ class ScriptState:
         self._averages = [_only_copy_of(list(module.parameters())) for module in modules]
         self.optimizers: dict[str, Optimizer] = {}
         self.controls: list[Any] = []
+        self._unclaimed_optimizers: dict[str, Callable[[], None]] = {}
+        self._unclaimed_controls: dict[int, Callable[[], None]] = {}
 
     def add_optimizer(self, optimizer: Optimizer) -> bool:
         """Take note of an optimizer, and return whether it changes the models."""
@@ -42,13 +45,16 @@ class ScriptState:
             return True
         names = [self._names[id(one)] for one in _stepped(optimizer) if id(one) in self._names]
         if names:
-            self.optimizers[f"{type(optimizer).__name__} of {names[0]}"] = optimizer
+            name = f"{type(optimizer).__name__} of {names[0]}"
+            self.optimizers[name] = optimizer
+            self._unclaimed_optimizers.pop(name, lambda: None)()
         return bool(names)
 
     def add_control(self, control: Any) -> None:
         """Take note of a scheduler or a scaler."""
         if not any(control is known for known in self.controls):
             self.controls.append(control)
+            self._unclaimed_controls.pop(len(self.controls) - 1, lambda: None)()
 
     def weight_bytes(self) -> int:
         """Return the size of the trained tensors and the buffers."""
@@ -79,7 +85,7 @@ class ScriptState:
 
     @torch.no_grad()
     def write(self, state: Mapping[str, Any], with_schedules: bool) -> None:
-        """Take the state of another process.
+        """Take the state of another process. Optimizers and schedulers that are new here get it at their first use.
 
         Args:
             with_schedules: whether that was at the same line of the script, so that its learning rates are right here.
@@ -87,24 +93,47 @@ class ScriptState:
         self._model.write(state["weights"])
         if "optimizers" not in state:
             return
+        self._unclaimed_optimizers, self._unclaimed_controls = {}, {}
+        self._write_outside(state["outside"])
+        for name in state["optimizers"]:
+            write = functools.partial(self._write_optimizer, name, state, with_schedules)
+            if name in self.optimizers:
+                write()
+            else:
+                self._unclaimed_optimizers[name] = write
+        for index, (kind, numbers) in enumerate(state["controls"]):
+            write = functools.partial(self._write_control, index, kind, numbers, with_schedules)
+            if index < len(self.controls):
+                write()
+            elif "growth_factor" in numbers:  # a scaler shows itself only after it has scaled a loss
+                for scaler in _new_scalers(self.controls):
+                    scaler.load_state_dict(numbers)
+            else:
+                self._unclaimed_controls[index] = write
+
+    @torch.no_grad()
+    def _write_outside(self, tensors: Mapping[str, Tensor]) -> None:
         for name, tensor in self._outside():
-            if name in state["outside"] and state["outside"][name].shape == tensor.shape:
-                tensor.copy_(state["outside"][name])
-        for name, optimizer in self.optimizers.items():
-            if (theirs := state["optimizers"].get(name)) is None:
-                continue
-            own_groups = optimizer.state_dict()["param_groups"]
-            if [one["params"] for one in own_groups] != [one["params"] for one in theirs["param_groups"]]:
-                continue  # the script will add parameters before it arrives there
-            pairs = zip(own_groups, theirs["param_groups"], strict=True)
-            groups = [own | other for own, other in pairs] if with_schedules else own_groups
-            optimizer.state.clear()  # torch would keep it until the new one is on the device
-            optimizer.load_state_dict(_cloned(theirs) | {"param_groups": _cloned(groups)})
-        for control, (kind, numbers) in zip(self.controls, state["controls"], strict=False):
-            if kind == type(control).__name__ and isinstance(control, torch.amp.GradScaler):
-                control.load_state_dict(numbers)  # repeated steps have no overflows, so its own scale is wrong
-            elif kind == type(control).__name__ and with_schedules:
-                vars(control).update(numbers)
+            if name in tensors and tensors[name].shape == tensor.shape:
+                tensor.copy_(tensors[name])
+
+    def _write_optimizer(self, name: str, state: Mapping[str, Any], with_schedules: bool) -> None:
+        optimizer, theirs = self.optimizers[name], state["optimizers"][name]
+        own_groups = optimizer.state_dict()["param_groups"]
+        if [one["params"] for one in own_groups] != [one["params"] for one in theirs["param_groups"]]:
+            return  # the script will add parameters before it arrives there
+        pairs = zip(own_groups, theirs["param_groups"], strict=True)
+        groups = [own | other for own, other in pairs] if with_schedules else own_groups
+        optimizer.state.clear()  # torch would keep it until the new one is on the device
+        optimizer.load_state_dict(_cloned(theirs) | {"param_groups": _cloned(groups)})
+        self._write_outside({key: one for key, one in state["outside"].items() if key.endswith(f" of {name}")})
+
+    def _write_control(self, index: int, kind: str, numbers: Mapping[str, Any], with_schedules: bool) -> None:
+        control = self.controls[index]
+        if kind == type(control).__name__ and isinstance(control, torch.amp.GradScaler):
+            control.load_state_dict(dict(numbers))  # repeated steps have no overflows, so its own scale is wrong
+        elif kind == type(control).__name__ and with_schedules:
+            vars(control).update(numbers)
 
     def _outside(self) -> Iterator[tuple[str, Tensor]]:
         """Yield the tensors that only an optimizer has, and a moving average that is a list or a dictionary."""
@@ -128,6 +157,12 @@ def _only_copy_of(parameters: Sequence[Tensor]) -> Any:
                 found[tensors[0].data_ptr()] = candidate
     copies = [candidate for address, candidate in found.items() if address not in addresses]
     return copies[0] if len(copies) == 1 else []
+
+
+def _new_scalers(known: Sequence[Any]) -> list[torch.amp.GradScaler]:
+    """Return the instances of `GradScaler` in the process that are not among some objects."""
+    scalers = (one for one in gc.get_objects() if issubclass(type(one), torch.amp.GradScaler))
+    return [one for one in scalers if not any(one is other for other in known)]
 
 
 def _values(container: Any) -> list[Any]:

@@ -66,9 +66,9 @@ class Snapshots:
         return [snapshot for snapshot in map(self.kept, self._history.positions()) if snapshot is not None]
 
 
-def answer_record(rank: int, generation: int, position: Position) -> str:
-    """Return the name of the snapshot that a process has asked for at a position."""
-    return f"state-for-{rank}.{generation}-{position}"
+def answer_record(rank: int, generation: int, position: Position, at_once: bool) -> str:
+    """Return the name of the snapshot that a process has asked for at a position, for use at once or for a step."""
+    return f"state-{'now' if at_once else 'of-step'}-for-{rank}.{generation}-{position}"
 
 
 def admission_record(rank: int, generation: int, position: Position) -> str:

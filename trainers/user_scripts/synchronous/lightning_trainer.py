@@ -18,7 +18,7 @@ def following(process: ScriptProcess, passes: Passes, fit_loop: Any) -> Iterator
     """Let the steps go on without rank 0, and a restarted script skip `training_step`."""
     trainer = fit_loop.trainer
     redirect, logs = trainer.strategy._forward_redirection, trainer._logger_connector
-    log_step = logs.update_train_step_metrics
+    log_step, prepare_sum = logs.update_train_step_metrics, trainer.strategy.pre_backward
 
     def call_through_ddp(ddp: Any, module: Any, *arguments: Any, **options: Any) -> Any:
         """Lightning replaces `forward` by a function that puts it back, and that a skipped pass does not call."""
@@ -30,9 +30,16 @@ def following(process: ScriptProcess, passes: Passes, fit_loop: Any) -> Iterator
         finally:
             module.forward = forward
 
+    def before_backward(loss: Any) -> None:
+        """With manual optimization Lightning prepares DDP's sum here, which is too early for the rows of others."""
+        if passes.rows.is_active and not trainer.lightning_module.automatic_optimization:
+            passes.prepare_manual_backward(trainer.strategy.model, loss)
+        else:
+            prepare_sum(loss)
+
     with (
         without_repeated_checkpoints(process, trainer.strategy),
-        patched("lightning", trainer.strategy, _forward_redirection=call_through_ddp),
+        patched("lightning", trainer.strategy, _forward_redirection=call_through_ddp, pre_backward=before_backward),
         patched("lightning", fit_loop.epoch_loop, _broadcast_sigterm_tensor=lambda: None),  # gosgd handles signals
         patched("lightning", logs, update_train_step_metrics=lambda: process.repeats or log_step()),
     ):

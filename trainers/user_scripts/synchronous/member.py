@@ -161,6 +161,9 @@ class Member:
 
     def take_seat(self) -> None:
         """Become a member at a sum of gradients, if the others wait for it there and have not changed their weights."""
+        static = (one for one in self._models if one.has_static_graph and not one.is_warm)
+        if any(one.syncs < self._shadowed_steps for one in static):  # its operations still differ from theirs
+            return
         membership: Membership | None = self.catch_up.await_seat()
         if membership is not None and membership.steps == self._shadowed_steps:
             rank = self._ranks.rank

@@ -60,12 +60,24 @@ class DDPModel:
     @property
     def defers(self) -> bool:
         """Whether DDP waits for its sums only at the end of the backward pass."""
-        return self.may_defer and not (self.syncs == 0 and getattr(self.ddp(), "static_graph", False))
+        return self.may_defer and not (self.syncs == 0 and self.has_static_graph)
 
     @property
     def takes_further_passes(self) -> bool:
         """Whether passes for other ranks leave DDP as it is. A static graph counts all passes of its first step."""
-        return self.syncs > 0 or not getattr(self.ddp(), "static_graph", False)
+        return self.syncs > 0 or not self.has_static_graph
+
+    @property
+    def has_static_graph(self) -> bool:
+        """Whether DDP learns the graph from its first passes, which therefore have to be real ones."""
+        return bool(getattr(self.ddp(), "static_graph", False))
+
+    def lacks_buckets(self, ranks: Ranks) -> bool:
+        """Return whether the others have ordered their buckets before this process has made a sum."""
+        return self.syncs == 0 and ranks.board.has(self._buckets_record())
+
+    def _buckets_record(self) -> str:
+        return f"buckets-{self.number}-{self._broadcasts}"
 
     def begin_sum(self, may_back_up: bool) -> None:
         """Take note that a backward pass begins to sum the gradients."""
@@ -84,7 +96,7 @@ class DDPModel:
     def note_sum(self) -> None:
         """Take note of the end of a backward pass that has summed the gradients."""
         self.syncs += 1
-        if self.syncs == 1 and getattr(self.ddp(), "static_graph", False):
+        if self.syncs == 1 and self.has_static_graph:
             self._static = [one for one in self.synchronized if one.grad is not None]
 
     def summed_parameters(self) -> list[Tensor]:
@@ -114,7 +126,7 @@ class DDPModel:
 
     def agree_on_buckets(self, call: Call, ranks: Ranks, group: StepGroup, has_members: Callable[[], bool]) -> None:
         """Answer a broadcast with which DDP orders its buckets. A restarted rank needs the order of the others."""
-        name = f"buckets-{self.number}-{self._broadcasts}"
+        name = self._buckets_record()
         self._broadcasts += 1
         self._has_final_buckets = True
         self.restoration.forget_layout()

@@ -10,7 +10,7 @@ from types import FrameType
 from typing import Any
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from gosgd.trainers.user_scripts.batch_contents import leading_size, tensors_in
 from gosgd.trainers.user_scripts.call_places import place_of
@@ -19,6 +19,7 @@ from gosgd.trainers.user_scripts.collectives.operations import GroupState, Scrip
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.strategy import Forward
 from gosgd.trainers.user_scripts.synchronous.division import Division, MovedWorkError
+from gosgd.trainers.user_scripts.synchronous.empty_pass import make_empty_pass
 from gosgd.trainers.user_scripts.synchronous.local_gradients import LocalGradients
 from gosgd.trainers.user_scripts.synchronous.member import Member, StepAbandonedError
 from gosgd.trainers.user_scripts.synchronous.models import DDPModel, Models
@@ -52,6 +53,7 @@ class Passes:
         self._run = run
         self._first_place = self._own_steps = 0
         self._room: Room | None = None
+        self._is_ordering_buckets = False
         self._local_gradients = LocalGradients()
         self.rows = MovedRows(ranks, division, member, run.say_once)
         self.whole_batches = WholeBatches(ranks, division, member.group, member.ledger, run.say)
@@ -104,6 +106,9 @@ class Passes:
                 step = self._steps.present
             self._division.count_batch(leading_size(inputs))
         model.is_used = True
+        may_sum = self._steps.role in (Role.SHADOWS, Role.TRAINS)
+        if may_sum and not model.has_static_graph and model.lacks_buckets(self._ranks):
+            self._order_buckets(model)
         step.skips_work &= model.is_warm
         step.forwarded.append(model)
         is_skipped = step.skips_work and stand_ins.is_any_batch
@@ -111,11 +116,25 @@ class Passes:
         step.is_in_forward = output is None
         if step.skips_work and output is None:
             model.pause_sync(ddp)  # DDP would otherwise expect the backward pass, and sum the next one
-        if self.rows.is_active and output is None:
+        if self.rows.is_active and output is None and getattr(model.module, "automatic_optimization", True):
             self.rows.sums.begin_forward(model, ddp)
             if not hasattr(model.module, "training_step"):  # Lightning's step logs, so its calls are taken below it
                 changes.enter_context(self.rows.taking_calls(model))
         return Forward(output, end)
+
+    def _order_buckets(self, model: DDPModel) -> None:
+        """Take DDP past its first iteration. A script that has loaded its own checkpoint may have no step to repeat."""
+        step, gradients = self._steps.present, [one.grad for one in model.synchronized]
+        self._is_ordering_buckets = step.is_in_forward = True
+        try:
+            with self._in_backward():
+                make_empty_pass([model])
+            model.note_sum()
+            model.rebuild_buckets()
+        finally:
+            self._is_ordering_buckets = False
+        for parameter, gradient in zip(model.synchronized, gradients, strict=True):
+            parameter.grad = gradient
 
     def _is_first_place(self, frame: FrameType) -> bool:
         """Return whether a step can begin here. With several models, an earlier forward pass may still be needed."""
@@ -183,6 +202,15 @@ class Passes:
         model = next((one for one in self._models if one.module is module), None)
         with contextlib.nullcontext() if model is None else self.rows.taking_calls(model, with_children=True):
             yield
+
+    def prepare_manual_backward(self, ddp: Any, loss: Tensor) -> None:
+        """Take note of a loss whose backward pass a LightningModule makes inside DDP's forward pass."""
+        model = self._models.find(ddp)
+        assert model is not None
+        model.rebuild_buckets()
+        self.rows.sums.begin_forward(model, ddp)
+        self.rows.sums.end_forward(model, [loss])
+        model.resume_sync()
 
     def _end_forward(self, model: DDPModel, inputs: Any, changes: contextlib.ExitStack, output: Any) -> None:
         changes.close()
@@ -271,7 +299,7 @@ class Passes:
         step = self._steps.present
         model = self.hook_model or next((one for one in self._models if one.group == group.name), None)
         if model is not None and call.name == "all_reduce" and step.is_in_backward:
-            return self._sum_gradients(model, call)
+            return ScriptWork(call) if self._is_ordering_buckets else self._sum_gradients(model, call)
         if model is not None and call.name == "broadcast" and step.is_in_forward:
             model.agree_on_buckets(call, self._ranks, self._group, self._member.catch_up.has_members)
             return ScriptWork(call)

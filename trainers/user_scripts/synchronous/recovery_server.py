@@ -73,7 +73,7 @@ class RecoveryServer:
             assert status.needs is not None
             is_due = status.needs <= ranks.own.position if status.needs_at_once else status.needs <= ranks.own.met
             if is_due and (is_waiting or status.needs_at_once):
-                name = answer_record(rank, status.generation, status.needs)
+                name = answer_record(rank, status.generation, status.needs, status.needs_at_once)
                 if ranks.board.put(f"{name}-due"):
                     self._send(name)
         self._asking = []

@@ -6,13 +6,12 @@ forward passes run as under `no_sync`, and DDP is prepared just before the backw
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
-import torch
 from torch import Tensor
 
+from gosgd.trainers.user_scripts.synchronous.empty_pass import make_empty_pass
 from gosgd.trainers.user_scripts.synchronous.models import DDPModel
 
 _MARK = "gosgd model"
@@ -53,44 +52,9 @@ class DelayedSums:
 
     def sum_now(self, models: Iterable[DDPModel]) -> None:
         """Sum the gradients that the models have, in a backward pass that adds nothing to them."""
-        due = [(model, model.summed_parameters()) for model in self._take_due(models)]
-        if parameters := [one for _, its in due for one in its]:
-            with torch.enable_grad():
-                root = _Touch.apply(*parameters)  # type: ignore[no-untyped-call]
-            for model, its in due:
-                if its:
-                    model.prepare_sum([root])
-            with _without_hooks(parameters):
-                torch.autograd.backward(root)
+        make_empty_pass(self._take_due(models))
 
     def _take_due(self, models: Iterable[DDPModel]) -> list[DDPModel]:
         due = [model for model in models if model in self._due]
         self._due -= {*due}
         return due
-
-
-@contextlib.contextmanager
-def _without_hooks(parameters: Sequence[Tensor]) -> Iterator[None]:
-    """Keep the script's hooks from being called in a block. They have seen their gradients."""
-    kinds = ("_backward_hooks", "_post_accumulate_grad_hooks")
-    hooks = [(own, dict(own)) for one in parameters for kind in kinds if (own := getattr(one, kind))]
-    for own, _ in hooks:
-        own.clear()
-    try:
-        yield
-    finally:
-        for own, before in hooks:
-            own.update(before)
-
-
-class _Touch(torch.autograd.Function):
-    """Reaches parameters without a gradient, which is enough for DDP's hooks."""
-
-    @staticmethod
-    def forward(context: Any, *parameters: Tensor) -> Tensor:
-        context.count = len(parameters)
-        return parameters[0].new_zeros(())
-
-    @staticmethod
-    def backward(context: Any, gradient: Tensor) -> tuple[None, ...]:
-        return (None,) * context.count  # type: ignore[no-any-return]

@@ -47,6 +47,7 @@ class MovedRows:
 
     Attributes:
         is_active: whether the calls of the present step are taken.
+        call_outside_compiler: is set before the first such call, because it imports the compiler.
     """
 
     def __init__(self, ranks: Ranks, division: Division, member: Member, say: Callable[[str], None]) -> None:
@@ -67,6 +68,7 @@ class MovedRows:
         self.guard = PartGuard()
         self.sums = DelayedSums()
         self.is_active = False
+        self.call_outside_compiler: Any = None
 
     # ---- a step
 
@@ -185,6 +187,7 @@ class MovedRows:
         earlier = [vars(one).get("forward") for _, one in new]
         for name, one in new:
             vars(one)["forward"] = TakenMethod.of(one.forward, _take_call, self, model, name, one)
+        self.call_outside_compiler = _outside_compiler()
         before = self._audience, self._is_in_call
         self._audience, self._is_in_call = audience, False
         try:
@@ -283,7 +286,7 @@ def _take_call(
 ) -> Any:
     if rows.leaves_calls:
         return forward(*arguments, **options)
-    return _outside_compiler()(rows, model, name, module, forward, (arguments, options))
+    return rows.call_outside_compiler(rows, model, name, module, forward, (arguments, options))
 
 
 @functools.cache
