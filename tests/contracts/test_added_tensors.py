@@ -112,6 +112,10 @@ class Script:
     def answer(self):
         self.exchange.answer()
 
+    def receive(self):
+        for exchange in self.exchange._groups.exchanges:
+            exchange.receive()
+
     def groups(self):
         return len(self.exchange.copy_weights()) - 1
 
@@ -150,6 +154,7 @@ def test_a_restarted_worker_gets_a_layer_that_its_script_has_not_unfrozen(team):
     job.ask("start")
     job.ask("begin")
     in_turn(job.workers, 4)
+    job.workers[0].ask("receive")  # an unread message would return to the survivor with its old values
     job.workers[0].signal(signal.SIGKILL)
     job.workers[0].end()
     job.workers[0] = job.run(0)
