@@ -39,12 +39,13 @@ def test_status_and_report_read_the_run_of_a_script(name, capsys):
 
 
 @pytest.mark.slow
-def test_a_script_with_balanced_sync_continues_with_its_optimizer_state(tmp_path, monkeypatch, capsys):
+@pytest.mark.parametrize("version", [5, 6])
+def test_a_script_with_balanced_sync_continues_with_its_optimizer_state(version, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     shutil.copy(STORED / "train_with_ddp.py", tmp_path)
     assert main(["run", "--workers", "2", "train_with_ddp.py", "8"]) == 0
     uninterrupted = torch.load("model-0.pt")
-    run = copy_of("directory_5/script_with_ddp")
+    run = copy_of(f"directory_{version}/script_with_ddp")
     assert main(["run", "--workers", "2", "--resume", str(run), "train_with_ddp.py", "8"]) == 0
     assert "the script repeats 4 steps" in capsys.readouterr().err
     torch.testing.assert_close(torch.load("model-0.pt"), uninterrupted)
