@@ -32,6 +32,8 @@ from gosgd.trainers.user_scripts.synchronous.steps import Role, Step, Steps, aft
 _log = logging.getLogger("gosgd")
 
 _LOOK_S = 0.02
+_LOOK_BETWEEN_STEPS_S = 0.2
+"""A look between two steps delays the next one, unlike a look during a wait."""
 _SLOW_LINK = 1 / 3
 _NO_BACKUP = "its GPU has no room for a backup of the gradient during the all-reduce"
 ADVICE_TO_JOIN = "start the job with --exchange method=gosgd"
@@ -79,7 +81,7 @@ class Member:
         self._server = RecoveryServer(ranks, self.group, models, self._membership)
         self.checkpoints = Checkpoints(ranks, run, steps, models, division, self._server)
         self._due = Report()
-        self._look_at = 0.0
+        self._look_at = self._look_between_steps_at = 0.0
         self._shadowed_steps = -1
         self._lacking: set[int] = set()
         self.stop_is_asked = False
@@ -214,7 +216,8 @@ class Member:
         if due.applicant >= 0 and int(due.applicant) not in self.group.members:
             self.clock.is_timed = False
             self._server.admit(int(due.applicant), int(due.generation))
-        if time.monotonic() >= self._look_at:
+        if time.monotonic() >= self._look_between_steps_at or self._server.applicant:
+            self._look_between_steps_at = time.monotonic() + _LOOK_BETWEEN_STEPS_S
             self._look(is_waiting=False)
             self.check()
             if account.link_fraction > _SLOW_LINK:
