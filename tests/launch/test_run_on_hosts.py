@@ -1,6 +1,7 @@
 """`gosgd run` under torchrun and on hosts that join."""
 
 import subprocess
+from pathlib import Path
 
 import pytest
 import torch
@@ -204,3 +205,51 @@ def test_hosts_of_a_script_under_torchrun_need_no_shared_folder(job, host, addre
     assert events(b.folder / "runs/train") == [("failure", 1), ("restart", 1)]
     (model,) = job.glob("[ab]/model.pt")
     assert torch.load(model) == pytest.approx(3, abs=0.1)
+
+
+OWN_LOOP = str(Path(__file__).parents[1] / "scripts/balanced/train.py")
+
+
+def result_of_torchrun(folder, *traits):
+    folder.mkdir()
+    words = ["--standalone", "--nproc-per-node=2", OWN_LOOP, *traits]
+    with Command(folder, words, environment() | {"NOTES": "."}, torchrun) as process:
+        assert process.wait() == 0, process.output(1)
+    return torch.load(folder / "result-0.pt")
+
+
+@pytest.mark.slow
+@needs_nixl
+def test_rows_move_between_hosts_and_a_restart_on_one_of_them_is_waited_for(job, host, address):
+    def start(node):
+        words = ["--exchange", "split=[3,1]", OWN_LOOP, "accumulate=2", "die=1:15", "memory=16,8"]
+        return start_node(job, host(f"node-{node}").room, address, node, *words, NOTES=".")
+
+    with start(0) as first, start(1) as second:
+        assert [first.wait(), second.wait()] == [0, 0], first.output(1) + second.output(1)
+    assert events(job / "runs/train") == [("failure", 1), ("restart", 1)]
+    expected = result_of_torchrun(job / "ddp", "accumulate=2")
+    for rank in (0, 1):
+        torch.testing.assert_close(torch.load(f"result-{rank}.pt"), expected)
+
+
+@pytest.mark.slow
+@needs_nixl
+def test_a_host_that_has_joined_keeps_the_state_until_the_first_one_takes_its_ranks_again(tmp_path, host, address):
+    server, first, guest, traits = host("server"), host("a"), host("b"), ["rows=96", "epochs=20"]
+    words = ["run", "--listen", address, "--workers=2", "--wait-for-restart=inf", "--exchange=method=balanced_sync"]
+    words += ["--resume=auto", OWN_LOOP, *traits, "wait=3"]
+    server.start("serve", address)
+    server.wait_until(lambda: "serving" in server.command.output(0))
+    first.start(*words, NOTES=".")
+    first.says("join with")
+    guest.start("run", "--join", address, "--workers=1", NOTES=".", GUEST="1")
+    guest.says("rank 2 trains from step")
+    first.kill()
+    (first.folder / "back").touch()
+    first.start(*words, NOTES=".")
+    first.ends()
+    guest.ends()
+    assert "rank 0 trains from step" in first.errors()
+    expected = result_of_torchrun(tmp_path / "ddp", *traits)
+    torch.testing.assert_close(torch.load(first.folder / "result-0.pt"), expected)

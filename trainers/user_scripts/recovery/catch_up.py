@@ -165,8 +165,8 @@ class CatchUp:
         self.has_newer_state = not is_repetition and found[-1].position != own.position
         if kept is None and is_repetition and self._board.put(f"warned-of-weights-{ranks.rank}"):
             _log.warning(
-                "the restarted rank %d repeats early evaluations with newer weights, because the old ones are too large"
-                " to keep; its best result so far may differ from that of the job",
+                "the restarted rank %d repeats early evaluations with newer weights, because the old ones were too"
+                " large to keep or are lost with their host; its best result so far may differ from that of the job",
                 ranks.rank,
             )
         ranks.behind_until = own.position
