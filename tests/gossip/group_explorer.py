@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 from gosgd.gossip.membership.failure_detector import Liveness
 from gosgd.gossip.membership.member import Member
-from gosgd.gossip.synchronous.commits import Action, Commits, reconcile
+from gosgd.gossip.synchronous.commits import Action, Commits, Standing, reconcile
 from gosgd.gossip.synchronous.quorum import Agreement, Seat
 from gosgd.gossip.synchronous.split import Split, gaps
 
@@ -38,6 +38,7 @@ class Scenario:
             timeout (of a wait for a quorum). A frozen member wakes up, and a partition heals, at any later time.
         late: ranks whose notes, and the notes for whom, arrive at any later time. Others arrive at once.
         steps: after which a group makes further ones only to admit a member.
+        publishes: whether a member without a group may read the commits of others, as the ranks of a script do.
     """
 
     founders: int
@@ -47,6 +48,7 @@ class Scenario:
     steps: int = 1
     from_start: bool = False
     joins_at_once: bool = False
+    publishes: bool = False
 
 
 class Unique:
@@ -203,6 +205,11 @@ class Process:
         else:
             self._compute(self.position + 1)
 
+    def follow(self, view, standing, outcome):
+        """Commit the pending sum without a group, if the published standing of another member allows it."""
+        if reconcile([self.commits.standing, standing])[1][0] is Action.COMMIT:
+            self._step(outcome)
+
     def _step(self, outcome):
         assert outcome == self.sum, "a sum is delivered with the reports of another one"
         self.commits.commit()
@@ -238,6 +245,7 @@ class World(NamedTuple):
         posted: the last note of each member.
         sent: parts of operations that a member has left, and that another one may still complete.
         cut: members on one side of a partition.
+        published: standings after commits, each with its outcome. They outlive their members.
     """
 
     processes: tuple[Process | None, ...]
@@ -247,6 +255,7 @@ class World(NamedTuple):
     sent: frozenset[tuple[Unique, int, int, Any]] = frozenset()
     frozen: frozenset[int] = frozenset()
     cut: frozenset[int] = frozenset()
+    published: frozenset[tuple[Standing, Any]] = frozenset()
 
 
 @dataclass
@@ -362,7 +371,8 @@ class GroupExplorer:
     def _moves(self, world, place):
         process = world.processes[place]
         if process.position is None:
-            yield from filter(None, [self._move(world, place, "poll")])
+            followed = (self._move(world, place, "follow", *one) for one in world.published)
+            yield from filter(None, [self._move(world, place, "poll"), *followed])
             return
         if (parts := self._parts(world, place)) is not None and self._may_complete(world, process):
             yield self._move(world, place, "succeed", parts)
@@ -399,7 +409,10 @@ class GroupExplorer:
         sent = frozenset(part for part in sent if self._is_awaited(processes, *part[:2]))
         if process:
             posted = (*posted[:place], process.note, *posted[place + 1 :])
-        changed = World(processes, world.known, posted, world.faults, sent, world.frozen, world.cut)
+        published = world.published
+        if self.scenario.publishes and process and process.outcome:
+            published |= {(process.commits.standing._replace(pending=None), process.outcome)}
+        changed = world._replace(processes=processes, posted=posted, sent=sent, published=published)
         return changed if process and process.note is world.posted[place] else self._informed(changed)
 
     def _is_awaited(self, processes, quorum, position):

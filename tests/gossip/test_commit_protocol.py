@@ -19,6 +19,8 @@ SCENARIOS = {
     "two, a restart and late notes": Scenario(2, ("crash",), RESTARTED, late=(0, 1)),
     "two and a joiner": Scenario(2, ("crash",), THIRD),
     "two and a joiner, a crash and an error": WHILE_ONE_JOINS,
+    "two, published commits": Scenario(2, ("error", "error"), steps=2, publishes=True),
+    "three, published commits": Scenario(3, ("crash", "error"), publishes=True),
     "three, from the start": Scenario(3, ("crash",), from_start=True),
     "three, two crashes": Scenario(3, ("crash", "crash")),
     "three, a crash and an error": Scenario(3, ("crash", "error")),
@@ -92,6 +94,17 @@ class ForgetsItsPasses(Process):
 def test_the_exploration_finds_a_wrong_step(process, message):
     with pytest.raises(AssertionError, match=message):
         explore(Scenario(2, ("error",)), process)
+
+
+class FollowsAnyCommit(Process):
+    def follow(self, view, standing, outcome):
+        if self.sum:
+            self._step(outcome)
+
+
+def test_the_exploration_finds_that_a_published_commit_must_be_that_of_the_pending_sum():
+    with pytest.raises(AssertionError, match="reports of another one"):
+        explore(Scenario(2, ("error",), steps=2, publishes=True), FollowsAnyCommit)
 
 
 class TakesNoReports(Process):
