@@ -140,6 +140,16 @@ def test_a_split_that_has_proved_better_still_follows_a_large_change():
     assert job.steps(3)[-1][0] < 32
 
 
+def test_a_split_is_undone_if_the_transfers_cost_more_than_it_gains():
+    """The seconds of each worker show nothing of the waits for each other's results."""
+    split, made = Split("auto"), []
+    for _ in range(100):
+        made.append(parts := split.parts(64, [0, 1]))
+        seconds = [0.001 * parts[0], 0.002 * parts[1]]
+        split.observe([0, 1], parts, seconds, 1, step_s=max(seconds) + 0.03 * (parts != [32, 32]))
+    assert sum(parts != [32, 32] for parts in made) == 2 and made[-1] == [32, 32]
+
+
 def test_a_useless_worker_gets_nothing_and_returns_when_it_has_recovered():
     job = Job([1, 1, 1, 100], samples=48, noise=0.02)
     job.steps(10)

@@ -5,7 +5,7 @@ import re
 import pytest
 import torch
 from script_jobs import Job
-from scripts.problem import in_one_process, new_model
+from scripts.problem import STEPS, in_one_process, new_model
 from support.commands import gosgd
 
 pytestmark = pytest.mark.gpu(devices=2)
@@ -99,6 +99,38 @@ def test_the_slots_of_gossip_leave_room_for_adam_and_move_to_host_memory_after_a
     first, *_, last = (one.detail for one in job.log.events("script") if one.device == "1" and "slots" in one.detail)
     assert (first, last) == ("2 slots in GPU memory (verified)", "4 slots in host memory")
     assert "restart 1 of 3, with messages in host memory after a CUDA error" in job.output
+
+
+# ---- moved rows
+
+
+def rows_of_last_step(job, rank):
+    marks = [one.detail for one in job.log.events("script") if one.device == str(rank)]
+    return [int(mark.split()[0]) for mark in marks[marks.index(f"step {STEPS - 1}") + 1 :]]
+
+
+@pytest.mark.gpu(devices=2, only="stand-in")
+@pytest.mark.parametrize(
+    ("is_full", "of_helper"), [(False, [256, 128]), (True, [128, 256, 128])], ids=["with room", "recomputed"]
+)
+def test_a_fast_gpu_computes_rows_of_a_slow_one_also_if_it_is_full(job, with_torchrun, full, is_full, of_helper):
+    job.under_gosgd(full("rows=256") if is_full else "train.py rows=256", "--restarts 0 --exchange split=[3,1]")
+    check_weights(job, with_torchrun("train.py rows=256").result()["weights"], ranks=(0, 1))
+    assert [rows_of_last_step(job, rank) for rank in (0, 1)] == [of_helper, [128]]
+
+
+def test_a_helper_that_runs_out_of_memory_recomputes_from_then_on(job, with_torchrun, full):
+    """The first steps have left room for the activations of further rows."""
+    script = f"rows=256 spike={3 * WEIGHT_BYTES}"
+    job.under_gosgd(full(script), "--restarts 0 --exchange split=[3,1]")
+    assert re.findall(r"all ranks start again from step (\d+)", job.output) == ["8"]
+    check_weights(job, with_torchrun("train.py rows=256").result()["weights"], ranks=(0, 1))
+
+
+@pytest.mark.parametrize("rank", [0, 1], ids=["helper", "owner"])
+def test_no_gradient_of_moved_rows_is_lost_in_a_death(job, with_torchrun, rank):
+    job.under_gosgd(f"train.py rows=256 die={rank}", "--exchange split=[3,1]")
+    check_weights(job, with_torchrun("train.py rows=256").result()["weights"], ranks=(0, 1))
 
 
 # ---- deaths

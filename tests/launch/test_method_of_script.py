@@ -154,3 +154,8 @@ def test_a_node_without_the_run_directory_takes_the_method_with_which_the_first_
 def test_options_that_do_not_fit_the_method_are_refused(options, message):
     with pytest.raises(UserError, match=message):
         program(f"{options} train.py").plan_new()
+
+
+def test_only_balanced_sync_waits_for_a_restart():
+    with pytest.raises(UserError, match="got --wait-for-restart with the method gosgd"):
+        exchange_of("--wait-for-restart 1m --exchange method=gosgd train.py")

@@ -76,6 +76,10 @@ def test_rows_move_and_the_result_is_that_of_torchrun(kinds, name):
     assert compare_kind(*kinds, name) == 0.5
 
 
+def test_rows_of_a_large_output_stay_with_the_helper_until_the_script_reads_them(kinds):
+    assert [result(kinds[1], f"has-missing-rows-{rank}.pt") for rank in (0, 1)] == [False, True]
+
+
 @pytest.mark.parametrize("name", CHANGING)
 def test_a_training_that_changes_its_ways_keeps_the_result_of_torchrun(kinds, name):
     compare_kind(*kinds, name)

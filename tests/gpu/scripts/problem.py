@@ -35,11 +35,9 @@ def new_optimizer(model):
     return torch.optim.AdamW(model.parameters(), 0.001, fused=True)
 
 
-def loss_of(model, device, step, rank, part=0, **options):
+def loss_of(model, device, step, rank, part=0, rows=BATCH, **options):
     generator = torch.Generator().manual_seed(100 * step + 10 * rank + part)
-    x = torch.randn(BATCH, 2, 3, 3, generator=generator, dtype=torch.float64, device="cpu").to(
-        device, non_blocking=True
-    )
+    x = torch.randn(rows, 2, 3, 3, generator=generator, dtype=torch.float64, device="cpu").to(device, non_blocking=True)
     return cross_entropy(model(x, **options), x[:, 0, 0].argmax(1))
 
 

@@ -1,6 +1,7 @@
 """A DDP script for GPUs, whose traits are the words of its command line. `KEY=VALUE` gives a trait a value.
 
 view, unused, accumulate, hook   options of DDP and of the loop
+rows=N                           a batch whose activations take much of the memory, and no hook on a gradient
 limit=BYTES                      the memory that torch may take
 die=RANK, stop=RANK              that rank gets SIGKILL in a backward pass, or SIGTERM, once
 frees                            each backward pass waits for the device, as cudaFree does
@@ -83,14 +84,19 @@ optimizer = problem.new_optimizer(model)
 mark("has a model")
 
 parts, gathered = 2 if "accumulate" in traits else 1, None
+of_pass = {"rows": int(traits["rows"])} if "rows" in traits else {"in_backward": in_backward}
+if "rows" in traits:
+    model.module.last.register_forward_hook(lambda module, inputs, output: mark(f"{len(output)} rows"))
 for step in range(problem.STEPS):
     mark(f"step {step}")
     signal_once("stop", signal.SIGTERM)
     for part in range(parts):
         with model.no_sync() if part < parts - 1 else contextlib.nullcontext():
             skips_layer = "unused" in traits and (step + rank) % 2 == 0
-            loss = problem.loss_of(model, device, step, rank, part, skips_layer=skips_layer, in_backward=in_backward)
+            loss = problem.loss_of(model, device, step, rank, part, skips_layer=skips_layer, **of_pass)
             signal_once("die", signal.SIGKILL)
+            if "rows" in traits:
+                in_backward()
             loss.backward()
     optimizer.step()
     optimizer.zero_grad()

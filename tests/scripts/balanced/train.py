@@ -2,7 +2,6 @@
 
 memory=N,M      more rows in a pass raise an out-of-memory error, on rank 0 and on rank 1
 slow=S          rank 1 needs S seconds for a sample, and rank 0 a fifth of that
-call=S          rank 0 needs S seconds for each call of its model, however few its rows are
 die=RANK:STEP   that rank is killed once, before its forward pass; `late` kills it after its backward pass,
                 and `in=forward` or `in=backward` inside its model
 stuck           the restarted rank does not get to its training; with `stuck=stops` it stops the job
@@ -57,7 +56,6 @@ class Net(nn.Module):
         if self.training:
             note("forward", step=step, size=len(x))
             time.sleep(len(x) * float(traits.get("slow", 0)) / (1 if rank == 1 else 5))
-            time.sleep(float(traits.get("call", 0)) * (rank == 0))
             fail_if_asked(step, "forward")
             if len(x) > int(traits.get("memory", "1000,1000").split(",")[rank % 2]):
                 raise torch.OutOfMemoryError("out of memory")

@@ -362,6 +362,8 @@ def large_output_that_is_read_late():
     def loss_of(model, step, x, y):
         if step == 5:
             seen.append(last[0].square().mean().item())  # the weights have changed since
+        if step == 4:
+            torch.save(getattr(last[0], "_missing", None) is not None, f"has-missing-rows-{RANK}.pt")
         last[0], loss = model(x, y)
         kept.extend([last[0]] * (step == 2))
         return loss + last[0].square().mean() if step == 6 else loss
