@@ -47,6 +47,12 @@ def test_a_usual_script_has_the_weights_of_torchrun_to_the_bit(job, with_torchru
     assert not job.log.events("race")
 
 
+def test_accelerate_builds_ddp_in_a_new_interpreter(job):
+    """There the worker's own module is on the stack as `__main__`, like a script."""
+    job.under_gosgd("with_accelerate.py", program=gosgd)
+    check_weights(job, in_one_process(lambda step: range(2)), ranks=(0, 1))
+
+
 @pytest.mark.parametrize("library", ["transformers", "lightning"])
 def test_a_trainer_has_the_weights_of_torchrun(tmp_path_factory, with_libraries, library):
     ddp = Job(tmp_path_factory.mktemp("torchrun"), with_libraries).under_torchrun(f"libraries.py {library}")

@@ -32,11 +32,18 @@ def is_installed(code: CodeType) -> bool:
 
 def place_of(frame: FrameType) -> int:
     """Return a number for the lines that have led to a frame, which is the same in all processes of the script."""
-    return hash(tuple(one.f_lineno for one in stack(frame) if not _starts_script(one)))
+    return hash(tuple(one.f_lineno for one in frames_of_script(frame)))
 
 
-def _starts_script(frame: FrameType) -> bool:
-    return bool(frame.f_globals.get("__name__", "").startswith(("gosgd.", "runpy")))
+def frames_of_script(frame: FrameType) -> list[FrameType]:
+    """Return a frame and its callers, without those of gosgd and those that start the script."""
+    return [one for one in stack(frame) if not _module_of(one).startswith(("gosgd.", "runpy"))]
+
+
+def _module_of(frame: FrameType) -> str:
+    """A worker that is a new interpreter has gosgd's module as `__main__`. Only its spec has the real name."""
+    names = frame.f_globals
+    return str(getattr(names.get("__spec__"), "name", None) or names.get("__name__", ""))
 
 
 def is_trainers_own(frame: FrameType) -> bool:

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from gosgd.configs.support.patches import patch, patched, when_imported, wrap
-from gosgd.trainers.user_scripts.call_places import is_installed, stack
+from gosgd.trainers.user_scripts.call_places import frames_of_script, is_installed
 from gosgd.trainers.user_scripts.process import current_strategy, in_main_thread
 
 _OWN_EXCHANGE = re.compile(r"gosgd\.(attach|build|GoSGD)\b|from gosgd import .*\b(attach|build|GoSGD)\b")
@@ -75,7 +75,7 @@ def _patch_accelerator(module: Any) -> None:
 
 
 def _caller_builds_exchange() -> bool:
-    frames = [frame for frame in stack(sys._getframe()) if not frame.f_globals["__name__"].startswith("gosgd.")]
+    frames = frames_of_script(sys._getframe())
     files = {frame.f_code.co_filename for frame in frames if not is_installed(frame.f_code)}
     is_by_trainer = any(frame.f_globals["__name__"].startswith("transformers.") for frame in frames)
     return not is_by_trainer and any(_OWN_EXCHANGE.search("".join(linecache.getlines(file))) for file in files)
