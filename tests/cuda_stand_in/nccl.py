@@ -153,7 +153,8 @@ class _Communicator:
 
     def _serve(self):
         while operation := self._operations.get():
-            work, error = operation[0], self._run(*operation)
+            with torch.inference_mode():  # a kernel writes to inference tensors as to any others
+                work, error = operation[0], self._run(*operation)
             del operation  # the caller may free the tensors as soon as the work has ended
             work.finish_with(error)
             del work

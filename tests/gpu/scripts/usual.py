@@ -41,9 +41,9 @@ for epoch in range(2):
         scaler.step(optimizer)
         scaler.update()
         optimizer.zero_grad()
-    with torch.no_grad():
+    with torch.inference_mode():
         loss = nn.functional.cross_entropy(model.eval()(x.cuda()), data.tensors[1].cuda())
-    dist.all_reduce(loss, dist.ReduceOp.AVG)
+        dist.all_reduce(loss, dist.ReduceOp.AVG)
     if dist.get_rank() == 0:
         torch.save(
             {"weights": model.module.state_dict(), "loss": loss.item(), "device": str(loss.device)}, "result-0.pt"
