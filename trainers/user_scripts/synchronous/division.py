@@ -244,6 +244,8 @@ class Division:
             self._choose_units()
             parts = [round(batches[rank] * plan.units) for rank in ranks]
             self._split.observe(ranks, parts, seconds, self._smallest_units(), step_s - plan.link_s)
+        if not (plan.lag.is_certain or plan.has_guests):  # the next steps have equal parts, and cannot judge a change
+            plan.split.in_effect, plan.split.change = {}, None
 
     def _choose_units(self) -> None:
         plan = self.plan
