@@ -1,4 +1,4 @@
-"""A script in four forms under `gosgd run` beside torchrun, with a slow worker and with a killed one.
+"""A script in five forms under `gosgd run` beside torchrun, with a slow worker and with a killed one.
 
 python -m benchmarks.scripts --json benchmarks/results/scripts.json
 """

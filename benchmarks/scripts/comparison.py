@@ -79,8 +79,12 @@ class Comparison:
     def table(self) -> str:
         """Return all jobs as a Markdown table."""
         heads = ("script", "launcher", "loss", "above torchrun", "steps, s", "over torchrun", "command, s", "samples")
-        rows = [(script, name, *_cells(job)) for script, jobs in self._results.items() for name, job in jobs.items()]
-        return report.grid(heads, rows)
+        rows = [
+            (script, name, *_cells(job), f"{job['peak_bytes'] / 2**20:.1f}" if job.get("peak_bytes") else "")
+            for script, jobs in self._results.items()
+            for name, job in jobs.items()
+        ]
+        return report.grid((*heads, "GPU, MiB"), rows)
 
 
 def emptied(folder: Path) -> Path:

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import subprocess
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
+
+import torch
 
 from benchmarks.scripts.launchers import gosgd_run, torchrun
 
@@ -36,11 +39,16 @@ GOSSIP = Launcher([*gosgd_run(2), "--exchange", "method=gosgd"])
 
 
 class Pace(NamedTuple):
-    """The steps of a job, and the `module` and `sample_s` of slow_worker/sitecustomize.py."""
+    """The steps of a job, and the `module` and `sample_s` of slow_worker/sitecustomize.py.
+
+    Attributes:
+        busy_loops: if there are any, each of two ranks has one core, and the second shares it with them.
+    """
 
     steps: int
     module: str
     sample_s: Sequence[float]
+    busy_loops: int = 0
 
 
 def run_job(launcher: Launcher, script: Sequence[str], pace: Pace, folder: Path, limit_s: float) -> Figures:
@@ -53,7 +61,7 @@ def run_job(launcher: Launcher, script: Sequence[str], pace: Pace, folder: Path,
     command = [sys.executable, "-m", *launcher.command, *script]
     environment = _environment(launcher, pace, folder)
     load, began = os.getloadavg()[0], time.monotonic()
-    with (folder / "output.txt").open("w") as output:
+    with _busy_loops(pace), (folder / "output.txt").open("w") as output:
         process = subprocess.Popen(command, cwd=folder, env=environment, stdout=output, stderr=subprocess.STDOUT)
         try:
             exit_code = process.wait(limit_s)
@@ -71,6 +79,23 @@ def run_job(launcher: Launcher, script: Sequence[str], pace: Pace, folder: Path,
     }
 
 
+def _cores(pace: Pace) -> list[int]:
+    return sorted(os.sched_getaffinity(0))[:2] if pace.busy_loops else []
+
+
+@contextlib.contextmanager
+def _busy_loops(pace: Pace) -> Iterator[None]:
+    loops = [subprocess.Popen([sys.executable, "-S", "-c", "while True: pass"]) for _ in range(pace.busy_loops)]
+    try:
+        for loop in loops:
+            os.sched_setaffinity(loop.pid, _cores(pace)[-1:])
+        yield
+    finally:
+        for loop in loops:
+            loop.kill()
+            loop.wait()
+
+
 def _environment(launcher: Launcher, pace: Pace, folder: Path) -> dict[str, str]:
     slow_worker = {
         "folder": str(folder / "steps"),
@@ -78,15 +103,17 @@ def _environment(launcher: Launcher, pace: Pace, folder: Path) -> dict[str, str]
         "sample_s": pace.sample_s,
         "kill": launcher.kill,
         "kill_after": pace.steps // 3,
+        "cores": _cores(pace),
     }
     inherited = [str(Path(path).resolve()) for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path]
     return os.environ | {
         "PYTHONPATH": os.pathsep.join([str(Path(__file__).resolve().with_name("slow_worker")), *inherited]),
         "SLOW_WORKER": json.dumps(slow_worker),
         "OMP_NUM_THREADS": "1",
-        "ACCELERATE_USE_CPU": "true",  # otherwise each process of torchrun would train alone
+        "ACCELERATE_USE_CPU": str(not torch.cuda.is_available()),  # otherwise each process of torchrun trains alone
         "HF_HOME": str(folder / "cache"),
         "HF_HUB_OFFLINE": "1",
+        "USE_HUB_KERNELS": "0",
     }
 
 
@@ -116,6 +143,7 @@ def step_figures(folder: Path, killed_rank: int | None) -> Figures:
     starts = [processes[0][0]["began"] for processes in ranks.values()]
     return {
         "steps_s": max(ends) - min(starts) if ends else None,
+        "peak_bytes": max((steps[-1]["peak"] for processes in ranks.values() for steps in processes), default=0),
         "was_killed": (folder / "steps" / "killed").exists(),
         "steps": [[len(steps) for steps in processes] for processes in ranks.values()],
         "samples": [sum(step["samples"] for steps in processes for step in steps) for processes in ranks.values()],

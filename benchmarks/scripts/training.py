@@ -1,4 +1,4 @@
-"""A user's script for DDP in four forms: an own loop, Accelerate, transformers' Trainer, and Lightning.
+"""A user's script for DDP in five forms: an own loop with and without a loader, Accelerate, the Trainer, Lightning.
 
 It trains a small model of the next byte on Python's help texts, and saves it as model.pt. The training ends long before
 the loss stops falling, so a job that loses samples or updates ends with a higher loss.
@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import argparse
 import os
+from collections.abc import Callable
 from pydoc_data.topics import topics
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
-from torch.utils.data import DataLoader, DistributedSampler
+from torch.utils.data import DataLoader, DistributedSampler, default_collate
 
 CONTEXT, BATCH, WIDTH, RATE = 8, 32, 64, 0.002
 Sample = dict[str, Tensor]
@@ -66,6 +67,24 @@ def own_loop(model: NextByte, data: Any, epochs: int) -> None:
             trained(**batch)["loss"].backward()
             optimizer.step()
             scheduler.step()
+
+
+def with_own_batches(model: NextByte, data: Any, epochs: int, parts: list[int] | None = None) -> None:
+    """Train with DDP and without a loader. With `parts`, the samples of a step are divided by hand."""
+    dist.init_process_group("gloo")
+    rank, ranks = dist.get_rank(), dist.get_world_size()
+    parts = parts or ranks * [BATCH]
+    trained = nn.parallel.DistributedDataParallel(model)
+    optimizer = torch.optim.AdamW(model.parameters(), RATE, weight_decay=0.0)
+    columns, steps = default_collate(data), epochs * len(data) // (ranks * BATCH)
+    scheduler, generator = _schedule(optimizer, steps), torch.Generator().manual_seed(0)
+    for _ in range(steps):
+        rows = torch.split(torch.randint(len(data), (ranks * BATCH,), generator=generator), parts)[rank]
+        optimizer.zero_grad()
+        loss = trained(**{name: column[rows] for name, column in columns.items()})["loss"]
+        (loss * len(rows) / BATCH).backward()
+        optimizer.step()
+        scheduler.step()
 
 
 def with_accelerate(model: NextByte, data: Any, epochs: int) -> None:
@@ -132,8 +151,9 @@ def with_lightning(model: NextByte, data: Any, epochs: int) -> None:
     trainer.fit(Module(), DataLoader(data, BATCH, shuffle=True))
 
 
-LOOPS = {
+LOOPS: dict[str, Callable[..., None]] = {
     "loop": own_loop,
+    "own_batches": with_own_batches,
     "accelerate": with_accelerate,
     "transformers": with_transformers,
     "lightning": with_lightning,
@@ -147,10 +167,11 @@ def main() -> None:
     parser.add_argument("--samples", type=int, required=True)
     parser.add_argument("--epochs", type=int, default=1)
     parser.add_argument("--width", type=int, default=WIDTH)
+    parser.add_argument("--parts", type=int, nargs="+")
     given = parser.parse_args()
     torch.manual_seed(0)
     model = NextByte(given.width)
-    LOOPS[given.kind](model, samples(texts()[0], given.samples), given.epochs)
+    LOOPS[given.kind](model, samples(texts()[0], given.samples), given.epochs, *filter(None, [given.parts]))
     if os.environ["RANK"] == "0":
         torch.save(model.state_dict(), "model.pt")
 

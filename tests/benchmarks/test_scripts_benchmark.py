@@ -7,7 +7,7 @@ import subprocess
 import pytest
 
 from benchmarks.scripts import __main__ as scripts
-from benchmarks.scripts import comparison, jobs
+from benchmarks.scripts import comparison, four_workers, jobs
 from benchmarks.scripts.public.source import Source
 
 # Stands for a launcher whose workers are forks that get their rank later, and which restarts rank 1.
@@ -81,3 +81,12 @@ def test_one_worker_alone_is_clearly_worse_than_two_after_the_same_steps(tmp_pat
     found = json.loads(path.read_text())["results"]["loop"]
     assert found["torchrun"]["steps"] == [[152], [152]] and found["alone"]["steps"] == [[152]]
     assert found["alone"]["loss_above_torchrun"] > 0.04
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("forked_launchers")
+def test_batches_that_are_divided_by_hand_train_the_model_that_gosgd_trains(tmp_path):
+    four_workers.main(["--steps=6", "--step-s=0.001", f"--json={tmp_path / 'out.json'}"])
+    found = json.loads((tmp_path / "out.json").read_text())["results"]["own_batches"]
+    assert found["torchrun"]["samples"] == [6 * part for part in (48, 48, 23, 9)]
+    assert abs(found["gosgd"]["loss_above_torchrun"]) < 1e-4

@@ -2,7 +2,8 @@
 
 python -m benchmarks.scripts.public --sources DIR --out DIR --json benchmarks/results/scripts_public.json
 
-It needs timm 1.0.28, diffusers 0.40.0, torchvision and TRL, and clones of the repositories that cases.py names.
+It needs two GPUs or the stand-in for CUDA, timm 1.0.28, diffusers 0.40.0, torchvision and TRL, and clones of the
+repositories that cases.py names.
 """
 
 from __future__ import annotations
@@ -40,13 +41,13 @@ def compare(name: str, out: Path, given: argparse.Namespace, results: comparison
     case.write_inputs(prepared, steps)
     # A script with fixed steps sleeps as long in all as the others.
     own_steps = case.fixed_steps or steps
-    sample_s = given.step_s * steps / own_steps / case.samples_of_step
+    sample_s = 0.0 if given.busy_loops else given.step_s * steps / own_steps / case.samples_of_step
     for launcher in given.launchers.split(","):
         is_reseeded = launcher == "other-seed"
         if is_reseeded and case.seed_option is None:
             continue
         script = case.command(steps) + ([f"{case.seed_option}={int(is_reseeded)}"] if case.seed_option else [])
-        pace = Pace(own_steps, case.module, [sample_s, comparison.SLOWDOWN * sample_s])
+        pace = Pace(own_steps, case.module, [sample_s, comparison.SLOWDOWN * sample_s], given.busy_loops)
         folder = shutil.copytree(prepared, comparison.emptied(out / name / launcher))
         results.run(folder, LAUNCHERS[launcher], script, pace, case.loss)
 
@@ -55,8 +56,12 @@ def main(arguments: list[str] | None = None) -> None:
     """Run the benchmark."""
     command = command_line.parser("scripts.public", __doc__)
     cases, launchers = command_line.some_of(CASES), command_line.some_of(LAUNCHERS)
+    usual = [name for name in CASES if not name.endswith("-wide")]
     command.add_argument("--sources", type=Path, required=True, metavar="DIR", help="folder with the clones")
-    command.add_argument("--cases", type=cases, default=",".join(CASES), help="scripts")
+    command.add_argument("--cases", type=cases, default=",".join(usual), help="scripts")
+    command.add_argument(
+        "--busy-loops", type=command_line.COUNT, default=0, help="slow a worker's core, without sleeps"
+    )
     command.add_argument("--launchers", type=launchers, default="torchrun,gosgd,fast-killed", help="jobs of each")
     command.add_argument("--step-s", type=command_line.above_zero, default=0.03, help="step time of the fast worker")
     command.add_argument("--steps", type=command_line.whole(EPOCHS), default=60, help="steps of a job")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import importlib.util
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from benchmarks.scripts.public import inputs, losses
@@ -54,18 +54,13 @@ class Case:
         return [script, *arguments]
 
 
-# What torchrun also needs on a CPU.
-_NO_DEVICE_IDS = {r"device_ids=\[[\w.]+\]": "device_ids=None"}
-_NO_CUDA_CALLS = {r"torch\.cuda\.(set_device|synchronize)\(.*\)": "pass"}
-_GLOO = {r"""["']nccl["']""": '"gloo"'}
-
 _NANOGPT = Case(
     Source(
         "karpathy/nanoGPT",
         "3adf61e154c3fe3fca428ad6bc3818b27a3b8291",
-        {"train.py": _NO_DEVICE_IDS | _NO_CUDA_CALLS | {r"f'cuda:.*'": "'cpu'"}, "model.py": {}, "configurator.py": {}},
+        {"train.py": {}, "model.py": {}, "configurator.py": {}},
     ),
-    "train.py --device=cpu --backend=gloo --dtype=float32 --compile=False --dataset=help --n_layer=1 --n_head=2"
+    "train.py --dtype=float32 --compile=False --dataset=help --n_layer=1 --n_head=2"
     f" --n_embd=64 --block_size={TOKENS} --batch_size={BATCH} --gradient_accumulation_steps=2 --learning_rate=0.003"
     " --min_lr=0.001 --warmup_iters=3 --max_iters={steps} --lr_decay_iters={steps} --eval_interval={steps}"
     " --eval_iters=1",
@@ -76,10 +71,8 @@ _NANOGPT = Case(
 )
 
 _TIMM = Case(
-    Source(
-        "huggingface/pytorch-image-models", "8ef73809f622e0031bd7f4940265734aef8b9978", {"train.py": _NO_DEVICE_IDS}
-    ),
-    f"train.py --data-dir=images --device=cpu --model=vit_tiny_patch16_224 --num-classes={CLASSES}"
+    Source("huggingface/pytorch-image-models", "8ef73809f622e0031bd7f4940265734aef8b9978", {"train.py": {}}),
+    f"train.py --data-dir=images --model=vit_tiny_patch16_224 --num-classes={CLASSES}"
     f" --model-kwargs {' '.join(f'{name}={value}' for name, value in losses.VIT.items())} --img-size={IMAGE_SIZE}"
     f" --batch-size={BATCH} --epochs={EPOCHS} --mixup=0.2 --scale 0.8 1 --color-jitter=0 --opt=adamw --lr=0.003"
     " --warmup-epochs=0 --workers=1 --output=out --experiment=tiny",
@@ -88,20 +81,20 @@ _TIMM = Case(
     losses.timm,
 )
 
-_MAE = Case(
-    Source(
+
+def _mae_source(width: int, depth: int) -> Source:
+    return Source(
         "facebookresearch/mae",
         "efb2a8062c206524e35e47d04501ed4f544c0ae8",
         {
-            # The code is from 2022. Besides a CPU, the replacements serve today's timm, torch and NumPy.
-            "main_pretrain.py": _NO_DEVICE_IDS
-            | {
+            # The code is from 2022. The replacements serve today's timm, torch and NumPy.
+            "main_pretrain.py": {
                 r"assert timm\..*": "",
                 r"timm\.optim\.optim_factory": "timm.optim",
                 "add_weight_decay": "param_groups_weight_decay",
             },
-            "engine_pretrain.py": _NO_CUDA_CALLS,
-            "util/misc.py": _NO_CUDA_CALLS | _GLOO | {"'cuda'": "'cpu'", r"\.cuda\(\)": "", r"torch\._six": "torch"},
+            "engine_pretrain.py": {},
+            "util/misc.py": {r"torch\._six": "torch"},
             "util/pos_embed.py": {r"np\.float\b": "float"},
             "util/lr_sched.py": {},
             "models_mae.py": {
@@ -109,13 +102,17 @@ _MAE = Case(
                 # The sizes of the model have no options.
                 "img_size=224": f"img_size={IMAGE_SIZE}",
                 "patch_size=16": "patch_size=8",
-                r"embed_dim=\d+": "embed_dim=32",
-                r"depth=\d+": "depth=1",
+                r"embed_dim=\d+": f"embed_dim={width}",
+                r"depth=\d+": f"depth={depth}",
                 r"num_heads=\d+": "num_heads=2",
             },
         },
-    ),
-    f"main_pretrain.py --data_path=images --device=cpu --model=mae_vit_base_patch16 --input_size={IMAGE_SIZE}"
+    )
+
+
+_MAE = Case(
+    _mae_source(width=32, depth=1),
+    f"main_pretrain.py --data_path=images --model=mae_vit_base_patch16 --input_size={IMAGE_SIZE}"
     f" --batch_size={BATCH} --epochs={EPOCHS} --warmup_epochs=0 --lr=0.005 --num_workers=0 --output_dir=out"
     " --log_dir=out",
     "PatchEmbed",
@@ -128,12 +125,7 @@ _DIT = Case(
         "facebookresearch/DiT",
         "ed81ce2229091fd4ecc9a223645f95cf379d582b",
         {
-            "train.py": _NO_DEVICE_IDS
-            | _NO_CUDA_CALLS
-            | _GLOO
-            | {
-                r"assert torch\.cuda.*": "",
-                r"device = .*device_count\(\)": 'device = "cpu"',
+            "train.py": {
                 # The size of the images and the learning rate, with which so few steps would learn nothing.
                 r"choices=\[256, 512\], ": "",
                 "lr=1e-4": "lr=3e-3",
@@ -188,7 +180,7 @@ _CLM = Case(
 
 _SFT = Case(
     None,
-    "trl/scripts/sft.py --model_name_or_path=untrained --dataset_name=texts --use_cpu --bf16=False --dtype=float32"
+    "trl/scripts/sft.py --model_name_or_path=untrained --dataset_name=texts --bf16=False --dtype=float32"
     f" --per_device_train_batch_size={BATCH // 4} --gradient_accumulation_steps=4 --num_train_epochs={EPOCHS}"
     " --learning_rate=0.005 --gradient_checkpointing=False --report_to=none --output_dir=out",
     "Embedding",
@@ -202,9 +194,10 @@ _FSDP = Case(
         "77f55b912142e11fcfdf5b530231fb9c52f181e8",
         {
             "distributed/FSDP2/example.py": {
+                # It runs on CPUs, because the stand-in for CUDA lacks the random numbers of sharded tensors.
                 r"if not verify_min_gpu_count.*": "if False:",
                 ", device_id=device": "",
-                # The example leaves the memory of its layers uninitialized, which gives NaN on a CPU.
+                # The example leaves the memory of its layers uninitialized, which gives NaN here.
                 r"model\.reset_parameters\(\)": "[part.reset_parameters() for part in (model, *model.layers)]",
             }
         }
@@ -228,4 +221,7 @@ CASES = {
     "run_clm_no_trainer": _CLM,
     "sft": _SFT,
     "fsdp": _FSDP,
+    # Larger models, whose time is that of their computation.
+    "nanogpt-wide": replace(_NANOGPT, arguments=f"{_NANOGPT.arguments} --n_layer=4 --n_head=4 --n_embd=384"),
+    "mae-wide": replace(_MAE, source=_mae_source(width=128, depth=2)),
 }

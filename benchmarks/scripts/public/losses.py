@@ -33,7 +33,7 @@ def _imported(folder: Path, name: str) -> Any:
 
 def _saved(folder: Path, pattern: str) -> Any:
     """Load the last of the matching checkpoints. A restarted script may number its folder anew."""
-    return torch.load(max(folder.glob(pattern)), weights_only=False)
+    return torch.load(max(folder.glob(pattern)), map_location="cpu", weights_only=False)
 
 
 def _tokens() -> Tensor:

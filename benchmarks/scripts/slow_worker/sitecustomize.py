@@ -8,15 +8,22 @@ from __future__ import annotations
 
 import json
 import os
+import runpy
 import signal
+import sys
 import time
 from dataclasses import dataclass
+from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import Any
 
-import torch
-from torch.nn.modules.module import register_module_forward_pre_hook
-from torch.optim.optimizer import register_optimizer_step_post_hook
+# Python imports only the first file with this name, and the stand-in for CUDA has one too.
+_hidden = PathFinder.find_spec("sitecustomize", [path for path in sys.path if Path(path) != Path(__file__).parent])
+_its_variables = runpy.run_path(_hidden.origin) if _hidden is not None and _hidden.origin else {}
+
+import torch  # noqa: E402
+from torch.nn.modules.module import register_module_forward_pre_hook  # noqa: E402
+from torch.optim.optimizer import register_optimizer_step_post_hook  # noqa: E402
 
 
 @dataclass
@@ -28,6 +35,7 @@ class SlowWorker:
         module: name of a class of modules that runs once in a forward pass, with the batch as its first argument.
         sample_s: seconds of one sample, for each rank.
         kill: the rank that is killed, in the forward pass that follows its step `kill_after`.
+        cores: the one to which each rank is bound; empty for any.
     """
 
     folder: str
@@ -35,6 +43,7 @@ class SlowWorker:
     sample_s: list[float]
     kill: int | None
     kill_after: int
+    cores: list[int]
     _steps: int = 0
     _samples: int = 0
     _began: float = 0.0
@@ -48,6 +57,8 @@ class SlowWorker:
             if not killed.exists():
                 killed.touch()
                 os.kill(os.getpid(), signal.SIGKILL)
+        for thread in Path("/proc/self/task").iterdir() if self.cores and not self._steps else ():
+            os.sched_setaffinity(int(thread.name), {self.cores[rank]})
         if not self._samples:
             self._began = time.monotonic()
         self._samples += len(inputs[0])
@@ -56,7 +67,8 @@ class SlowWorker:
     def after_step(self, *_: Any) -> None:
         if not self._samples:  # a restarted script repeats this step without computing it
             return
-        line = json.dumps({"began": self._began, "ended": time.monotonic(), "samples": self._samples})
+        peak = torch.cuda.max_memory_allocated() if torch.cuda.is_initialized() else 0  # type: ignore[no-untyped-call]
+        line = json.dumps({"began": self._began, "ended": time.monotonic(), "samples": self._samples, "peak": peak})
         # A restarted script cannot change files that it has not created.
         with Path(self.folder, f"{os.environ['RANK']}-{os.getpid()}.jsonl").open("a") as file:
             file.write(line + "\n")
