@@ -79,6 +79,11 @@ class Plan:
     account: Account = field(default_factory=Account)
 
     @property
+    def follows_speeds(self) -> bool:
+        """Whether the measured speeds decide the parts. Until then they are equal, unless the ratio is fixed."""
+        return self.lag.is_certain or self.has_guests
+
+    @property
     def moves_rows(self) -> bool:
         """Whether rows may move in the present step."""
         return self.mode is Mode.ROWS and (bool(self.transfers) or self.has_guests)
@@ -209,7 +214,7 @@ class Division:
         self.end_step()
         plan.mode = Mode(max([plan.mode, *(int(one.limit) for one in reports.values())]))
         plan.has_guests = ranks[-1] >= self._ranks.size
-        is_wanted = self.is_fixed or plan.lag.is_certain or plan.has_guests
+        is_wanted = self.is_fixed or plan.follows_speeds
         if is_wanted and self.obstacle and not self._has_said:
             self._say_obstacle()
         is_possible = may_move and plan.mode is not Mode.EQUAL and len(ranks) > 1 and ranks[0] < self._ranks.size
@@ -244,7 +249,7 @@ class Division:
             self._choose_units()
             parts = [round(batches[rank] * plan.units) for rank in ranks]
             self._split.observe(ranks, parts, seconds, self._smallest_units(), step_s - plan.link_s)
-        if not (plan.lag.is_certain or plan.has_guests):  # the next steps have equal parts, and cannot judge a change
+        if not plan.follows_speeds:  # the next steps have equal parts, and cannot judge a change
             plan.split.in_effect, plan.split.change = {}, None
 
     def _choose_units(self) -> None:
