@@ -171,7 +171,8 @@ def main() -> None:
     given = parser.parse_args()
     torch.manual_seed(0)
     model = NextByte(given.width)
-    LOOPS[given.kind](model, samples(texts()[0], given.samples), given.epochs, *filter(None, [given.parts]))
+    options = {"parts": given.parts} if given.parts else {}
+    LOOPS[given.kind](model, samples(texts()[0], given.samples), given.epochs, **options)
     if os.environ["RANK"] == "0":
         torch.save(model.state_dict(), "model.pt")
 

@@ -41,7 +41,7 @@ def frames_of_script(frame: FrameType) -> list[FrameType]:
 
 
 def _module_of(frame: FrameType) -> str:
-    """A worker that is a new interpreter has gosgd's module as `__main__`. Only its spec has the real name."""
+    """Return the name of a frame's module, also if `python -m` runs it as `__main__`, as it does a worker's."""
     names = frame.f_globals
     return str(getattr(names.get("__spec__"), "name", None) or names.get("__name__", ""))
 

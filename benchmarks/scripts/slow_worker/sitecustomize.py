@@ -57,8 +57,9 @@ class SlowWorker:
             if not killed.exists():
                 killed.touch()
                 os.kill(os.getpid(), signal.SIGKILL)
-        for thread in Path("/proc/self/task").iterdir() if self.cores and not self._steps else ():
-            os.sched_setaffinity(int(thread.name), {self.cores[rank]})
+        if self.cores and not self._steps:
+            for thread in Path("/proc/self/task").iterdir():
+                os.sched_setaffinity(int(thread.name), {self.cores[rank]})
         if not self._samples:
             self._began = time.monotonic()
         self._samples += len(inputs[0])

@@ -373,7 +373,8 @@ class Operation(ScriptWork):
             return False
         has_passed = any(status and status.position > self._position for status in others.values())
         is_left_alone = ranks.is_guest and all(ranks.presence(*other) is Presence.ABSENT for other in others.items())
-        may_be_early = ranks.is_guest and self._position == START  # or the records are still on their way to its host
+        # A guest always repeats. Before the training it may be ahead of the founders, or of their records on its host.
+        may_be_early = ranks.is_guest and self._position == START
         return has_passed or (ranks.repeats and not may_be_early) or is_left_alone
 
     # ---- without a real group

@@ -47,14 +47,16 @@ class ScriptState:
         if names:
             name = f"{type(optimizer).__name__} of {names[0]}"
             self.optimizers[name] = optimizer
-            self._unclaimed_optimizers.pop(name, lambda: None)()
+            if write_received_state := self._unclaimed_optimizers.pop(name, None):
+                write_received_state()
         return bool(names)
 
     def add_control(self, control: Any) -> None:
         """Take note of a scheduler or a scaler."""
         if not any(control is known for known in self.controls):
             self.controls.append(control)
-            self._unclaimed_controls.pop(len(self.controls) - 1, lambda: None)()
+            if write_received_state := self._unclaimed_controls.pop(len(self.controls) - 1, None):
+                write_received_state()
 
     def weight_bytes(self) -> int:
         """Return the size of the trained tensors and the buffers."""

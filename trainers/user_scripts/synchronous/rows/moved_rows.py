@@ -47,7 +47,7 @@ class MovedRows:
 
     Attributes:
         is_active: whether the calls of the present step are taken.
-        call_outside_compiler: is set before the first such call, because it imports the compiler.
+        call_outside_compiler: see `_outside_compiler`. It is an attribute, because Dynamo warns of a cached function.
     """
 
     def __init__(self, ranks: Ranks, division: Division, member: Member, say: Callable[[str], None]) -> None:
