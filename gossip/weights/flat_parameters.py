@@ -297,13 +297,15 @@ class FlatParameters:
             values.copy_(last_finite)
             self._version = self.vector._version
 
-    def forget_moved_model(self) -> None:
-        """Let the vector stand alone if the model has been converted or moved since its last step."""
+    def forget_moved_model(self) -> bool:
+        """Let the vector stand alone if the model has been converted or moved since its last step, and tell if so."""
         try:
             self._restore_views()
         except UserError:
             self.model = nn.Module()
             self._views, self._mirrors, self._places, self._pointers = [], [], [], []
+            return True
+        return False
 
     def _restore_views(self) -> None:
         try:  # fast for hundreds of tensors after every step

@@ -78,7 +78,9 @@ class ExchangeMembership:
         """
         ranks, member, state = self._ranks, self.member, meeting.state
         last_meeting = ranks.own.position
-        self._exchange.flat.forget_moved_model()
+        flat = self._exchange.flat
+        # A write to a model that the script has converted or moved no longer reaches the vector.
+        vector = flat.vector.to("cpu", copy=True) if flat.forget_moved_model() else None
         meeting.forget_own_weights()
         if not ranks.own.has_weights:
             self.abandon()
@@ -91,6 +93,8 @@ class ExchangeMembership:
             member.flat.synchronize()
             last = member.leave(RESTART_S)
             state.write(consensus)  # the checkpoint gets exactly what the script has seen, without late messages
+            if vector is not None:
+                flat.load(vector)
             member.flat.synchronize()
             member.release(last)
             state.write(of_script)
