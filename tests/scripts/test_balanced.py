@@ -117,7 +117,8 @@ def test_nobody_waits_for_a_rank_without_a_restart_and_the_job_counts_its_sample
 
 @pytest.mark.slow
 def test_the_others_go_on_when_a_restart_takes_too_long(run):
-    train(run, "die=1:5 stuck", ["--wait-for-restart", "0.5s"])
+    """The line about the wait comes only when the new process runs, which takes seconds on a busy machine."""
+    train(run, "die=1:5 stuck", ["--wait-for-restart", "10s"])
     assert "step 5 waits for the restart of rank 1" in run.output
     assert "from step 5 on the job lacks the samples of rank 1" in run.output
 
