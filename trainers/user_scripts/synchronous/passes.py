@@ -25,10 +25,10 @@ from gosgd.trainers.user_scripts.synchronous.member import Member, StepAbandoned
 from gosgd.trainers.user_scripts.synchronous.models import DDPModel, Models
 from gosgd.trainers.user_scripts.synchronous.rows.memory import Room
 from gosgd.trainers.user_scripts.synchronous.rows.moved_rows import MovedRows
-from gosgd.trainers.user_scripts.synchronous.rows.trees import tensors_of_output
 from gosgd.trainers.user_scripts.synchronous.run_records import RunRecords
 from gosgd.trainers.user_scripts.synchronous.steps import Role, Steps, after_backward
 from gosgd.trainers.user_scripts.synchronous.whole_batches import WholeBatches
+from gosgd.trainers.user_scripts.trees import tensors_of_output
 
 _OBSERVED_STEPS = 2
 """Of a process before it judges its memory. The first one creates the state of the optimizer."""

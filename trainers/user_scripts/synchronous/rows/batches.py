@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from torch import Tensor
 
-from gosgd.trainers.user_scripts.synchronous.rows.trees import Tree
+from gosgd.trainers.user_scripts.trees import Tree
 
 Inputs = tuple[tuple[Any, ...], dict[str, Any]]
 """The positional and the named arguments of a call."""

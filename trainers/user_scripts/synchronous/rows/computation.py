@@ -15,7 +15,7 @@ from gosgd.trainers.torch_settings.rng_state import seeded
 from gosgd.trainers.user_scripts.synchronous.models import DDPModel
 from gosgd.trainers.user_scripts.synchronous.rows.batches import Inputs
 from gosgd.trainers.user_scripts.synchronous.rows.obstacle import NotDivisibleError
-from gosgd.trainers.user_scripts.synchronous.rows.trees import Parcel, Tree
+from gosgd.trainers.user_scripts.trees import Parcel, Tree
 
 Gradients = Sequence[Tensor | None]
 

@@ -18,7 +18,7 @@ from gosgd.trainers.user_scripts.synchronous.rows.computation import Computation
 from gosgd.trainers.user_scripts.synchronous.rows.joining import Count, Counter, Kind, Rule
 from gosgd.trainers.user_scripts.synchronous.rows.obstacle import NotDivisibleError
 from gosgd.trainers.user_scripts.synchronous.rows.probe import ROWS, Probe, run_probe, sketch
-from gosgd.trainers.user_scripts.synchronous.rows.trees import Tree
+from gosgd.trainers.user_scripts.trees import Tree
 
 _FIRST_PARTS = {13: 4, 7: 2, 5: 2, 3: 1, 2: 1, 1: 1}
 """The rows of an experiment, with those of its first part. They are primes, which other sizes are rarely multiples of,

@@ -20,7 +20,7 @@ from gosgd.trainers.user_scripts.synchronous.rows.module_state import Contents, 
 from gosgd.trainers.user_scripts.synchronous.rows.obstacle import NotDivisibleError
 from gosgd.trainers.user_scripts.synchronous.rows.partner import Partner
 from gosgd.trainers.user_scripts.synchronous.rows.remote_part import Absent, PartResult, output_number
-from gosgd.trainers.user_scripts.synchronous.rows.trees import Parcel, Tree
+from gosgd.trainers.user_scripts.trees import Parcel, Tree
 
 
 class Request(NamedTuple):

@@ -22,7 +22,7 @@ from gosgd.trainers.user_scripts.collectives.call import CPU
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.ranks.signed_channel import SILENCE_S, SignedChannel
 from gosgd.trainers.user_scripts.ranks.tensor_records import decode, encode
-from gosgd.trainers.user_scripts.synchronous.rows.trees import Parcel
+from gosgd.trainers.user_scripts.trees import Parcel
 
 _BROKEN = (OSError, EOFError, AuthenticationError, UserError)
 _SIGNED_BYTES = 2**16

@@ -25,8 +25,8 @@ from gosgd.trainers.user_scripts.synchronous.rows.obstacle import NotDivisibleEr
 from gosgd.trainers.user_scripts.synchronous.rows.partner import Partner
 from gosgd.trainers.user_scripts.synchronous.rows.probe import check_leaves
 from gosgd.trainers.user_scripts.synchronous.rows.remote_part import Absent, PartResult, RemotePart
-from gosgd.trainers.user_scripts.synchronous.rows.trees import Tree
 from gosgd.trainers.user_scripts.synchronous.rows.verdicts import Verdict, Verdicts
+from gosgd.trainers.user_scripts.trees import Tree
 
 _EXPERIMENTS_IN_A_PASS = 3
 

@@ -14,7 +14,7 @@ from typing import Any
 
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.synchronous.rows.links import Link, Message
-from gosgd.trainers.user_scripts.synchronous.rows.trees import Parcel
+from gosgd.trainers.user_scripts.trees import Parcel
 
 TRIAL, SUMMARY = "trial", "summary"
 ROWS, OUTPUTS, NO_ROWS = "rows", "outputs", "no rows"

@@ -30,7 +30,7 @@ from gosgd.trainers.user_scripts.synchronous.rows.graphs import Graph
 from gosgd.trainers.user_scripts.synchronous.rows.joining import Comparison
 from gosgd.trainers.user_scripts.synchronous.rows.module_state import Contents, ModuleState, variables_of
 from gosgd.trainers.user_scripts.synchronous.rows.obstacle import NotDivisibleError
-from gosgd.trainers.user_scripts.synchronous.rows.trees import Tree
+from gosgd.trainers.user_scripts.trees import Tree
 
 ROWS = -1
 """Stands for all outputs with rows, which share one backward pass."""

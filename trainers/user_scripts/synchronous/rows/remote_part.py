@@ -17,7 +17,7 @@ from gosgd.trainers.user_scripts.synchronous.rows.batches import Inputs
 from gosgd.trainers.user_scripts.synchronous.rows.computation import Computation, Gradients, differentiable
 from gosgd.trainers.user_scripts.synchronous.rows.graphs import Graph
 from gosgd.trainers.user_scripts.synchronous.rows.partner import Partner
-from gosgd.trainers.user_scripts.synchronous.rows.trees import Parcel, Tree
+from gosgd.trainers.user_scripts.trees import Parcel, Tree
 
 _log = logging.getLogger("gosgd")
 

@@ -16,7 +16,7 @@ from gosgd.trainers.user_scripts.synchronous.rows.joining import Count
 from gosgd.trainers.user_scripts.synchronous.rows.module_state import ModuleState, short_variables_of
 from gosgd.trainers.user_scripts.synchronous.rows.obstacle import NotDivisibleError
 from gosgd.trainers.user_scripts.synchronous.rows.partner import Partner
-from gosgd.trainers.user_scripts.synchronous.rows.trees import Parcel
+from gosgd.trainers.user_scripts.trees import Parcel
 
 _REPETITIONS = (32, 256)
 _PERIOD = 1024
