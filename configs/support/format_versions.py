@@ -72,5 +72,6 @@ class Format:
 CHECKPOINT = Format("checkpoint", 1)
 SNAPSHOT = Format("central variable", 2)
 TRACE = Format("trace", 3)
+JOURNAL = Format("journal", 1)
 SUMMARY = Format("summary", 2)
 RUN_DIRECTORY = Format("run directory", 6)

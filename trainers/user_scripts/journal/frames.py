@@ -1,0 +1,137 @@
+"""The format of the journal: JSON that describes values, and their bytes. Reading it executes no code."""
+
+from __future__ import annotations
+
+import ctypes
+import json
+import struct
+import zlib
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+_HEADER = struct.Struct("<qqqqQQ")
+_LENGTH = struct.Struct("<Q")
+_COMPRESSED_BYTES = 2**18
+"""Larger blocks mostly hold floats, which would take long and hardly shrink."""
+_to_json = json.JSONEncoder(separators=(",", ":"), check_circular=False).encode
+
+OPEN = -1
+"""The tick of a frame that ends wherever its rank happened to wait."""
+
+
+class Key(NamedTuple):
+    """Where a script has seen a value: its `Position.step`, and its place in the code with a count."""
+
+    position: int
+    name: str
+
+
+class Entry(NamedTuple):
+    """What a script has seen.
+
+    Attributes:
+        about: plain values, which also describe the parts.
+        parts: bytes. Until its frame is written, a part may be a tensor that is on its way from a device.
+    """
+
+    about: Any
+    parts: Sequence[Any] = ()
+
+
+class Frame(NamedTuple):
+    """The entries between two cuts.
+
+    Attributes:
+        number: counts the frames of a rank.
+        tick: the cut at which it ends; see journal.py.
+        first, last: the positions of its entries.
+    """
+
+    number: int
+    tick: int
+    first: int
+    last: int
+    text: bytes
+    data: bytes
+
+    @classmethod
+    def of(cls, number: int, tick: int, entries: Iterable[tuple[Key, Entry]]) -> Frame:
+        """Return the frame with some entries. A part that several have is stored once."""
+        rows, pieces, size = [], [], 0
+        spans: dict[int, tuple[int, int]] = {}
+        for key, entry in entries:
+            for part in entry.parts:
+                if id(part) not in spans:
+                    pieces.append(bytes_of(part) if isinstance(part, Tensor) else part)
+                    spans[id(part)] = size, size + len(pieces[-1])
+                    size += len(pieces[-1])
+            rows.append((key.position, key.name, entry.about, [spans[id(part)] for part in entry.parts]))
+        positions = [row[0] for row in rows] or [0]
+        first = min(positions)
+        relative = [(position - first, *rest) for position, *rest in rows]  # equal texts are compressed to nothing
+        return cls(number, tick, first, max(positions), _to_json(relative).encode(), b"".join(pieces))
+
+    def entries(self) -> Iterator[tuple[Key, Entry]]:
+        """Yield the arguments of `of`."""
+        for position, name, about, spans in json.loads(self.text):
+            yield Key(self.first + position, name), Entry(about, [self.data[start:end] for start, end in spans])
+
+    def encode(self) -> bytes:
+        return _HEADER.pack(*self[:4], len(self.text), len(self.data)) + self.text + self.data
+
+
+def decode(encoded: bytes) -> Iterator[Frame]:
+    """Yield the frames whose bytes have been joined."""
+    start = 0
+    while start < len(encoded):
+        number, tick, first, last, text_bytes, data_bytes = _HEADER.unpack_from(encoded, start)
+        text = start + _HEADER.size
+        data, start = text + text_bytes, text + text_bytes + data_bytes
+        yield Frame(number, tick, first, last, encoded[text:data], encoded[data:start])
+
+
+def to_block(encoded: bytes) -> bytes:
+    """Return the bytes of some frames, compressed and with a checksum."""
+    compressed = zlib.compress(encoded, 1 if len(encoded) <= _COMPRESSED_BYTES else 0)
+    return _LENGTH.pack(len(compressed)) + compressed
+
+
+def from_blocks(blocks: bytes) -> Iterator[Frame]:
+    """Yield the frames of blocks that have been joined."""
+    end = 0
+    while end < len(blocks):
+        start = end + _LENGTH.size
+        end = start + _LENGTH.unpack_from(blocks, end)[0]
+        yield from decode(zlib.decompress(blocks[start:end]))
+
+
+# ---- tensors
+
+
+def describe(tensor: Tensor) -> list[Any]:
+    """Return the type and the shape of a tensor as JSON has them."""
+    return [str(tensor.dtype)[len("torch.") :], list(tensor.shape)]
+
+
+def dtype_of(name: str) -> torch.dtype:
+    """Return the type in the result of `describe`."""
+    dtype = vars(torch)[name]
+    assert isinstance(dtype, torch.dtype)
+    return dtype
+
+
+def bytes_of(tensor: Tensor) -> bytes:
+    """Return the values of a contiguous tensor in host memory. The way through NumPy takes five times as long."""
+    return ctypes.string_at(tensor.data_ptr(), tensor.nbytes)
+
+
+def tensor_of(description: Sequence[Any], data: bytes) -> Tensor:
+    """Return a new tensor in host memory, from the results of `describe` and `bytes_of`."""
+    dtype, shape = dtype_of(description[0]), description[1]
+    tensor = torch.empty(shape, dtype=dtype, device="cpu")
+    assert tensor.nbytes == len(data)
+    ctypes.memmove(tensor.data_ptr(), data, len(data))
+    return tensor

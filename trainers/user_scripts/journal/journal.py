@@ -1,0 +1,310 @@
+"""The entries of one rank: it adds them while it works, and finds them while it repeats that work.
+
+Entries are written at *cuts*: the beginning of a step, and each sum of gradients. A restarted script has all entries up
+to the last cut, and computes what comes after it. A *tick* orders the cuts.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from gosgd.trainers.user_scripts.journal.frames import OPEN, Entry, Frame, Key, bytes_of
+from gosgd.trainers.user_scripts.journal.store import Store
+from gosgd.trainers.user_scripts.ranks.ranks import Ranks
+from gosgd.trainers.user_scripts.ranks.status import END, START
+
+BEFORE_TRAINING = -1
+"""The position of entries from before the first step."""
+LARGE_BYTES, BYTES_PER_STEP = 2**26, 2**14
+"""Large values are recorded up to the first size, and every step makes room for the second."""
+_PASSING_ENTRIES = 256
+_AHEAD_POSITIONS = 2**11
+"""No passing entry is further from the last step."""
+_PUBLISHED_FRAMES = 8
+"""Between two cuts. More would push the last steps out of the recent records."""
+_INCOMPLETE = "incomplete"
+_PEER_S = 5.0
+"""Time in which a peer that is at the same line computes a value."""
+
+
+def tick_of_step(position: int) -> int:
+    """Return the tick of the step that begins at a position."""
+    return 2 * position
+
+
+def tick_of_sum(position: int) -> int:
+    """Return the tick of the backward pass that begins at a position."""
+    return 2 * position + 1
+
+
+class _Cut(NamedTuple):
+    """Entries that can be written when the copies from the device have passed some events."""
+
+    tick: int
+    lasting: list[tuple[Key, Entry]]
+    passing: deque[tuple[Key, Entry]]
+    held: dict[Key, Entry]
+    events: dict[Any, Any]
+
+    @classmethod
+    def empty(cls) -> _Cut:
+        return cls(OPEN, [], deque(maxlen=_PASSING_ENTRIES), {}, {})
+
+
+class _Reader:
+    """Goes through the lasting entries of a rank, and has only those near the present position in memory.
+
+    Attributes:
+        tick: of the last frame that it has seen.
+    """
+
+    def __init__(self, store: Store) -> None:
+        self._frames = store.frames()
+        self._next: Frame | None = None
+        self._entries: dict[Key, Entry] = {}
+        self.tick = OPEN
+
+    def find(self, key: Key) -> Entry | None:
+        while (frame := self._next or next(self._frames)) is not None:
+            self._next, self.tick = frame, max(self.tick, frame.tick)
+            if frame.first > key.position:
+                break
+            self._next = None
+            if frame.last >= key.position:
+                self._entries = {old: one for old, one in self._entries.items() if old.position >= key.position}
+                self._entries.update(frame.entries())
+        return self._entries.get(key)
+
+
+class Journal:
+    """The journal of this process's rank.
+
+    An entry is *lasting*, or *passing* if only the last steps need it, or *held* if it is too large even for those.
+
+    Attributes:
+        end: the tick up to which an earlier process has recorded.
+        repeats: whether the script has not come that far. It then adds nothing.
+        horizon: the tick from which on all ranks of a resumed job work together again.
+        on_overflow: is called when a large value does not fit.
+    """
+
+    def __init__(self, ranks: Ranks) -> None:
+        self._ranks = ranks
+        self._store = Store(ranks.board, ranks.rank)
+        self._reader = _Reader(self._store)
+        self._peers: dict[int, _Reader] = {}
+        self._recent: dict[Key, Entry] = {}
+        self._open = _Cut.empty()
+        self._unwritten: deque[_Cut] = deque()
+        self._number: int | None = None
+        self._counted_at = BEFORE_TRAINING
+        self._counts: dict[str, int] = {}
+        self._room = LARGE_BYTES
+        self._last_step = self._published = 0
+        self.tick = self.end = OPEN
+        self.horizon = END
+        self.repeats = False
+        self.on_overflow: Callable[[], None] = lambda: None
+
+    @property
+    def position(self) -> int:
+        """Where the script is."""
+        position = self._ranks.own.position
+        return BEFORE_TRAINING if position == START else position.step
+
+    def key(self, place: str) -> Key:
+        """Return the key of the next value that the script sees at a place."""
+        if (position := self.position) != self._counted_at:
+            self._counted_at, self._counts = position, {}
+        count = self._counts[place] = self._counts.get(place, 0) + 1
+        return Key(position, f"{place}.{count}")
+
+    # ---- repeating
+
+    def begin_to_repeat(self, horizon: int = END) -> None:
+        """Read what the earlier processes of this rank have recorded, up to a tick."""
+        self.end, self.horizon = min(self._store.end(), horizon), horizon
+        self.repeats = self.end != OPEN
+        self._reader = _Reader(self._store)
+        frames = (*self._store.passing(), *self._store.held())
+        steps = [frame.tick // 2 for frame in frames if frame.tick % 2 == 0 and frame.tick <= self.end]
+        self._last_step = max(steps, default=0)
+        self._recent = {key: entry for frame in frames for key, entry in frame.entries()}
+        if self.repeats:
+            self._open = _Cut.empty()
+
+    def end_repetition(self) -> None:
+        """Record from here on. What an earlier process has recorded after the present cut has had no effect."""
+        self.repeats, self.end = False, min(self.end, self.tick)
+
+    def note_left_behind(self) -> None:
+        """Take note that the job goes on without this process."""
+        self.end, self._last_step = max(0, self.tick), self.position
+
+    def forget(self) -> None:
+        """Free all that only a repetition needs."""
+        self._reader, self._peers, self._recent, self.horizon = _Reader(self._store), {}, {}, END
+
+    @property
+    def is_resumed(self) -> bool:
+        """Whether all ranks repeat the steps of an earlier job."""
+        return self.horizon != END
+
+    @property
+    def is_past_end(self) -> bool:
+        """Whether the script is beyond the backward pass and the update that may follow the last recorded cut."""
+        return self.end == OPEN or self.position > self.end // 2 + 3
+
+    @property
+    def to_last_step(self) -> int:
+        """The positions from here to the last step that the earlier processes have begun."""
+        return self._last_step - self.position
+
+    def find(self, key: Key) -> Entry | None:
+        """Return what the script has seen the first time."""
+        return (self._recent.get(key) or self._reader.find(key)) if self.repeats else None
+
+    def find_recent(self, key: Key) -> Entry | None:
+        """Return a passing or held entry like `find`."""
+        return self._recent.get(key) if self.repeats else None
+
+    def find_ahead(self, name: str) -> Entry | None:
+        """Return the first passing entry with a name that is not of an earlier position."""
+        if self.to_last_step > _AHEAD_POSITIONS:
+            return None
+        keys = [key for key in self._recent if key.name == name and key.position >= self.position]
+        return self._recent[min(keys)] if keys else None
+
+    def find_held(self, rank: int, key: Key) -> Entry | None:
+        """Return a held entry of any rank."""
+        found = (entry for frame in Store(self._ranks.board, rank).held() for at, entry in frame.entries() if at == key)
+        return next(reversed(list(found)), None)
+
+    def find_elsewhere(self, key: Key, waits: bool = False) -> tuple[int, Entry] | None:
+        """Return a rank that has an entry, and that entry. This rank may have one after its last cut.
+
+        Args:
+            waits: whether to wait for ranks that have yet to come here.
+        """
+        ranks, deadline = self._ranks, time.monotonic() + _PEER_S
+        found: list[tuple[int, Entry]] = []
+
+        def is_decided() -> bool:
+            for rank, reader in self._readers():
+                if (entry := reader.find(key)) is not None:
+                    found.append((rank, entry))
+                    return True
+            behind = [rank for rank, reader in self._peers.items() if reader.tick <= self.tick]
+            is_coming = waits and len(behind) == len(self._peers) and time.monotonic() < deadline
+            return not (is_coming and any(ranks.responds(rank, ranks.status(rank)) for rank in behind))
+
+        ranks.wait(is_decided)
+        return found[0] if found else None
+
+    def _readers(self) -> Iterator[tuple[int, _Reader]]:
+        ranks = self._ranks
+        if not self.is_past_end:
+            yield ranks.rank, self._reader
+        for rank in range(ranks.size):
+            if rank != ranks.rank:
+                if rank not in self._peers:
+                    self._peers[rank] = _Reader(Store(ranks.board, rank))
+                yield rank, self._peers[rank]
+
+    @property
+    def is_incomplete(self) -> bool:
+        """Whether a large value of this position has not fitted, so that its evaluation has to be computed again."""
+        return self.find(Key(self.position, _INCOMPLETE)) is not None
+
+    # ---- recording
+
+    def add(self, key: Key, entry: Entry) -> None:
+        """Add a lasting entry."""
+        if not self.repeats:
+            self._open.lasting.append((key, entry))
+
+    def add_passing(self, key: Key, entry: Entry) -> None:
+        """Add an entry that only a repetition of the last steps needs."""
+        if not self.repeats:
+            self._open.passing.append((key, entry))
+
+    def hold(self, key: Key, entry: Entry) -> None:
+        """Add an entry that stays only for the next cuts, and drop those of earlier positions since the last one."""
+        held = self._open.held
+        if not self.repeats:
+            if held and next(iter(held)).position != key.position:
+                held.clear()
+            held[key] = entry
+
+    def mark_incomplete(self) -> None:
+        """See `is_incomplete`."""
+        if self.key(_INCOMPLETE).name.endswith(".1"):
+            self.add(Key(self.position, _INCOMPLETE), Entry(None))
+
+    def has_room(self, size: int) -> bool:
+        """Return whether the bytes of a large value fit, and count them if so."""
+        if size > self._room:
+            self.on_overflow()
+            return False
+        self._room -= size
+        return True
+
+    def part_of(self, tensor: Tensor) -> Any:
+        """Return the present values of a tensor for an entry, without a wait for its device."""
+        if tensor.is_conj() or tensor.is_neg() or not tensor.is_contiguous():
+            tensor = tensor.detach().resolve_conj().resolve_neg().contiguous()
+        if tensor.is_cpu:
+            return bytes_of(tensor)
+        copy = tensor.detach().to("cpu", non_blocking=True)
+        stream = torch.accelerator.current_stream(tensor.device)
+        self._open.events[stream] = stream.record_event(self._open.events.get(stream))
+        return copy
+
+    # ---- cuts
+
+    def cut(self, tick: int) -> None:
+        """Take note that the script has reached a cut."""
+        self.tick = tick
+        if self.repeats:
+            self.repeats = tick < self.end
+            return
+        if tick % 2 == 0:
+            self._room = min(LARGE_BYTES, self._room + BYTES_PER_STEP)
+        self._unwritten.append(self._open._replace(tick=tick))
+        self._open, self._published = _Cut.empty(), 0
+        self.write()
+
+    def publish(self) -> None:
+        """Write the entries since the last cut, which a restarted rank may lack."""
+        if self._open.lasting and self._published < _PUBLISHED_FRAMES:
+            since, self._published = self._open, self._published + 1
+            self._open = since._replace(lasting=[], events=dict(since.events))
+            self._unwritten.append(_Cut.empty()._replace(lasting=since.lasting, events=since.events))
+        self.write()
+
+    def write(self, waits: bool = False) -> None:
+        """Write the cuts whose values have arrived from the device, or wait for all."""
+        while self._unwritten:
+            cut = self._unwritten[0]
+            for event in cut.events.values():
+                if waits:
+                    event.synchronize()
+                elif not event.query():
+                    return
+            self._unwritten.popleft()
+            if self._ranks.is_guest:  # it is never restarted
+                continue
+            number = self._store.continue_writing() if self._number is None else self._number
+            held = Frame.of(number, cut.tick, cut.held.items()) if cut.held else None
+            self._store.write(Frame.of(number, cut.tick, cut.lasting), Frame.of(number, cut.tick, cut.passing), held)
+            self._number = number + 1
+
+    def end_of(self, rank: int) -> int:
+        """Return the tick up to which a rank has written all entries."""
+        return Store(self._ranks.board, rank).end()

@@ -1,0 +1,181 @@
+"""The journals of all ranks as records on the board, which appear whole and reach all hosts.
+
+Each frame first goes to a ring of *recent* records, together with entries that only the last steps need. The *tail*
+collects older frames in compressed blocks, and becomes a *segment* when it is large enough to lie on the disk.
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import itertools
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from gosgd.configs.support.atomic_files import write_atomically
+from gosgd.configs.support.errors import UserError
+from gosgd.configs.support.format_versions import JOURNAL, KEY
+from gosgd.trainers.user_scripts.journal.frames import OPEN, Frame, bytes_of, decode, from_blocks, to_block
+from gosgd.trainers.user_scripts.ranks.board import LARGE_BYTES, Board
+
+_RECENT_FRAMES = 96
+"""A step has two. They must cover the batches that loaders have read ahead."""
+_BLOCK_FRAMES = 64
+_HELD_FRAMES = 6
+_PREFIX, _SEGMENT = "journal-", "-segment-"
+
+
+class Store:
+    """The records of one rank. Only its process writes them."""
+
+    def __init__(self, board: Board, rank: int) -> None:
+        self._board = board
+        self._name = f"{_PREFIX}{rank}"
+        self._segments = self._held = 0
+        self._tail = b""
+        self._block: list[bytes] = []
+
+    # ---- reading
+
+    def _read(self, name: str) -> bytes:
+        return bytes(self._board.get(f"{self._name}-{name}") or b"")
+
+    def _recent(self, number: int) -> list[Frame]:
+        """Return the passing entries of a cut, and then its frame unless that has gone straight to a segment."""
+        return list(decode(self._read(f"recent-{number % _RECENT_FRAMES}")))
+
+    def frames(self) -> Iterator[Frame | None]:
+        """Yield all frames in their order, and None whenever the next one has not been written."""
+        number = segments = 0
+        while True:
+            before = number
+            if segment := self._read(f"segment-{segments}"):
+                found, segments = from_blocks(segment), segments + 1
+            elif (recent := self._recent(number)[1:]) and recent[0].number == number:
+                found = iter(recent)
+            else:
+                found = from_blocks(self._read("tail"))
+            for frame in found:
+                if frame.number == number:
+                    number += 1
+                    yield frame
+            if number == before and not segment:
+                yield None
+
+    def passing(self) -> list[Frame]:
+        """Return the frames of the entries that only the last steps have, in their order."""
+        return sorted(frame for slot in range(_RECENT_FRAMES) for frame in self._recent(slot)[:1])
+
+    def held(self) -> list[Frame]:
+        """Return the frames of the large entries of the very last cuts, in their order."""
+        return sorted(frame for slot in range(_HELD_FRAMES) for frame in decode(self._read(f"held-{slot}")))
+
+    def end(self) -> int:
+        """Return the tick of the last cut, or `OPEN` if there has been none."""
+        return next((frame.tick for frame in reversed(self.passing()) if frame.tick != OPEN), OPEN)
+
+    # ---- writing
+
+    def continue_writing(self) -> int:
+        """Take over from the earlier processes of the rank, and return the number of the next frame."""
+        self._segments = next(n for n in itertools.count() if not self._board.has(f"{self._name}-segment-{n}"))
+        last_segment = self._read(f"segment-{self._segments - 1}")
+        number = max((frame.number + 1 for frame in from_blocks(last_segment)), default=0)
+        tail = self._read("tail")
+        if (in_tail := max((frame.number + 1 for frame in from_blocks(tail)), default=0)) > number:
+            self._tail, number = tail, in_tail
+        while (recent := self._recent(number)[1:]) and recent[0].number == number:
+            self._block.append(recent[0].encode())
+            number += 1
+        slots = [(next(decode(self._read(f"held-{slot}")), None), slot) for slot in range(_HELD_FRAMES)]
+        self._held = 1 + max(((frame.number, slot) for frame, slot in slots if frame), default=(0, -1))[1]
+        return number
+
+    def write(self, frame: Frame, passing: Frame, held: Frame | None) -> None:
+        """Add the three kinds of entries of a cut. It counts once its recent record is there."""
+        board, encoded = self._board, frame.encode()
+        if held is not None:
+            board.replace(f"{self._name}-held-{self._held % _HELD_FRAMES}", held.encode())
+            self._held += 1
+        self._block.append(encoded)
+        is_large = len(encoded) > LARGE_BYTES
+        if is_large or len(self._block) >= _BLOCK_FRAMES:
+            self._tail += to_block(b"".join(self._block))
+            self._block = []
+            if len(self._tail) > LARGE_BYTES:
+                board.put(f"{self._name}-segment-{self._segments}", self._tail)
+                self._segments, self._tail = self._segments + 1, b""
+            board.replace(f"{self._name}-tail", self._tail)
+        recent = passing.encode() + (b"" if is_large else encoded)
+        board.replace(f"{self._name}-recent-{frame.number % _RECENT_FRAMES}", recent)
+
+
+# ---- the copy in the run directory
+
+
+class Archive:
+    """Copies the journals to and from a checkpoint. Their segments never change, and so are files of their own."""
+
+    def __init__(self, board: Board, folder: Path) -> None:
+        self._board = board
+        self._folder = folder
+        self._files: dict[str, str] = {}
+
+    def collect(self) -> dict[str, Any]:
+        """Return the entry of a checkpoint with the present journals. Call `write_segments` before it is saved."""
+        board = self._board
+        changing = {
+            name: board.get(name) for name in board.names() if name.startswith(_PREFIX) and _SEGMENT not in name
+        }
+        records = {name: torch.frombuffer(data, dtype=torch.uint8) for name, data in changing.items() if data}
+        for name in board.names():  # only now, because a tail may have become a segment meanwhile
+            if name.startswith(_PREFIX) and _SEGMENT in name and name not in self._files:
+                self._files[name] = _name_of(self._content_of(name))
+        return {KEY: JOURNAL.version, "records": records, "segments": dict(self._files)}
+
+    def _content_of(self, name: str) -> bytes:
+        return f"{JOURNAL.label}\n".encode() + (self._board.get(name) or b"")
+
+    def write_segments(self, journals: Mapping[str, Any]) -> None:
+        """Write the new files of an entry. Each is named by its content, so none replaces one of another checkpoint."""
+        for name, file in journals.get("segments", {}).items():
+            if not (self._folder / file).exists():
+                write_atomically(self._folder / file, functools.partial(Path.write_bytes, data=self._content_of(name)))
+
+    def remove_segments(self) -> None:
+        """Remove all files, because the run begins anew."""
+        for path in self._folder.glob("*.segment"):
+            path.unlink(missing_ok=True)
+
+    def restore(self, journals: Mapping[str, Any], checkpoint: Path, rank: int) -> None:
+        """Put the journal of a rank on the board, from the entry of a checkpoint.
+
+        Raises:
+            UserError: a segment is missing or damaged.
+            NewerFormatError: a later release has written the entry.
+        """
+        JOURNAL.check_object(checkpoint, journals)
+        self._files |= journals["segments"]
+        prefix = f"{_PREFIX}{rank}-"
+        for name, file in journals["segments"].items():
+            if name.startswith(prefix) and not self._board.has(name):
+                path = self._folder / Path(file).name
+                data = path.read_bytes() if path.is_file() else b""
+                if _name_of(data) != file:
+                    raise UserError(
+                        f"{path} is missing or damaged, expected the segment of the journal that {checkpoint} names;"
+                        " restore the file, or start a new run"
+                    )
+                self._board.put(name, data.partition(b"\n")[2])
+        records: Mapping[str, Tensor] = journals["records"]
+        for name, record in records.items():
+            if name.startswith(prefix):
+                self._board.put(name, bytes_of(record))
+
+
+def _name_of(segment: bytes) -> str:
+    return f"{hashlib.sha256(segment).hexdigest()[:32]}.segment"
