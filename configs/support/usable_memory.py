@@ -16,6 +16,20 @@ def available_memory() -> int:
     return min([physical, *(int(limit) for limit in limits if limit.isdecimal())])
 
 
+def free_memory() -> int:
+    """Bytes that can still be allocated on this machine, and within its limit. Caches of files count as free."""
+    free = [1024 * _entries(Path("/proc/meminfo"))["MemAvailable:"]]
+    for file in _limit_files():
+        if file.is_file() and (limit := file.read_text().strip()).isdecimal():
+            used = _entries(file.with_name("memory.stat"))
+            free.append(int(limit) - sum(used.get(name, 0) for name in ("anon", "shmem", "total_rss", "total_shmem")))
+    return min(free)
+
+
+def _entries(path: Path) -> dict[str, int]:
+    return {name: int(value) for name, value, *_ in map(str.split, path.read_text().splitlines())}
+
+
 def _limit_files() -> Iterator[Path]:
     """Files with the memory limits of the control groups that this process is in, of version 2 and 1."""
     try:

@@ -136,6 +136,10 @@ class FailureDetector(Generic[Process]):
             self.test(process, address)
         return (watched.tested or Liveness.UNREACHABLE) if is_silent else Liveness.RESPONDS
 
+    def has_tested(self, process: Process) -> bool:
+        """Return whether a connection has been tried since the last heartbeat of a process."""
+        return process in self._watched and self._watched[process].tested is not None
+
     def _look_at(self, process: Process) -> _Watched:
         now, beat = time.monotonic(), self._signs.beat_of(process)
         watched = self._watched.setdefault(process, _Watched(beat, now))

@@ -12,13 +12,15 @@ Nothing here waits, so that a test can try every interleaving.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
-from typing import Any, NamedTuple, Protocol
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 from pydantic import BaseModel, ConfigDict
 
 from gosgd.gossip.membership.failure_detector import Liveness
 from gosgd.gossip.membership.member import Member
+
+Voter = TypeVar("Voter")
 
 
 class Seat(NamedTuple):
@@ -173,7 +175,7 @@ class Agreement:
         elif not any(notes[member].has_state for member in candidates):
             self.obstacle = "a worker that has weights"
         for quorum in earlier:
-            if not self.obstacle and not may_succeed(quorum, candidates, liveness, quorum is confirmed):
+            if not self.obstacle and not may_succeed(quorum.members, candidates, liveness, quorum is confirmed):
                 missing = [one for one in quorum.members if one not in candidates and liveness[one] != Liveness.ENDED]
                 self.obstacle = f"{_describe(missing)}, which may be training without it"
         number = 1 + max((quorum.number for quorum in earlier), default=0)
@@ -248,7 +250,7 @@ _WHAT_HAPPENED = {
 
 
 def may_succeed(
-    quorum: Quorum, candidates: Collection[Member], liveness: Mapping[Member, Liveness], needs_member: bool
+    members: Sequence[Voter], candidates: Collection[Voter], liveness: Mapping[Voter, Liveness], needs_member: bool
 ) -> bool:
     """Return whether the candidates have a majority of a quorum's members that could be in another group.
 
@@ -257,7 +259,7 @@ def may_succeed(
     Args:
         needs_member: whether to wait for frozen members if no other is left, because only they have the newest state.
     """
-    living = [member for member in quorum.members if liveness[member] is not Liveness.ENDED]
+    living = [member for member in members if liveness[member] is not Liveness.ENDED]
     voters = [member for member in living if liveness[member] is not Liveness.FROZEN]
     if not voters:
         return not (living and needs_member)

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from gosgd.launch.supervisor.growing_log import GrowingLog, show_lines
 from gosgd.launch.supervisor.supervised_process import WorkerProcess
+from gosgd.trainers.user_scripts.terminal import CONTINUES
 
 WARNING = "gosgd: warning: "
 """Begins the warnings of gosgd in the log of a worker."""
@@ -20,7 +21,7 @@ FAILURE = "The script has failed:"
 class _LogOfScript(GrowingLog):
     """Ends before the traceback of a failure, which the supervisor shows if it ends the job."""
 
-    _has_failed = False
+    _has_failed = continues = False
 
     def new_lines(self) -> list[str]:
         if self._has_failed:
@@ -46,9 +47,14 @@ class ScriptOutput:
             output, errors = worker.logs.stdout, worker.logs.stderr
             files |= {path: self._files.get(path) or _LogOfScript(path) for path in (output, errors)}
             show_lines(files[output].new_lines(), sys.stdout)
-            is_first = worker is workers[0] and worker.attempt == 0
-            shown = [line for line in files[errors].new_lines() if self._is_shown(line, is_first)]
-            show_lines([line.removeprefix(REMARK) for line in shown], sys.stderr)
+            shown = []
+            for line in files[errors].new_lines():
+                is_first = worker is workers[0] and (worker.attempt == 0 or files[errors].continues)
+                if line == CONTINUES:
+                    files[errors].continues = True
+                elif self._is_shown(line, is_first):
+                    shown.append(line.removeprefix(REMARK))
+            show_lines(shown, sys.stderr)
         self._files = files
 
     def _is_shown(self, line: str, is_first: bool) -> bool:

@@ -36,6 +36,7 @@ from gosgd.trainers.user_scripts.config import HOST_MEMORY, Script, ScriptOption
 from gosgd.trainers.user_scripts.files.job_marks import Stopped
 from gosgd.trainers.user_scripts.patches.lightning import patch_lightning
 from gosgd.trainers.user_scripts.patches.transformers import patch_transformers
+from gosgd.trainers.user_scripts.recovery.catch_up import NoMemberLeftError
 from gosgd.trainers.user_scripts.synchronous.division import MovedWorkError
 from gosgd.trainers.user_scripts.terminal import NOTE
 from gosgd.trainers.user_scripts.worker import ScriptWorker
@@ -105,7 +106,7 @@ def _prepare_process(worker: ScriptWorker, options: ScriptOptions) -> None:
     torch.default_generator.seed()  # forked processes would all draw the same numbers
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True)  # the launcher shows the lines as they are written
-    handler = logging.StreamHandler()
+    handler = logging.StreamHandler(os.fdopen(os.dup(2), "w"))  # a repetition discards the script's standard error
     handler.setLevel(NOTE)
     handler.setFormatter(_ForLauncher())
     log = logging.getLogger("gosgd")
@@ -148,6 +149,8 @@ def _run_script(script: Script, worker: ScriptWorker) -> int:
         except SystemExit as end:
             if end.code or isinstance(end, Stopped) or _is_from_signal(end):
                 return exit_code(end)
+        finally:
+            worker.logs.release()
         updates.check_end()
         worker.complete()
     except JobOverError:  # this worker was restarted too late
@@ -166,7 +169,7 @@ def _run_script(script: Script, worker: ScriptWorker) -> int:
     except Exception as error:
         if not worker.start_all_again(error):
             _print_traceback(error)
-        elif not isinstance(error, MovedWorkError):  # a line has given its reason
+        elif not isinstance(error, MovedWorkError | NoMemberLeftError):  # a line has given its reason
             traceback.print_exception(error)
         return FAILED
     return DONE

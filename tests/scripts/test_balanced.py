@@ -97,7 +97,10 @@ def test_a_rank_that_is_not_waited_for_takes_the_whole_state_of_the_others(run, 
     with run.output_on_failure():
         assert re.search(r"^rank \d trains from step \d+ on", run.output, re.MULTILINE)
         assert re.search(r"^the job has left out \d+ samples of rank \d, in \d+ steps", run.output, re.MULTILINE)
-        torch.testing.assert_close(result(run, "result-1.pt"), result(run), rtol=0, atol=0)
+        found = [result(run, f"result-{rank}.pt") for rank in (0, 1)]
+        for one in found:  # as in DDP, each rank has added its last batch to the statistics of rank 0
+            one["model"] = {name: value for name, value in one["model"].items() if "running" not in name}
+        torch.testing.assert_close(*found, rtol=0, atol=0)
         ddp = with_torchrun(traits)
         assert distance(result(run), result(ddp)) < 0.3 * distance(result(ddp), {"model": result(ddp, "epoch-0.pt")})
         torch.testing.assert_close(result(run, "epoch-0.pt"), result(ddp, "epoch-0.pt"))
@@ -187,12 +190,12 @@ def test_a_resumed_rank_0_writes_the_files_of_the_steps_that_it_has_missed(run):
 
 
 @pytest.mark.slow
-def test_a_resumed_job_warns_if_it_lacks_the_weights_of_an_evaluation(run):
+def test_a_resumed_job_needs_no_weights_for_its_earlier_evaluations(run, with_torchrun):
     options = ["--run-dir", str(run.folder / "run-0"), "--resume", "auto"]
     train(run, "stop=0:14,1:14", options)
     shutil.rmtree(run.folder / "run-0/checkpoints/evaluated")
     train(run, "stop=0:14,1:14", options)
-    assert run.output.count("repeats earlier evaluations with newer weights") == 1
+    assert evaluations(run) == evaluations(with_torchrun("")) and "warning" not in run.output, run.output
 
 
 @pytest.mark.slow

@@ -10,6 +10,7 @@ workers/K/pid  server/pid                        process ids while the processes
 tb/                                              the same metrics for TensorBoard
 checkpoints/worker-K/                            checkpoints of each worker, because their weights differ
 checkpoints/server/                              snapshots of the central variable
+journal/                                         what a script needs to repeat its steps
 logs/                                            output of the workers, one folder per attempt
 trace/                                           trace of the exchange, with exchange.trace
 final/model.safetensors  final/summary.json      the consensus model and its evaluation
@@ -79,6 +80,7 @@ class RunDirectory:
         self.tensorboard = self.path / "tb"
         self.checkpoints = self.path / "checkpoints"
         self.snapshots = self.checkpoints / "server"
+        self.journal = self.path / "journal"
         self.logs = self.path / "logs"
         self.traces = self.path / "trace"
         self.final = self.path / "final"

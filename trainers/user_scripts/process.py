@@ -89,7 +89,7 @@ class ScriptProcess:
     @property
     def repeats(self) -> bool:
         """Whether the job, or the one that it resumes, has done all that the script does here."""
-        return self.ranks.repeats or self.strategy.repeats_earlier_job
+        return self.ranks.repeats or self.strategy.repeats_earlier_job or self.strategy.repeats_journal
 
     # ---- what a launcher adds
 
@@ -173,6 +173,8 @@ class ScriptProcess:
             return work
         if len(group.members) == 1:
             call.deliver(call.alone(1))
+            return ScriptWork(call)
+        if self.strategy.repeat_operation(group, call, frame):
             return ScriptWork(call)
         situation = self.strategy.situation_of(call, frame)
         if situation is None:  # the other ranks are at other steps

@@ -26,10 +26,11 @@ class Forward(NamedTuple):
     """What becomes of a forward pass through DDP.
 
     Attributes:
-        output: takes the place of the pass, unless it is None.
+        is_skipped: whether `output` takes the place of the pass.
         end: is called with the output of a real pass, or with None after an error.
     """
 
+    is_skipped: bool = False
     output: Any = None
     end: Callable[[Any], None] | None = None
 
@@ -69,6 +70,29 @@ class Strategy:
         """Whether this rank has done all that the script does here, in the job that this one resumes."""
         return False
 
+    @property
+    def repeats_journal(self) -> bool:
+        """Whether an earlier process of this rank has done all that the script does here, and has recorded it."""
+        return False
+
+    # ---- the script's own work
+
+    def unwatched(self) -> AbstractContextManager[None]:
+        """Return a context for work whose values the script does not see."""
+        return contextlib.nullcontext()
+
+    def call_of_module(self, module: nn.Module) -> Function | None:
+        """Return what takes the place of the call of a module, or None."""
+        return None
+
+    def call_compiled(self, function: Function, arguments: Any, options: Any) -> Any:
+        """Call a function of `torch.compile`."""
+        return function(*arguments, **options)
+
+    def call_on_gradients(self, name: str, run: Callable[[], Any]) -> Any:
+        """Call a function that clips or unscales the gradients."""
+        return run()
+
     # ---- models
 
     def build_ddp(self, construct: Function, ddp: Any, options: dict[str, Any]) -> None:
@@ -92,10 +116,16 @@ class Strategy:
     def before_use(self, module: nn.Module | None, frame: FrameType, evaluates: bool = False) -> None:
         """Take note that the script evaluates, saves or loads a module, or with None any object."""
 
+    def before_save(self, saved: Any) -> None:
+        """Take note of the argument of `torch.save`."""
+
     # ---- one step, in the order of the calls
 
-    def new_pass(self, sampler: Iterable[Batch], samples: int | None, dataset: Any, frame: FrameType) -> WatchedPass:
-        """Return the iterator over the batch sampler of a loader."""
+    def begin_loading(self, frame: FrameType) -> None:
+        """Take note that the script is about to begin a pass over a loader."""
+
+    def new_pass(self, sampler: Iterable[Batch], samples: int | None, loader: Any, frame: FrameType) -> WatchedPass:
+        """Return the iterator over the batch sampler of a loader, which is None if a library hides it."""
         return WatchedPass(sampler, samples)
 
     def hand_over(self, loader_pass: WatchedPass, frame: FrameType) -> None:
@@ -138,6 +168,10 @@ class Strategy:
     def operation_of_ddp(self, group: GroupState, call: Call) -> dist.Work | None:
         """Begin an operation if it is one of DDP's own, and otherwise return None."""
         return None
+
+    def repeat_operation(self, group: GroupState, call: Call, frame: FrameType) -> bool:
+        """Give the script the results that an operation has had before, and return whether there are any."""
+        return False
 
     def situation_of(self, call: Call, frame: FrameType) -> Situation | None:
         """Return where the script calls a collective operation, or None if the other ranks are at other batches."""

@@ -23,6 +23,7 @@ from gosgd.trainers.user_scripts.files.run_files import RunFiles
 from gosgd.trainers.user_scripts.local_steps.launched import LaunchedSteps
 from gosgd.trainers.user_scripts.local_steps.trainings import Choices
 from gosgd.trainers.user_scripts.patches import torch_distributed, torch_training
+from gosgd.trainers.user_scripts.patches.loggers import patch_loggers
 from gosgd.trainers.user_scripts.process import ScriptProcess
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.ranks.status import END, START, Position
@@ -30,6 +31,7 @@ from gosgd.trainers.user_scripts.ranks.worker_group import WorkerGroup
 from gosgd.trainers.user_scripts.recovery import unfinished_files
 from gosgd.trainers.user_scripts.recovery.catch_up import NoMemberLeftError
 from gosgd.trainers.user_scripts.recovery.file_protection import FileProtection, keep_working_directories
+from gosgd.trainers.user_scripts.recovery.log_files import LogFiles
 from gosgd.trainers.user_scripts.synchronous.strategy import Synchronous
 from gosgd.trainers.user_scripts.terminal import NOTE
 
@@ -41,6 +43,7 @@ class ScriptWorker(ScriptProcess):
 
     Attributes:
         marks: tell the supervisor how the script has fared.
+        logs: of the script.
     """
 
     def __init__(self, run: ScriptRun, directory: RunDirectory, job: Job) -> None:
@@ -52,9 +55,11 @@ class ScriptWorker(ScriptProcess):
         self.marks = files.marks
         super().__init__(job, Ranks(job, WorkerGroup(shard.index, shard.count), self.marks.spill))
         self._protection: FileProtection | None = None
+        own = (f"{job.directory.path.parent}/", f"{directory.path.absolute()}/")
+        self.logs = LogFiles(directory.journal.absolute(), self.ranks.board, self.ranks.rank, exempt=own)
         is_balanced = run.run.exchange.get("method") == BALANCED
         self._local_steps = LaunchedSteps(self, files, Choices(run.run.steps, {} if is_balanced else run.run.exchange))
-        self._synchronous = Synchronous(self, files) if is_balanced else None
+        self._synchronous = Synchronous(self, files, self.logs) if is_balanced else None
         self.strategy = self._synchronous or self._local_steps
 
     def install(self) -> None:
@@ -67,6 +72,11 @@ class ScriptWorker(ScriptProcess):
         torch_training.patch_loaders()
         torch_training.patch_optimizers()
         torch_training.patch_models()
+        if self._synchronous is not None:
+            torch_training.patch_calls()
+            if not ranks.is_guest:
+                self.logs.follow()
+                patch_loggers(self.logs)
         unfinished_files.remove_unfinished(ranks)
         keep_working_directories(ranks)
         provide_job(trainings.job_of_next)
@@ -118,8 +128,7 @@ class ScriptWorker(ScriptProcess):
         is_new_guest = ranks.is_guest and not ranks.own.has_weights and (self._protection or not self._has_exchange)
         protects = self.repeats or is_new_guest
         if protects and self._protection is None:
-            own = (self.job.directory.path.parent, self._files.directory.path.absolute())
-            self._protection = FileProtection(tuple(f"{path}/" for path in own), self._is_before_training)
+            self._protection = FileProtection(self.logs, self._is_before_training, self._before_new_file)
         elif not protects and self._protection is not None:
             self._protection.end()
             self._protection = None
@@ -127,6 +136,10 @@ class ScriptWorker(ScriptProcess):
     @property
     def _has_exchange(self) -> bool:
         return self._local_steps.has_trained
+
+    def _before_new_file(self) -> None:
+        if self._synchronous is not None:
+            self._synchronous.before_new_file()
 
     def _is_before_training(self) -> bool:
         return self.ranks.own.position == START and not self._has_exchange
@@ -157,7 +170,8 @@ class ScriptWorker(ScriptProcess):
 
     def complete(self) -> None:
         """Complete the job after the script has ended without an error."""
-        self.strategy.complete()
+        with self.strategy.unwatched():
+            self.strategy.complete()
         ranks, records = self.ranks, self._files.records
         if ranks.group.index:
             return

@@ -37,6 +37,7 @@ class Call:
         inputs, results: the tensors in `arguments` that the operation reads and writes.
         is_common: whether all ranks get the same results.
         delivers: whether the script gets the results. Those of `reduce` are only for its root.
+        on_delivery: is called with them.
     """
 
     name: str
@@ -48,6 +49,7 @@ class Call:
     needs: Needs = Needs.ALL
     is_common: bool = False
     delivers: bool = True
+    on_delivery: Callable[[Sequence[Tensor]], None] | None = None
 
     @property
     def device(self) -> torch.device:
@@ -102,6 +104,9 @@ class Call:
         """Give the script its results."""
         if self.delivers:
             _assign(self.results, values)
+        if (on_delivery := self.on_delivery) is not None:
+            self.on_delivery = None  # it refers to this call, whose tensors would live until a garbage collection
+            on_delivery(values)
 
     def among(self, present: Sequence[int]) -> Call:
         """Return the call for a group of some ranks, which are given by their numbers in the script's group."""

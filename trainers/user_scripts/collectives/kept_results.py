@@ -56,6 +56,15 @@ class _Queue:
             dropped.append(oldest)
         return dropped
 
+    def drop_before(self, position: Position) -> list[Result]:
+        """Remove and return the results of earlier positions, up to the first of a `send` or `recv`."""
+        dropped = []
+        while self.results and self.results[0][0].position < position and self.results[0][0].name.startswith("result-"):
+            oldest, size = self.results.popleft()
+            self._room += size
+            dropped.append(oldest)
+        return dropped
+
 
 class KeptResults:
     """Writes results to the board. Those of the steps stay in this process until a rank is lost.
@@ -75,14 +84,24 @@ class KeptResults:
         """Keep a result that every rank of its group has, until `publish`."""
         if result.values is not None and _size(result) > _ON_DEVICE_BYTES:
             result = result._replace(values=[value.cpu() for value in result.values])
-        if dropped := self._held.add(result, _size(result)):
+        self._reuse(self._held.add(result, _size(result)))
+        if not self._ranks.own.holds_results:
+            self._ranks.own.holds_results = True
+            self._ranks.announce()
+
+    def _reuse(self, dropped: Sequence[Result]) -> None:
+        if dropped:
             values = (value for one in dropped for value in one.values or ())
             self.spare = [
                 value for value in values if value.is_cpu and not value.is_sparse and value.nbytes > LARGE_BYTES
             ]
-        if not self._ranks.own.holds_results:
-            self._ranks.own.holds_results = True
-            self._ranks.announce()
+
+    def forget(self, position: Position) -> None:
+        """Remove the results of collective operations before a position."""
+        self._reuse(self._held.drop_before(position))
+        for queue in self._written.values():
+            for result in queue.drop_before(position):
+                self._board.remove(result.name)
 
     def publish(self) -> None:
         """Write the results that this process holds."""

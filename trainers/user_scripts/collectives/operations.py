@@ -3,7 +3,8 @@
 An operation gets its result in the first of these ways that is open:
 
 1. *directly*: all ranks are known to make the same calls, and their real group works;
-2. from the *kept results*, if it has been completed before this process was restarted, or without it;
+2. from the *kept results*, if it has been completed before this process was restarted, or without it (with
+   `balanced_sync` the journal has answered all but the last of these before they get here);
 3. after a *roll call*, on a real group of the ranks that are there.
 
 Otherwise there is no result. `Operation._do_without` says what happens then.
@@ -103,6 +104,20 @@ class GroupState:
             self._position, self._counts = self.ranks.own.position, Counter()
         return self._counts
 
+    def next_name(self) -> str:
+        """Return the name of the next collective operation, which is the same on all ranks."""
+        counts = self.counts
+        counts["collective"] += 1
+        return f"{self.name}-{self._position}-{counts['collective'] - 1}"
+
+    def pass_operation(self, call: Call, values: Sequence[Tensor] | None) -> None:
+        """Count an operation that the journal has answered. With its `values`, keep them for ranks that wait in it."""
+        name = self.next_name()
+        if values is not None:
+            self.results.write(
+                Result(f"result-{name}", self._position, call.name, values), is_in_step=True, is_news=True
+            )
+
     def warn_once(self, key: tuple[Any, ...], message: str) -> None:
         """Log a warning, unless there has been one with the same key."""
         if key not in self.warned:
@@ -150,9 +165,7 @@ class Operation(ScriptWork):
         self._group, self._situation = group, situation
         self._ranks = group.ranks
         self._position = position = group.ranks.own.position
-        counts = group.counts
-        self._name = f"{group.name}-{position}-{counts['collective']}"
-        counts["collective"] += 1
+        self._name = group.next_name()
         self._began_at = time.monotonic()
         self._device = call.device if group.uses_gpus else CPU
         self._attempts: Iterator[Team] | None = None
@@ -393,7 +406,9 @@ class Operation(ScriptWork):
             values = None
         if values is not None:
             call.deliver(values)
-        elif call.results and call.delivers:
+        elif not call.results or not call.delivers:
+            call.deliver(call.results)
+        else:
             self._do_without()
 
     def _do_without(self) -> None:

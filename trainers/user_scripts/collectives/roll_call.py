@@ -11,7 +11,7 @@ import math
 import pickle
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import torch
@@ -171,6 +171,7 @@ class Invitation(NamedTuple):
         is_awaited: returns whether to go on waiting for a rank without an entry.
         is_done: returns whether other ranks have completed the operation.
         pg_options: those of the script, for a new team.
+        has_quorum: returns whether the ranks that have come may go on without the others.
     """
 
     name: str
@@ -181,6 +182,7 @@ class Invitation(NamedTuple):
     is_awaited: Callable[[int, Status | None], bool]
     is_done: Callable[[], bool]
     pg_options: Any = None
+    has_quorum: Callable[[Collection[int]], bool] = lambda present: True
 
 
 class RollCalls:
@@ -249,7 +251,7 @@ class RollCalls:
                 entries[rank] = pickle.loads(record)
             elif invitation.is_awaited(rank, status):
                 return False
-        if min(entries) != ranks.rank or invitation.is_done():
+        if not invitation.has_quorum(entries) or min(entries) != ranks.rank or invitation.is_done():
             return False
         self._put(name, pickle.dumps(entries))
         return True

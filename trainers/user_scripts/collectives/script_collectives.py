@@ -13,6 +13,7 @@ from gosgd.trainers.user_scripts.collectives.call import Call, Reduction
 from gosgd.trainers.user_scripts.collectives.kept_results import KeptResults
 from gosgd.trainers.user_scripts.collectives.operations import GroupState
 from gosgd.trainers.user_scripts.ranks.ranks import Presence, Ranks
+from gosgd.trainers.user_scripts.ranks.status import Position
 from gosgd.trainers.user_scripts.ranks.tensor_records import decode, encode
 
 _COMBINATIONS: dict[Any, Callable[[Tensor, Tensor], Tensor]] = {
@@ -25,6 +26,7 @@ _COMBINATIONS: dict[Any, Callable[[Tensor, Tensor], Tensor]] = {
     Reduction.BOR: torch.bitwise_or,
     Reduction.BXOR: torch.bitwise_xor,
 }
+_FIRST_OF_STEP = 2**32
 
 
 class ScriptCollectives:
@@ -63,6 +65,17 @@ class ScriptCollectives:
         for group in self._groups.values():
             group.direct.clear()
             group.plain = None
+
+    def begin_step(self, forgets_before: Position | None) -> None:
+        """Let the operations of a step have the same names, however many a repetition has left out before it.
+
+        Args:
+            forgets_before: the position before which the journal has all results.
+        """
+        for group in self._groups.values():
+            group.counts["collective"] = _FIRST_OF_STEP
+        if forgets_before is not None:
+            self._results.forget(forgets_before)
 
     def serve(self) -> None:
         """Publish the results of the last steps if another rank looks for them, or will after its restart."""

@@ -130,7 +130,7 @@ class LocalSteps(Strategy):
 
     # ---- one step
 
-    def new_pass(self, sampler: Iterable[Batch], samples: int | None, dataset: Any, frame: FrameType) -> WatchedPass:
+    def new_pass(self, sampler: Iterable[Batch], samples: int | None, loader: Any, frame: FrameType) -> WatchedPass:
         return LoaderPass(sampler, samples)
 
     def hand_over(self, loader_pass: WatchedPass, frame: FrameType) -> None:

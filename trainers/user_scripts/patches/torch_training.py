@@ -25,7 +25,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 from torch.utils.data import DataLoader, IterableDataset
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
-from gosgd.configs.support.patches import patch, wrap
+from gosgd.configs.support.patches import patch, when_imported, wrap
 from gosgd.gossip.queue.learning_rate_scaling import closure_in
 from gosgd.trainers.user_scripts.process import current_process, current_strategy, in_main_thread
 from gosgd.trainers.user_scripts.strategy import Forward, Function
@@ -47,7 +47,7 @@ class _WatchedSampler:
 
     def __init__(self, loader: DataLoader[Any], sampler: Any) -> None:
         self._sampler = sampler
-        self._dataset = loader.dataset
+        self._loader = weakref.ref(loader)  # a loader with persistent processes keeps its iterator
         is_indexed = not isinstance(loader.dataset, IterableDataset) and getattr(loader, "in_order", True)
         self._samples = length_of(loader.dataset) if is_indexed and length_of(sampler) is not None else None
 
@@ -60,7 +60,7 @@ class _WatchedSampler:
             return iter(self._sampler)
         begin = getattr(self._sampler, "begin_pass", None)  # that of a JobSampler
         return (begin and begin()) or process.strategy.new_pass(
-            self._sampler, self._samples, self._dataset, sys._getframe()
+            self._sampler, self._samples, self._loader(), sys._getframe()
         )
 
 
@@ -78,11 +78,13 @@ def patch_loaders() -> None:
 
     @_wrap(DataLoader, "__iter__")
     def begin(original: Function, loader: DataLoader[Any]) -> Any:
-        if in_main_thread() is None:
+        if (process := in_main_thread()) is None:
             return original(loader)
         beginning.append(loader)
         try:
-            iterator = original(loader)
+            with process.strategy.unwatched():
+                process.strategy.begin_loading(sys._getframe())
+                iterator = original(loader)
         finally:
             beginning.pop()
         if isinstance(loader_pass := getattr(iterator, "_sampler_iter", None), WatchedPass):
@@ -168,6 +170,63 @@ def patch_models() -> None:
     _patch_uses_of_models()
 
 
+@functools.cache
+def patch_calls() -> None:
+    """Report the calls whose insides the journal does not see."""
+    patch("torch", nn.Module, _compiled_call_impl=_CallOfModule())
+
+    def on_gradients(original: Function, *arguments: Any, **options: Any) -> Any:
+        if torch.compiler.is_compiling():
+            return original(*arguments, **options)
+        return current_strategy().call_on_gradients(original.__name__, lambda: original(*arguments, **options))
+
+    _wrap(nn.utils, "clip_grad_norm_")(on_gradients)
+    patch("torch", nn.utils.clip_grad, clip_grad_norm_=nn.utils.clip_grad_norm_)
+    _wrap(torch.amp.GradScaler, "_unscale_grads_")(on_gradients)
+
+    def unwatched(original: Function, *arguments: Any, **options: Any) -> Any:
+        """To watch a loop over all parameters would only take time."""
+        with contextlib.nullcontext() if torch.compiler.is_compiling() else current_strategy().unwatched():
+            return original(*arguments, **options)
+
+    _wrap(nn.Module, "zero_grad")(unwatched)
+    _wrap(torch.optim.Optimizer, "zero_grad")(unwatched)
+    when_imported("torch._dynamo.eval_frame", _patch_compiler)
+
+
+class _CallOfModule:
+    """Takes the place of the attribute through which `Module.compile` redirects calls.
+
+    Unlike a new `__call__`, it adds no frame to the calls inside a module, and Dynamo still traces them directly.
+    """
+
+    def __get__(self, module: nn.Module | None, kind: type) -> Function | None:
+        if module is None or torch.compiler.is_compiling():
+            return None
+        return current_strategy().call_of_module(module)
+
+
+def _patch_compiler(module: Any) -> None:
+    # After a graph break, Dynamo would compile the attribute anew for each class of module.
+    skip = module.FrameAction.SKIP
+    module.set_code_exec_strategy(_CallOfModule.__get__.__code__, module.FrameExecStrategy(skip, skip))
+
+    @_wrap(module._TorchDynamoContext, "__call__")
+    def compile_function(original: Function, context: Any, function: Any) -> Any:
+        compiled = original(context, function)
+        if not inspect.isfunction(compiled):
+            return compiled
+
+        @functools.wraps(compiled)
+        def call(*arguments: Any, **options: Any) -> Any:
+            if torch.compiler.is_compiling():
+                return compiled(*arguments, **options)
+            return current_strategy().call_compiled(compiled, arguments, options)
+
+        vars(call)["_torchdynamo_wrapper_id"] = id(call)  # so that a further `compile` finds the function behind it
+        return call
+
+
 def _patch_ddp() -> None:
     signature = inspect.signature(DistributedDataParallel.__init__)
 
@@ -198,8 +257,9 @@ def _patch_ddp() -> None:
     @_wrap(DistributedDataParallel, "forward")
     def forward(original: Function, ddp: Any, *inputs: Any, **named_inputs: Any) -> Any:
         begun = begin_forward(ddp, (inputs, named_inputs))
-        if (output := begun.output) is not None:
-            return output
+        if begun.is_skipped:
+            return begun.output
+        output = None
         try:
             output = original(ddp, *inputs, **named_inputs)
             return output
@@ -261,6 +321,7 @@ def _patch_uses_of_models() -> None:
     @_wrap(torch, "save")
     def save(original: Function, obj: Any, f: Any, *arguments: Any, **options: Any) -> None:
         report(None)
+        current_strategy().before_save(obj)
         process = in_main_thread()
         is_archive = options.get("_use_new_zipfile_serialization", True) and isinstance(f, str | os.PathLike)
         with process.writing(Path(f)) if process and is_archive else contextlib.nullcontext():

@@ -27,6 +27,17 @@ from gosgd.gossip.membership.job_directory import no_room
 Data = bytes | bytearray | memoryview
 
 LARGE_BYTES = 2**16
+_ONLY_FOR = "only-for-"
+
+
+def only_for(host: str, name: str) -> str:
+    """Return the name of a record that goes to no other host than one."""
+    return f"{_ONLY_FOR}{host}-{name}"
+
+
+def is_for(host: str, name: str) -> bool:
+    """Return whether a record may go to a host."""
+    return not name.startswith(_ONLY_FOR) or name.startswith(only_for(host, ""))
 
 
 class Change(IntEnum):

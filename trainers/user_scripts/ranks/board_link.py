@@ -27,7 +27,7 @@ from gosgd.configs.support.errors import UserError
 from gosgd.gossip.store.rendezvous import Hosts, listening_address
 from gosgd.gossip.store.signed_records import sign
 from gosgd.gossip.transports.remote.registrar import clone_store
-from gosgd.trainers.user_scripts.ranks.board import Board, Change
+from gosgd.trainers.user_scripts.ranks.board import Board, Change, is_for
 from gosgd.trainers.user_scripts.ranks.signed_channel import SILENCE_S, SignedChannel
 
 _log = logging.getLogger("gosgd")
@@ -109,6 +109,13 @@ class BoardLink:
         for thread in self._threads:
             thread.join(max(0.0, deadline - time.monotonic()))
         self._listener.close()
+
+    def drain(self, timeout_s: float) -> None:
+        """Wait until the changes so far have left this process, for the hosts whose connections have kept up."""
+        senders = [one for one in list(self._senders.values()) if one.keeps_up]
+        deadline = time.monotonic() + timeout_s
+        for sender in senders:
+            sender.keeps_up = sender.is_idle.wait(max(0.0, deadline - time.monotonic()))
 
     def _changed(self, name: str, change: Change) -> None:
         time_ns = time.time_ns() if change is Change.REMOVED else self._board.time_of(name)
@@ -221,7 +228,8 @@ class _Sender:
         self._longest_queue = _BACKLOG
         self._heard_at = self._ticked_at = 0.0
         self._departures = self._compared_departures = 0
-        self.wake = threading.Event()
+        self.wake, self.is_idle = threading.Event(), threading.Event()
+        self.keeps_up = False
         self.thread = link._start(self._run)
 
     def add(self, name: str, entry: _Entry) -> None:
@@ -231,10 +239,11 @@ class _Sender:
             self._queue.move_to_end(name)
             if len(self._queue) > self._longest_queue:
                 self._queue = None
+            self.is_idle.clear()
             self.wake.set()
 
     def _carries(self, name: str) -> bool:
-        return name.startswith(_HEARTBEAT) == self._heartbeats
+        return name.startswith(_HEARTBEAT) == self._heartbeats and is_for(self._host, name)
 
     def _run(self) -> None:
         link = self._link
@@ -279,6 +288,9 @@ class _Sender:
             with self._link._lock:
                 outdated = self._queue is None or self._departures != self._compared_departures
                 first = self._queue.popitem(last=False) if self._queue and not outdated else None
+                if first is None and not outdated:
+                    self.keeps_up = True
+                    self.is_idle.set()
             if outdated:
                 self._compare(channel)
             elif first is not None:

@@ -32,6 +32,7 @@ _HAS_GUESTS = "has-guests"
 _SHORTEST_PAUSE_S, _USUAL_PAUSE_S, _LONGEST_PAUSE_S = 5e-5, 2e-3, 0.02
 _DELAY = 0.02
 """The fraction by which a long wait may be too long, so that it leaves the CPU to the rank that it waits for."""
+_DRAIN_S = 1.0
 _FLUSH_S = 600.0
 """Time for the last records to reach other hosts. They may contain the weights."""
 
@@ -95,7 +96,7 @@ class Ranks:
         self._link = None
         if hosts is not None:
             self._link = BoardLink(self.board, hosts, rank, self._capacity, self._host)
-            self._detector.start_heartbeat(_BEAT_S)
+            self._detector.start_heartbeat(_BEAT_S, self.address)
             if hosts.generation_count(job.rank):  # the rank has been on another host
                 deadline = time.monotonic() + STOPPED_S
                 self.wait(lambda: self.status(rank) is not None or time.monotonic() > deadline)
@@ -106,7 +107,7 @@ class Ranks:
         self.announce()
 
     def _first_status(self) -> Status:
-        own = Status(0, os.getpid(), self._host, in_step=not self.is_guest)
+        own = Status(0, os.getpid(), self._host, self._detector.address, in_step=not self.is_guest)
         if (before := self.status(self.rank)) is not None:
             own.generation = before.generation + 1
             own.earlier = max(before.position, before.earlier)
@@ -129,6 +130,11 @@ class Ranks:
         """Let the others see `own`."""
         self.board.replace(f"rank-{self.rank}", pickle.dumps(self.own))
         self.on_announcement()
+
+    def drain(self) -> None:
+        """Let the other hosts have this process's records, so that they outlive its host."""
+        if self._link is not None:
+            self._link.drain(_DRAIN_S)
 
     def move_to(self, position: Position) -> None:
         """Tell the others that this process has reached a position."""
@@ -175,7 +181,7 @@ class Ranks:
         if status.ended:
             return Presence.ABSENT
         liveness = self._liveness(rank, status)
-        if liveness is Liveness.ENDED:
+        if liveness is Liveness.ENDED and status.host == self._host:
             return Presence.ABSENT if rank >= self.size or self._directory.given_up(worker) else Presence.RETURNING
         if liveness is not Liveness.RESPONDS:
             return Presence.ABSENT
@@ -206,6 +212,17 @@ class Ranks:
 
     def _liveness(self, rank: int, status: Status) -> Liveness:
         return self._detector.liveness(RankProcess.of(rank, status))
+
+    def tested_liveness(self, rank: int, status: Status) -> Liveness:
+        """Return what is known of a process. If it is silent on another host, a connection begins to show why."""
+        if status.ended or self._directory.given_up(rank // self.group.size):
+            return Liveness.ENDED
+        return self._detector.liveness(RankProcess.of(rank, status), status.port)
+
+    def is_out_of_reach(self, rank: int) -> bool:
+        """Return whether a connection to the process of a rank has shown nothing."""
+        status = self.status(rank)
+        return status is not None and self._detector.has_tested(RankProcess.of(rank, status))
 
     def is_awaited(self, rank: int, status: Status | None, restart_s: float) -> bool:
         """Return whether to go on waiting for a rank.

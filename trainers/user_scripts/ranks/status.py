@@ -35,6 +35,7 @@ class Status:
     Attributes:
         generation: number of earlier processes with this rank.
         host: identifies the job directory of its host.
+        port: at which other hosts test whether it lives.
         earlier: the farthest position of the earlier processes.
         in_step: whether the others wait for it. A restarted process is not in step until it has caught up.
         in_exchange: whether it is a member of the exchange, for which that waits at its end.
@@ -54,6 +55,7 @@ class Status:
     generation: int
     pid: int
     host: str
+    port: tuple[str, int] | None = None
     position: Position = START
     earlier: Position = START
     in_step: bool = True

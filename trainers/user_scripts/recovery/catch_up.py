@@ -15,13 +15,13 @@ from typing import Any
 from gosgd.gossip.queue.joining_and_leaving import JobOverError
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.ranks.status import END, START, Position, Status
-from gosgd.trainers.user_scripts.recovery.script_state import ScriptState
 from gosgd.trainers.user_scripts.recovery.snapshots import (
     COMPLETE,
     Snapshot,
     Snapshots,
     admission_record,
     answer_record,
+    due_record,
     seat_record,
     weights_record,
 )
@@ -68,9 +68,9 @@ class CatchUp:
                 found.append(status)
         return found
 
-    def position_of_weights(self, state: ScriptState) -> Position:
+    def position_of_weights(self, fingerprint: str) -> Position:
         """Return where the members have had the weights with which this script begins, or their first position."""
-        record = self._board.get(weights_record(state.fingerprint()))
+        record = self._board.get(weights_record(fingerprint))
         position: Position = Position(1, 0, 0) if record is None else pickle.loads(record)
         return position
 
@@ -103,15 +103,15 @@ class CatchUp:
             lead: the distance of positions from which on it is near.
         """
         ranks, own = self._ranks, self._ranks.own
-        admission = admission_record(ranks.rank, own.generation, own.position)
-        answer = answer_record(ranks.rank, own.generation, own.position, at_once=False)
+        admission = admission_record(ranks.rank, own, own.position)
+        answer = answer_record(ranks.rank, own, own.position, at_once=False)
         ranks.behind_until, own.in_step, self._used_at = NEVER, False, NEVER
         found: list[Snapshot | None] = []
 
         def is_decided() -> bool:
             members = self._members()  # first, because a member moves on only after it has admitted
             met = max((status.met for status in members if status is not None), default=START)
-            name = admission if self._board.has(f"{admission}-due") else answer if own.needs is not None else None
+            name = admission if self._board.has(due_record(admission)) else answer if own.needs is not None else None
             if name is not None and (snapshot := self._snapshots.read(name)) is not None:
                 self._board.remove(name)
                 found.append(snapshot)
@@ -149,8 +149,16 @@ class CatchUp:
         self._ranks.wait(lambda: self._board.has(name) or are_past())
         return None if are_past() else pickle.loads(self._board.get(name) or b"")
 
-    def states_for_use(self) -> list[Snapshot]:
-        """Return the snapshots to load in this order, because the script is about to evaluate or save its model."""
+    def kept_state(self) -> Snapshot | None:
+        """Return the weights that the members have kept at the present position."""
+        return self._snapshots.kept(self._ranks.own.position)
+
+    def states_for_use(self, warns: bool) -> list[Snapshot]:
+        """Return the snapshots to load in this order, because the script is about to evaluate or save its model.
+
+        Args:
+            warns: whether newer weights would change what the script sees.
+        """
         ranks, own = self._ranks, self._ranks.own
         if self._used_at == own.position:
             return []
@@ -162,8 +170,8 @@ class CatchUp:
             self._has_whole_state = True
             kept = self._snapshots.kept(own.position)
         found += [] if kept is None else [kept]
-        self.has_newer_state = not is_repetition and found[-1].position != own.position
-        if kept is None and is_repetition and self._board.put(f"warned-of-weights-{ranks.rank}"):
+        self.has_newer_state = not found or found[-1].position != own.position
+        if kept is None and is_repetition and warns and self._board.put(f"warned-of-weights-{ranks.rank}"):
             _log.warning(
                 "the restarted rank %d repeats early evaluations with newer weights, because the old ones were too"
                 " large to keep or are lost with their host; its best result so far may differ from that of the job",
@@ -175,8 +183,8 @@ class CatchUp:
 
     def _ask(self) -> Snapshot:
         ranks, own = self._ranks, self._ranks.own
-        name = answer_record(ranks.rank, own.generation, own.position, at_once=True)
-        self._board.remove(f"{name}-due")
+        name = answer_record(ranks.rank, own, own.position, at_once=True)
+        self._board.remove(due_record(name))
         own.needs, own.needs_at_once = own.position, True
         ranks.announce()
         ranks.wait(lambda: self._board.has(name) or not self._members())

@@ -16,7 +16,6 @@ import os
 import shutil
 import stat
 import time
-import weakref
 from collections.abc import Callable
 from typing import Any
 
@@ -25,6 +24,7 @@ import torch
 from gosgd.configs.support.patches import patch, when_imported, wrap
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.ranks.status import START
+from gosgd.trainers.user_scripts.recovery.log_files import LogFiles
 
 Function = Callable[..., Any]
 
@@ -51,16 +51,17 @@ class FileProtection:
     """Discards changes of files that this process has not created, until `end`.
 
     Args:
-        exempt: folders of gosgd itself.
+        logs: take the files that the script may keep open, and know the folders of gosgd itself.
         may_append: tells whether to keep what the script appends. Rows of earlier epochs would be there twice, but
             what it notes about its own start is new.
+        before_new_file: is called before tensors are saved to a file that is not protected.
     """
 
-    def __init__(self, exempt: tuple[str, ...], may_append: Callable[[], bool]) -> None:
+    def __init__(self, logs: LogFiles, may_append: Callable[[], bool], before_new_file: Callable[[], None]) -> None:
+        self._logs = logs
         self._may_append = may_append
-        self._exempt = exempt
+        self._before_new_file = before_new_file
         self._created: set[str] = set()
-        self._discarding: list[tuple[weakref.ref[Any], str]] = []
         self._is_active = True
         for module in (builtins, io):
             self._guard(module, "open", self._open)
@@ -90,20 +91,14 @@ class FileProtection:
     def end(self) -> None:
         """Let the script write again. Files that it holds open, such as a log, continue at their ends."""
         self._is_active = False
-        for reference, path in self._discarding:
-            if (file := reference()) is not None and not file.closed:
-                file.flush()
-                descriptor = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
-                os.dup2(descriptor, file.fileno(), inheritable=False)
-                os.close(descriptor)
-        self._discarding.clear()
+        self._logs.end_discarding()
 
     def _is_protected(self, path: Any) -> bool:
         """Return whether a path exists and is not this process's own. A path that does not exist becomes its own."""
         if not isinstance(path, str | bytes | os.PathLike):
             return False
         name = os.path.abspath(os.fsdecode(path))
-        if name in self._created or name.startswith(self._exempt):
+        if name in self._created or name.startswith(self._logs.exempt):
             return False
         try:
             status = os.stat(name)
@@ -118,14 +113,16 @@ class FileProtection:
         changes = "w" in mode or "x" in mode or ("a" in mode and not self._may_append())
         if not changes or options.get("opener") or not self._is_protected(file):
             return original(file, mode, *arguments, **options)
-        opened = original(os.devnull, mode.replace("x", "w"), *arguments, **options)
-        self._discarding.append((weakref.ref(opened), os.path.abspath(file)))
-        return opened
+        return self._logs.discard(original, os.fsdecode(file), mode, *arguments, **options)
 
     def _save(self, name: str, original: Function, *arguments: Any, **options: Any) -> Any:
         """Call a function whose second argument, called `name`, is the file that it writes."""
         path = options[name] if name in options else arguments[1]
-        return path if self._is_protected(path) else original(*arguments, **options)
+        if self._is_protected(path):
+            return path
+        if name != "dst":
+            self._before_new_file()
+        return original(*arguments, **options)
 
     def _remove(self, original: Function, path: Any, *arguments: Any, **options: Any) -> None:
         if not self._is_protected(path):

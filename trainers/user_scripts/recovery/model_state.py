@@ -107,8 +107,9 @@ class ModelState:
         """Add the parameters that have changed on another rank to the `weights`."""
         self._trained.update(names)
 
-    def write(self, values: Mapping[str, Tensor]) -> None:
-        """Give the model and its moving averages the tensors of any rank."""
+    def write(self, values: Mapping[str, Tensor]) -> list[Tensor]:
+        """Give the model and its moving averages the tensors of any rank, and return those that have got values."""
+        written = []
         self.synchronize()
         self.count_as_weights(values)
         has_averages = any(name.startswith(_AVERAGE) for name in values)
@@ -116,6 +117,8 @@ class ModelState:
             if name in values and values[name].shape == tensor.shape:
                 with torch.inference_mode(tensor.is_inference()):
                     tensor.data.copy_(values[name])
+                written.append(tensor)
+        return written
 
 
 def _copy_to_host(tensor: Tensor) -> Tensor:

@@ -5,12 +5,13 @@ from __future__ import annotations
 import functools
 import gc
 import hashlib
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
+from torch.utils._pytree import tree_map_only
 
 from gosgd.configs.support.errors import UserError
 from gosgd.gossip.weights.state_tree import to_tree
@@ -62,20 +63,14 @@ class ScriptState:
         """Return the size of the trained tensors and the buffers."""
         return sum(tensor.nbytes for tensor in self._model.weights().values())
 
-    def fingerprint(self) -> str:
-        """Return a text for the values of some trained weights. This waits for the device."""
-        trained = [one.detach() for one in self._modules.parameters() if one.requires_grad]
-        samples = (one.reshape(-1)[:_SAMPLED].float().cpu().numpy().tobytes() for one in trained[-_SAMPLED:])
-        return hashlib.sha256(b"".join(samples)).hexdigest()[:16]
-
     def read(self, is_whole: bool) -> dict[str, Any]:
         """Return the state without copying it. Unless it `is_whole`, that is only what an evaluation sees."""
         if is_whole:
             self._model.find_changes()
         state: dict[str, Any] = {"weights": self._model.weights() | self._model.averages()}
+        state["outside"] = dict(self._outside())
         if is_whole:
             state["optimizers"] = {name: _state_of(one) for name, one in self.optimizers.items()}
-            state["outside"] = dict(self._outside())
             state["controls"] = [(type(one).__name__, _numbers_of(one)) for one in self.controls]
         return state
 
@@ -86,17 +81,21 @@ class ScriptState:
         return next((f"{name[2:]} of {list(one.shape)}" for name, one in trained if shapes.get(name) != one.shape), "")
 
     @torch.no_grad()
-    def write(self, state: Mapping[str, Any], with_schedules: bool) -> None:
+    def write(self, state: Mapping[str, Any], with_schedules: bool) -> list[Tensor]:
         """Take the state of another process. Optimizers and schedulers that are new here get it at their first use.
 
         Args:
             with_schedules: whether that was at the same line of the script, so that its learning rates are right here.
+
+        Returns:
+            The tensors outside the optimizers' states that have got values.
         """
-        self._model.write(state["weights"])
+        written = self._model.write(state["weights"])
+        written += [tensor for name, tensor in self._outside() if name in state.get("outside", ())]
+        self._write_outside(state.get("outside", {}))
         if "optimizers" not in state:
-            return
+            return written
         self._unclaimed_optimizers, self._unclaimed_controls = {}, {}
-        self._write_outside(state["outside"])
         for name in state["optimizers"]:
             write = functools.partial(self._write_optimizer, name, state, with_schedules)
             if name in self.optimizers:
@@ -112,6 +111,7 @@ class ScriptState:
                     scaler.load_state_dict(numbers)
             else:
                 self._unclaimed_controls[index] = write
+        return written
 
     @torch.no_grad()
     def _write_outside(self, tensors: Mapping[str, Tensor]) -> None:
@@ -125,9 +125,14 @@ class ScriptState:
         if [one["params"] for one in own_groups] != [one["params"] for one in theirs["param_groups"]]:
             return  # the script will add parameters before it arrives there
         pairs = zip(own_groups, theirs["param_groups"], strict=True)
-        groups = [own | other for own, other in pairs] if with_schedules else own_groups
+        groups = [own | _in_place_of(own, other) for own, other in pairs] if with_schedules else own_groups
         optimizer.state.clear()  # torch would keep it until the new one is on the device
-        optimizer.load_state_dict(_cloned(theirs) | {"param_groups": _cloned(groups)})
+        # The tensors are views of a file. torch copies those that go to a device, one at a time.
+        stays = any(parameter.is_cpu for parameter in _stepped(optimizer))
+        own_state = tree_map_only(Tensor, lambda one: one.clone() if stays or one.numel() == 1 else one, theirs)
+        optimizer.load_state_dict(own_state | {"param_groups": groups})
+        for loaded, group in zip(optimizer.param_groups, groups, strict=True):  # torch has made copies
+            loaded.update({name: value for name, value in group.items() if isinstance(value, Tensor)})
         self._write_outside({key: one for key, one in state["outside"].items() if key.endswith(f" of {name}")})
 
     def _write_control(self, index: int, kind: str, numbers: Mapping[str, Any], with_schedules: bool) -> None:
@@ -135,7 +140,7 @@ class ScriptState:
         if kind == type(control).__name__ and isinstance(control, torch.amp.GradScaler):
             control.load_state_dict(dict(numbers))  # repeated steps have no overflows, so its own scale is wrong
         elif kind == type(control).__name__ and with_schedules:
-            vars(control).update(numbers)
+            vars(control).update(_in_place_of(vars(control), numbers))
 
     def _outside(self) -> Iterator[tuple[str, Tensor]]:
         """Yield the tensors that only an optimizer has, and a moving average that is a list or a dictionary."""
@@ -145,6 +150,13 @@ class ScriptState:
                     yield f"{index} of {name}", tensor
         for number, average in enumerate(self._averages):
             yield from ((f"moving average {number}.{index}", tensor) for index, tensor in enumerate(_values(average)))
+
+
+def fingerprint(modules: Iterable[nn.Module]) -> str:
+    """Return a text for the values of some trained weights. This waits for the device."""
+    trained = [one.detach() for module in modules for one in module.parameters() if one.requires_grad]
+    samples = (one.reshape(-1)[:_SAMPLED].float().cpu().numpy().tobytes() for one in trained[-_SAMPLED:])
+    return hashlib.sha256(b"".join(samples)).hexdigest()[:16]
 
 
 def _only_copy_of(parameters: Sequence[Tensor]) -> Any:
@@ -219,6 +231,12 @@ def _plain_entries(entries: Mapping[str, Any]) -> dict[str, Any]:
     return numbers
 
 
-def _cloned(value: Any) -> Any:
-    """Copy the tensors, which are views of a file."""
-    return torch.utils._pytree.tree_map_only(Tensor, torch.clone, value)
+def _in_place_of(own: Any, theirs: Any) -> Any:
+    """Return the numbers of another process. A tensor stays the same one, as a CUDA graph may read it."""
+    if isinstance(theirs, Mapping):
+        return {name: _in_place_of(own.get(name), value) for name, value in theirs.items()}
+    if type(theirs) in (list, tuple) and type(own) in (list, tuple) and len(own) == len(theirs):
+        return type(theirs)(map(_in_place_of, own, theirs))
+    if isinstance(own, Tensor) and isinstance(theirs, Tensor):
+        return own.copy_(theirs)
+    return tree_map_only(Tensor, torch.clone, theirs)

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 from gosgd.gossip.weights.state_tree import from_tree, to_tree
-from gosgd.trainers.user_scripts.ranks.board import Board
+from gosgd.trainers.user_scripts.ranks.board import Board, only_for
 from gosgd.trainers.user_scripts.ranks.history import History
-from gosgd.trainers.user_scripts.ranks.status import Position
+from gosgd.trainers.user_scripts.ranks.status import Position, Status
 from gosgd.trainers.user_scripts.ranks.tensor_records import decode, encode
 
 COMPLETE = "training-complete"
@@ -66,14 +66,19 @@ class Snapshots:
         return [snapshot for snapshot in map(self.kept, self._history.positions()) if snapshot is not None]
 
 
-def answer_record(rank: int, generation: int, position: Position, at_once: bool) -> str:
+def answer_record(rank: int, process: Status, position: Position, at_once: bool) -> str:
     """Return the name of the snapshot that a process has asked for at a position, for use at once or for a step."""
-    return f"state-{'now' if at_once else 'of-step'}-for-{rank}.{generation}-{position}"
+    return only_for(process.host, f"state-{'now' if at_once else 'of-step'}-for-{rank}.{process.generation}-{position}")
 
 
-def admission_record(rank: int, generation: int, position: Position) -> str:
+def admission_record(rank: int, process: Status, position: Position) -> str:
     """Return the name of the snapshot with which a process becomes a member at a position."""
-    return f"admission-of-{rank}.{generation}-{position}"
+    return only_for(process.host, f"admission-of-{rank}.{process.generation}-{position}")
+
+
+def due_record(snapshot: str) -> str:
+    """Return the name of the record that tells all hosts that a snapshot will be sent."""
+    return f"due-{snapshot}"
 
 
 def seat_record(position: Position) -> str:

@@ -27,7 +27,7 @@ def save_checkpoint(process: ScriptProcess, trainer: Any, original: Any, model: 
         with process.writing(path.parent, path.name) if trainer.args.should_save else contextlib.nullcontext():
             original(model, trial)
         return
-    if path.exists():
+    if path.exists() and not process.strategy.repeats_journal:
         saved = json.loads(path.read_text())
         vars(state).update({name: saved[name] for name in _HISTORY})
     if (best := folder / f"checkpoint-{state.best_global_step}").exists():
@@ -62,11 +62,11 @@ def note_logs(
 def without_repeated_checkpoints(process: ScriptProcess, strategy: Any) -> Iterator[None]:
     """Keep a restarted script from writing checkpoints again that have been removed in turn.
 
-    A resumed one writes them, because its logger may have begun a new folder, which would lack the best one.
+    A resumed one without a journal writes them, because its logger begins a new folder, which would lack the best one.
     """
 
     def unless_repeated(original: Any, *arguments: Any, **options: Any) -> None:
-        if not process.repeats or process.strategy.repeats_earlier_job:
+        if not process.repeats or (process.strategy.repeats_earlier_job and not process.strategy.repeats_journal):
             original(*arguments, **options)
 
     names = ("save_checkpoint", "remove_checkpoint")

@@ -3,19 +3,29 @@
 from __future__ import annotations
 
 import logging
+import time
+from collections.abc import Callable
+from pathlib import Path
 
 from gosgd.configs.support.errors import UserError
+from gosgd.trainers.user_scripts.journal.frames import OPEN
+from gosgd.trainers.user_scripts.journal.journal import tick_of_step
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
-from gosgd.trainers.user_scripts.ranks.status import END
+from gosgd.trainers.user_scripts.ranks.status import END, Position
 from gosgd.trainers.user_scripts.recovery.snapshots import Snapshot
 from gosgd.trainers.user_scripts.synchronous.division import Division, Mode
 from gosgd.trainers.user_scripts.synchronous.models import Models
 from gosgd.trainers.user_scripts.synchronous.recovery_server import RecoveryServer
+from gosgd.trainers.user_scripts.synchronous.repetition import Repetition
 from gosgd.trainers.user_scripts.synchronous.run_records import RunRecords, Saved
 from gosgd.trainers.user_scripts.synchronous.step_group import StepGroup
 from gosgd.trainers.user_scripts.synchronous.steps import Role, Steps
 
 _log = logging.getLogger("gosgd")
+
+_RESTORED = "restored-journals"
+_JOURNALS_S, _PAUSE_S = 10.0, 0.002
+"""How long a checkpoint waits for the last cut of the other ranks. Without it a resume computes a little more."""
 
 
 class Checkpoints:
@@ -24,11 +34,20 @@ class Checkpoints:
     Attributes:
         saved: its content, until the script has repeated its steps and has loaded it.
         resumed_at: the steps in it, if the job has begun with one.
+        script_resumes: whether the script has loaded a checkpoint of its own instead.
     """
 
     def __init__(
-        self, ranks: Ranks, run: RunRecords, steps: Steps, models: Models, division: Division, server: RecoveryServer
+        self,
+        ranks: Ranks,
+        run: RunRecords,
+        steps: Steps,
+        models: Models,
+        division: Division,
+        server: RecoveryServer,
+        repetition: Repetition,
     ) -> None:
+        self._repetition = repetition
         self._ranks = ranks
         self._run = run
         self._steps = steps
@@ -37,6 +56,7 @@ class Checkpoints:
         self._server = server
         self.saved: Saved | None = None
         self.resumed_at: int | None = None
+        self.script_resumes = False
 
     # ---- resuming
 
@@ -50,24 +70,39 @@ class Checkpoints:
                 self._division.request_equal_split(saved.obstacle)
                 self._division.plan.mode = Mode.EQUAL
 
-    def resume(self, group: StepGroup) -> None:
+    def resume(self, group: StepGroup, has_members: Callable[[], bool]) -> None:
         """Agree on the checkpoint to continue from. Hosts with a run directory of their own may have older ones."""
         saved, self.saved = self.saved, None
         own = 0 if saved is None else saved.snapshot.position.step
-        found = group.gather((own, saved is not None and self._run.has_own_checkpoint))
-        newest = max((step for step, _ in found), default=0)
-        if not newest or any(has_own for _, has_own in found):
+        ranks, journal = self._ranks, self._repetition.journal
+        found = group.gather((ranks.rank, own, self._run.has_own_checkpoint))
+        newest = max((step for _, step, _ in found), default=0)
+        self.script_resumes = bool(newest) and any(has_own for _, _, has_own in found)
+        if not newest or self.script_resumes:
             self._run.forget_evaluated()
             return
         if saved is None or own < newest:
             group.leave()
+            ranks.wait(lambda: ranks.board.has(_RESTORED) or not has_members())
+            journal.begin_to_repeat()
             return
         self._run.check_ranks(saved)
+        resuming = [rank for rank, step, _ in found if step == newest]
+        if saved.journals is not None:
+            others = set(range(ranks.size)) - set(resuming) if ranks.rank == min(resuming) else ()
+            for rank in (ranks.rank, *others):
+                self._run.archive.restore(saved.journals, Path(self._run.path), rank)
+        if ranks.rank == min(resuming):
+            ranks.board.put(_RESTORED)
+        # A rank may have died before it wrote its last cut. All have to make the operations after it again.
+        end = journal.end_of(ranks.rank)
+        ends = group.gather(END if ranks.rank in saved.reached or end == OPEN else end)
+        journal.begin_to_repeat(horizon=min(tick_of_step(newest), *ends))
         self._steps.role, self.saved = Role.RESUMES, saved
         self._models.state.write({"weights": saved.snapshot.state["weights"]}, with_schedules=False)
+        inexact = "" if saved.journals else "; what it adds up from their losses is not exact"
         self._run.say(
-            f"the script repeats {saved.steps:,} steps without their work, and continues from {self._run.path}; what it"
-            " adds up from their losses is not exact"
+            f"the script repeats {saved.steps:,} steps without their work, and continues from {self._run.path}{inexact}"
         )
 
     @property
@@ -96,27 +131,50 @@ class Checkpoints:
         assert self.saved is not None
         if other := self._models.state.difference(self.saved.snapshot.state):
             raise UserError(f"got a model with {other}, expected the one in {self._run.path}; start a new run")
-        self._models.load(self.saved.snapshot.state, with_schedules)
+        self._repetition.load(self.saved.snapshot.state, with_schedules)
 
     # ---- saving
 
-    def save(self, is_at_step: bool, is_final: bool = False) -> bool:
+    def save(self, is_at_step: bool, is_final: bool = False, in_background: bool = False) -> bool:
         """Write the checkpoint, unless another process of this host does. Return whether that has worked."""
-        return self._write(is_at_step, is_final, obstacle="", is_own=False)
+        self.complete_journal()
+        return not self._run.claims_checkpoint(self._position) or self._write(is_at_step, is_final, "", in_background)
+
+    def complete_journal(self) -> None:
+        """Write all entries so far, for the checkpoint of any rank."""
+        self._repetition.journal.publish()
+        self._repetition.journal.write(waits=True)
 
     def save_to_start_again(self, reason: str, obstacle: str = "") -> bool:
         """Write the checkpoint from which all ranks start again, with equal parts if there is an `obstacle`."""
         _log.warning("%s; all ranks start again from step %d", reason, self._steps.count)
-        return self._write(not self._steps.present.has_updated, is_final=False, obstacle=obstacle, is_own=True)
+        self.complete_journal()
+        return self._write(not self._steps.present.has_updated, is_final=False, obstacle=obstacle, in_background=False)
 
-    def _write(self, is_at_step: bool, is_final: bool, obstacle: str, is_own: bool) -> bool:
+    @property
+    def _position(self) -> Position:
         """Before the update of a step, the state is that of the step's beginning."""
-        step, server = self._steps.present, self._server
-        position = self._ranks.own.position if step.has_updated else step.began_at
+        step = self._steps.present
+        return self._ranks.own.position if step.has_updated else step.began_at
+
+    def _write(self, is_at_step: bool, is_final: bool, obstacle: str, in_background: bool) -> bool:
+        position, server = self._position, self._server
+        missing = server.steps_of_missing()
+        if is_at_step:
+            self._await_cut([rank for rank in range(self._ranks.size) if rank not in missing], position)
 
         def read() -> Saved:
             snapshot = Snapshot(position, self._models.state.read(is_whole=True))
-            facts = obstacle, sorted(self._division.plan.short_of_memory), server.steps_of_missing()
+            facts = obstacle, sorted(self._division.plan.short_of_memory), missing, self._run.archive.collect()
             return Saved(snapshot, self._ranks.size, self._steps.count, is_at_step, *facts)
 
-        return self._run.save(position, read, list if is_final else server.all_kept, is_own)
+        with self._repetition.unwatched:
+            return self._run.save(read, [] if is_final else server.all_kept(), in_background)
+
+    def _await_cut(self, members: list[int], position: Position) -> None:
+        ranks, deadline = self._ranks, time.monotonic() + _JOURNALS_S
+        for rank in members:
+            while self._repetition.journal.end_of(rank) < tick_of_step(position.step) and time.monotonic() < deadline:
+                if not ranks.responds(rank, status := ranks.status(rank)) or (status and not status.in_exchange):
+                    break
+                time.sleep(_PAUSE_S)

@@ -15,7 +15,7 @@ from gosgd.trainers.user_scripts.synchronous.rows.module_state import TakenMetho
 
 @contextlib.contextmanager
 def following(process: ScriptProcess, passes: Passes, fit_loop: Any) -> Iterator[None]:
-    """Let the steps go on without rank 0, and a restarted script skip `training_step`."""
+    """Let the steps go on without rank 0, and a restarted script repeat them."""
     trainer = fit_loop.trainer
     redirect, logs = trainer.strategy._forward_redirection, trainer._logger_connector
     log_step, prepare_sum = logs.update_train_step_metrics, trainer.strategy.pre_backward
@@ -37,11 +37,15 @@ def following(process: ScriptProcess, passes: Passes, fit_loop: Any) -> Iterator
         else:
             prepare_sum(loss)
 
+    def log_true_numbers() -> None:
+        if passes.has_journal or not process.repeats:
+            log_step()
+
     with (
         without_repeated_checkpoints(process, trainer.strategy),
         patched("lightning", trainer.strategy, _forward_redirection=call_through_ddp, pre_backward=before_backward),
         patched("lightning", fit_loop.epoch_loop, _broadcast_sigterm_tensor=lambda: None),  # gosgd handles signals
-        patched("lightning", logs, update_train_step_metrics=lambda: process.repeats or log_step()),
+        patched("lightning", logs, update_train_step_metrics=log_true_numbers),
     ):
         yield
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from types import FrameType
 from typing import NamedTuple
 
@@ -17,12 +17,14 @@ from gosgd.trainers.user_scripts.files.job_marks import Stopped
 from gosgd.trainers.user_scripts.process import ScriptProcess
 from gosgd.trainers.user_scripts.ranks.status import START, Position
 from gosgd.trainers.user_scripts.recovery.catch_up import NEVER, CatchUp
-from gosgd.trainers.user_scripts.recovery.stand_in_batches import StandInBatches
+from gosgd.trainers.user_scripts.recovery.log_files import LogFiles
+from gosgd.trainers.user_scripts.recovery.script_state import fingerprint
 from gosgd.trainers.user_scripts.synchronous.checkpoints import Checkpoints
 from gosgd.trainers.user_scripts.synchronous.division import EQUAL_PARTS, Division, Plan
 from gosgd.trainers.user_scripts.synchronous.ledger import Ledger
 from gosgd.trainers.user_scripts.synchronous.models import Models
 from gosgd.trainers.user_scripts.synchronous.recovery_server import RecoveryServer
+from gosgd.trainers.user_scripts.synchronous.repetition import Repetition
 from gosgd.trainers.user_scripts.synchronous.reports import Report
 from gosgd.trainers.user_scripts.synchronous.run_records import RunRecords
 from gosgd.trainers.user_scripts.synchronous.step_clock import StepClock
@@ -34,6 +36,7 @@ _log = logging.getLogger("gosgd")
 _LOOK_S = 0.02
 _LOOK_BETWEEN_STEPS_S = 0.2
 """A look between two steps delays the next one, unlike a look during a wait."""
+_SEEN = {"weights", "outside"}
 _SLOW_LINK = 1 / 3
 _NO_BACKUP = "its GPU has no room for a backup of the gradient during the all-reduce"
 ADVICE_TO_JOIN = "start the job with --exchange method=gosgd"
@@ -49,6 +52,7 @@ class Membership(NamedTuple):
     Attributes:
         used: the numbers of the models that have been trained.
         is_at_start: whether the step has had no update yet, so that the schedules are those of its beginning.
+        began_at: the position of that step.
     """
 
     steps: int
@@ -57,6 +61,7 @@ class Membership(NamedTuple):
     standing: Standing
     plan: Plan
     is_at_start: bool
+    began_at: Position
 
 
 class Member:
@@ -66,8 +71,11 @@ class Member:
         stop_is_asked: whether this process has got a stop signal.
     """
 
-    def __init__(self, process: ScriptProcess, run: RunRecords, steps: Steps, models: Models, division: Division):
+    def __init__(
+        self, process: ScriptProcess, run: RunRecords, steps: Steps, models: Models, division: Division, logs: LogFiles
+    ):
         self._process = process
+        self._logs = logs
         self._ranks = ranks = process.ranks
         self._run = run
         self._steps = steps
@@ -76,12 +84,16 @@ class Member:
         self.group = StepGroup(ranks, self)
         self.ledger = Ledger(ranks, self.group)
         self.clock = StepClock()
-        self.stand_ins = StandInBatches(self._is_far)
+        self.repetition = repetition = Repetition(ranks, steps, models, run.say, self._is_near)
+        self._journal = repetition.journal
+        repetition.recorder.on_use, self._journal.on_overflow = self.show_model, self._keep_for_evaluation
         self.catch_up = CatchUp(ranks, run.read_snapshot)
         self._server = RecoveryServer(ranks, self.group, models, self._membership)
-        self.checkpoints = Checkpoints(ranks, run, steps, models, division, self._server)
+        self.checkpoints = Checkpoints(ranks, run, steps, models, division, self._server, repetition)
         self._due = Report()
-        self._look_at = self._look_between_steps_at = 0.0
+        self._look_at = self._look_between_steps_at = self._announce_at = 0.0
+        self._shown: tuple[Position, bool] | None = None
+        self._stopping: list[int] = []
         self._shadowed_steps = -1
         self._lacking: set[int] = set()
         self.stop_is_asked = False
@@ -90,10 +102,24 @@ class Member:
         if self.is_behind:
             ranks.behind_until = NEVER
 
-    def _is_far(self) -> bool:
+    def _is_near(self) -> bool:
         if self._steps.role is Role.RESUMES:
-            return self.checkpoints.distance > self.stand_ins.lead
-        return self._steps.role is Role.REPEATS and not self.catch_up.is_near
+            return self.checkpoints.distance <= self.repetition.batches.lead
+        return self._steps.role is not Role.REPEATS or self.catch_up.is_near
+
+    def prepare_training(self) -> None:
+        """Take note of the script's first DDP."""
+        self.checkpoints.read()
+        self._logs.prepare_training()
+        if self.is_behind:
+            self._journal.begin_to_repeat()
+        else:
+            self.group.connect_founders()
+
+    def first_position(self) -> Position:
+        """Return where a process begins that is behind. Its script may have loaded a checkpoint of its own."""
+        weights = fingerprint(model.module for model in self._models)
+        return self._process.own_checkpoint or self.catch_up.position_of_weights(weights)
 
     # ---- the beginning of a step
 
@@ -102,8 +128,13 @@ class Member:
         steps, own, checkpoints = self._steps, self._ranks.own, self.checkpoints
         if steps.role is Role.STARTS:
             self._begin_training()
-        steps.present = Step(own.position, has_updated=False)
+        before, steps.present = steps.present.began_at, Step(own.position, has_updated=False)
         steps.present.is_in_forward = True
+        self.repetition.begin_step()
+        self._logs.begin_step(own.position.step)
+        self._process.collectives.begin_step(before if steps.trains and self.group.has_all_founders else None)
+        if steps.is_behind and not self._is_time_to_look():
+            return
         for model in self._models:
             model.rebuild_buckets()
         self.check()
@@ -111,13 +142,28 @@ class Member:
             self._approach()
         if checkpoints.saved is not None and checkpoints.distance <= 0:
             checkpoints.load(with_schedules=checkpoints.saved.is_at_step)
-            steps.count, checkpoints.saved = checkpoints.saved.steps, None
-            self._become_member()
+            steps.count, has_journal, checkpoints.saved = checkpoints.saved.steps, checkpoints.saved.journals, None
+            if (inexact := self._become_member()) and has_journal:
+                self._run.say(f"rank {self._ranks.rank} trains from step {steps.count} on{inexact}")
         if steps.role is Role.TRAINS:
             self._serve_between_steps()
         if steps.is_member:
             own.met = own.position
         self._ranks.announce()
+
+    def _is_time_to_look(self) -> bool:
+        """Return whether a repetition has to tell the others where it is, and to see where they are."""
+        journal, now = self._journal, time.monotonic()
+        is_far = journal.repeats and self._models.are_warm and journal.to_last_step > self.repetition.batches.lead
+        if is_far and now < self._announce_at:
+            return False
+        self._announce_at = now + _LOOK_BETWEEN_STEPS_S
+        self.repetition.show_progress(self._goal)
+        return True
+
+    def _goal(self) -> int:
+        others = (status.met.step for status in self._ranks.others().values() if status is not None)
+        return max(self._ranks.own.position.step + self.checkpoints.distance, *others, 0)
 
     def _begin_training(self) -> None:
         """Begin as a founder, from the checkpoint of the run, or behind the others."""
@@ -126,7 +172,7 @@ class Member:
         state.weight_bytes()  # it has to see the models before they change
         own.position = Position(1, 0, 0)
         if self.is_behind:
-            own.position = self._process.own_checkpoint or self.catch_up.position_of_weights(state)
+            own.position = self.first_position()
             self._steps.role, self.checkpoints.saved = Role.REPEATS, None
         else:
             self._server.note_weights()
@@ -135,20 +181,36 @@ class Member:
             self._division.plan.account.deaths.update(self._run.earlier_deaths())
             own.in_exchange = own.in_step = True
             ranks.announce()
-            self.checkpoints.resume(self.group)
+            self.checkpoints.resume(self.group, self.catch_up.has_members)
         handle_stop_signals(self._interrupt)
-        self._show_files_and_output()
+        self._continue_logs()
+        if not self._steps.trains or not self.group.members:
+            self.repetition.note_stale_weights()
+        ranks.on_announcement()
+
+    def _continue_logs(self) -> None:
+        ranks, saved = self._ranks, self.checkpoints.saved
+        shown_until = ranks.own.earlier.step
+        if saved is not None:
+            shown_until = saved.reached.get(ranks.rank, saved.snapshot.position.step)
+        self._logs.begin_training(not self.checkpoints.script_resumes, shown_until)
+        if self._steps.trains and self.group.members and self._logs.printed_until > 0:
+            self._run.say(
+                "there is no checkpoint; the script computes its steps again, and logs only new ones", key="anew"
+            )
 
     def _approach(self) -> None:
         """Wait if this process has reached the members, and take what they send."""
         ranks, steps = self._ranks, self._steps
         self.check_use_of_guest()
-        snapshot = self.catch_up.begin_step(self._models.are_warm, self.stand_ins.lead)
+        snapshot = self.catch_up.begin_step(self._models.are_warm, self.repetition.batches.lead)
         steps.role = Role.REPEATS if snapshot is None else Role.SHADOWS
         if snapshot is None:
             return
         membership: Membership = snapshot.membership
-        self._models.load(snapshot.state, with_schedules=membership.is_at_start)
+        self.repetition.load(snapshot.state, with_schedules=membership.is_at_start)
+        if membership.is_at_start and membership.began_at == ranks.own.position:
+            self._journal.end_repetition()
         self._division.plan, self._shadowed_steps = membership.plan, membership.steps
         if self.catch_up.is_admitted:
             if not membership.used <= {one.number for one in self._models if one.is_used}:
@@ -177,33 +239,33 @@ class Member:
     def _enter(self, membership: Membership) -> None:
         self._steps.count, self._division.plan = membership.steps, membership.plan
         self.group.enter(membership.seats, membership.standing)
-        self._become_member()
-        self._run.say(
-            f"rank {self._ranks.rank} trains from step {membership.steps} on, with the state of the others; what the"
-            " script has added up from the losses of its earlier steps is not exact"
-        )
+        line = f"rank {self._ranks.rank} trains from step {membership.steps} on, with the state of the others"
+        self._run.say(line + self._become_member())
 
     def _membership(self) -> Membership:
         used, group = {one.number for one in self._models if one.syncs}, self.group
-        is_at_start = not self._steps.present.updates
-        return Membership(self._steps.count, used, group.members, group.standing, self._division.plan, is_at_start)
+        step, plan = self._steps.present, self._division.plan
+        return Membership(self._steps.count, used, group.members, group.standing, plan, not step.updates, step.began_at)
 
-    def _become_member(self) -> None:
+    def _become_member(self) -> str:
+        """Return what is not exact, as the end of a line for the user."""
         ranks, own = self._ranks, self._ranks.own
         self._steps.role, self._due = Role.TRAINS, Report()
-        self.stand_ins.forget()
-        self._models.replay.end()
+        inexact = self.repetition.end()
         self.clock.restart(is_timed=False)
         ranks.behind_until = START
         own.earlier = min(own.earlier, own.position)
         own.wants, own.in_exchange, own.in_step = None, True, not ranks.is_guest
-        self._show_files_and_output()
+        ranks.on_announcement()
+        return inexact
 
     def check(self) -> None:
         """Begin to catch up if the others have left this member behind."""
         if self._steps.is_member and not self.group.members:
             _log.warning("rank %d was left behind at step %d, and catches up", self._ranks.rank, self._steps.count)
             self._steps.role, self.checkpoints.saved = Role.REPEATS, None
+            if not self._journal.repeats:
+                self._journal.note_left_behind()
             own = self._ranks.own
             own.in_exchange = own.in_step = False
             self._ranks.behind_until = NEVER
@@ -225,12 +287,23 @@ class Member:
                 self._run.say(f"the all-reduce takes {account.link_fraction:.0%} of a step; {advice}", key="link")
         self._run.count_step(self._steps.count, account)
         if due.stops and self.stop_is_asked:
-            self._stop(is_at_step=True)
-        if self._run.is_checkpoint_due:
+            self._stop(is_at_step=True, saves=self._is_lowest_of_host(self._stopping))
+        if self._run.is_checkpoint_due(lambda: self._is_lowest_of_host(self.group.members)):
             self.clock.is_timed = False
-            self.checkpoints.save(is_at_step=True)
+            self.checkpoints.save(is_at_step=True, in_background=True)
         if due.stops:  # a sum in place that began without the leaving rank might destroy this one's gradient
             self.group.expect_departure()
+
+    def _is_lowest_of_host(self, among: Iterable[int]) -> bool:
+        """Return whether this rank writes the checkpoint. Scripts keep some state on rank 0 alone."""
+        ranks = self._ranks
+        lower = ((rank, ranks.status(rank)) for rank in among if rank < ranks.rank)
+        return not any(
+            status
+            and status.host == ranks.own.host
+            and (status.ended or ranks.is_running(rank, status) or self._run.has_stopped)
+            for rank, status in lower
+        )
 
     # ---- the rest of a step
 
@@ -238,7 +311,7 @@ class Member:
         """Take note of a new position."""
         self._ranks.own.position = Position(1, 0, step)
         if self._steps.role is not Role.TRAINS:
-            self._show_files_and_output()
+            self._ranks.on_announcement()
 
     def read_reports(self) -> None:
         """Take note of the last sum of a backward pass."""
@@ -248,6 +321,7 @@ class Member:
         self.move_to(after_backward(int(max(one.position for one in reports.values()))))
         applying = next((one for one in reports.values() if one.applicant >= 0), self._due)
         self._due = applying._replace(stops=self._due.stops or any(one.stops for one in reports.values()))
+        self._stopping = [rank for rank, one in reports.items() if one.stops]
         lacking = set(range(self._ranks.size)) - reports.keys()
         for rank in sorted(lacking - self._lacking):
             self._run.say(f"from step {self._steps.count} on the job lacks the samples of rank {rank}")
@@ -267,40 +341,85 @@ class Member:
         step.updates += 1
         self._steps.count += 1
         self.move_to(own.position.step + 1)
+        if not self._steps.trains:
+            self.repetition.note_stale_weights()
         if checkpoints.saved is not None and not checkpoints.saved.is_at_step and checkpoints.distance <= 0:
             step.is_last_repeated = True  # a second optimizer may follow, and has to be skipped too
             checkpoints.load(with_schedules=False)
-            self._show_files_and_output()
+            self._ranks.on_announcement()
         elif self._steps.role is Role.REPEATS and own.position == self.catch_up.end:
-            self._models.load(self.catch_up.final_state().state, with_schedules=False)
+            self.repetition.load(self.catch_up.final_state().state, with_schedules=False)
 
-    def show_model(self) -> bool:
-        """Let a script that repeats its steps see the model that the job has had here.
+    # ---- the weights between two steps
 
-        Returns:
-            False if an earlier job has not kept it.
+    def show_model(self, reads: bool = False) -> None:
+        """Let a repetition see the model that the job has had here, unless the journal stands for it.
+
+        Args:
+            reads: whether the script copies or saves the weights, instead of computing with them.
         """
-        self._steps.present.is_in_step = False
-        if self.checkpoints.is_ahead:
-            earlier = self._run.read_evaluated(self._ranks.own.position)
-            if earlier is None:
-                return False
-            self._models.load(earlier.state, with_schedules=False)
-        if self._steps.is_member:
-            self._server.keep()
-        else:
-            for snapshot in self.catch_up.states_for_use():
-                self._models.load(snapshot.state, with_schedules=False)
-        return True
+        steps, journal, position = self._steps, self._journal, self._ranks.own.position
+        steps.present.is_in_step = False
+        if self._shown in ((position, reads), (position, True)):
+            return
+        self._shown = position, reads
+        if steps.trains:
+            self._server.keep(is_needed=reads)
+        elif not journal.repeats or self.repetition.recorder.is_before_last_step or journal.is_incomplete:
+            self._load_present_weights(is_needed=reads or journal.is_incomplete)
+        elif reads and (kept := self._run.read_evaluated(position) or self.catch_up.kept_state()) is not None:
+            self.repetition.load(
+                {name: kept.state[name] for name in kept.state.keys() & _SEEN}, False, is_present=False
+            )
+            if steps.is_member:
+                self._server.keep(is_needed=True)
+        if reads or journal.is_incomplete:
+            self.repetition.follow_saved_buffers()
 
-    def _show_files_and_output(self) -> None:
-        ranks = self._ranks
-        self._models.replay.hide_output(self.checkpoints.repeats_earlier_job or ranks.own.position < ranks.own.earlier)
-        ranks.on_announcement()
+    def _load_present_weights(self, is_needed: bool) -> None:
+        checkpoints, repetition = self.checkpoints, self.repetition
+        if not self._steps.is_member:
+            for snapshot in self.catch_up.states_for_use(
+                warns=not self._journal.repeats or self._journal.is_incomplete
+            ):
+                repetition.load(snapshot.state, with_schedules=False)
+        elif checkpoints.is_ahead and checkpoints.distance <= 0:
+            if repetition.recorder.has_stale_weights:
+                checkpoints.load(with_schedules=False)
+        elif checkpoints.is_ahead and (earlier := self._run.read_evaluated(self._ranks.own.position)) is not None:
+            repetition.load(earlier.state, with_schedules=False, is_present=False)
+        elif checkpoints.is_ahead:
+            if not self._journal.repeats or self._journal.is_incomplete:
+                line = "the resumed script repeats earlier evaluations with newer weights, so its best one may be wrong"
+                self._run.say(line, logging.WARNING, key="newer-weights")
+            return
+        if self._steps.is_member:
+            self._server.keep(is_needed or not self._journal.repeats)
+
+    def before_new_file(self) -> None:
+        """Warn if the script is about to save weights that are not those of its step, and give it trained ones."""
+        steps, rank, recorder = self._steps, self._ranks.rank, self.repetition.recorder
+        if steps.trains or self._shown != (self._ranks.own.position, True):
+            return
+        if recorder.has_stale_weights and not steps.is_member:
+            self._load_present_weights(is_needed=True)
+        if recorder.has_stale_weights or (self.catch_up.has_newer_state and not steps.is_member):
+            self.repetition.note_stale_weights()
+            line = f"the restarted rank {rank} saves its file of step {steps.count} with later weights"
+            self._run.say(line, logging.WARNING, key=f"later-weights-{rank}-{steps.count}")
+
+    def _keep_for_evaluation(self) -> None:
+        """Take note that the journal has no room for a value of an evaluation."""
+        if self._steps.trains and not self._steps.is_in_step:
+            self._journal.mark_incomplete()
+            with self.repetition.unwatched:
+                self.show_model(reads=True)
 
     # ---- what the group asks; see `StepGroup`
 
     def report(self) -> bytes:
+        self._journal.write()
+        self._ranks.drain()
         rank, generation = self._server.applicant or (-1, 0)
         seconds, whole_s = self.clock.seconds()
         ledger = self.ledger.checksum([model.number for model in self._steps.present.summed])
@@ -341,6 +460,13 @@ class Member:
         self._server.offer_seat()
         return True
 
+    def note_minority(self, unreachable: Sequence[int]) -> None:
+        self._abandon_step_if_stopping()
+        if all(self._ranks.is_out_of_reach(rank) for rank in unreachable):
+            count, names = self._steps.count, ", ".join(map(str, unreachable))
+            line = f"step {count} waits for rank {names}, which is out of reach and may be training without this host"
+            self._run.say(line, logging.WARNING, key=f"minority-{count}")
+
     @property
     def _lost_gradient(self) -> str:
         return f"rank {self._ranks.rank} has lost its gradient with another rank, because {_NO_BACKUP}"
@@ -368,8 +494,9 @@ class Member:
             self._run.start_all_again(self.checkpoints.save_to_start_again(str(error)))
         self._stop(is_at_step=True)
 
-    def _stop(self, is_at_step: bool) -> None:
-        has_saved = self.checkpoints.save(is_at_step)
+    def _stop(self, is_at_step: bool, saves: bool = True) -> None:
+        self.checkpoints.complete_journal()
+        has_saved = not saves or self.checkpoints.save(is_at_step)
         self.group.leave()
         self._run.stop(has_saved)
 
@@ -381,12 +508,15 @@ class Member:
             return
         self._look_at = time.monotonic() + _LOOK_S
         self._process.collectives.serve()
+        self._journal.write()
         if not self._steps.is_member or self._server.is_admitting:
             return
         # In a sum they wait only for a restart. An admitted process may pass the end of an epoch on its way there.
         is_waiting = not self.group.is_waiting or self.group.awaits_restart
         if is_waiting:
             self._ranks.announce()
+        if any(self._ranks.is_returning(*other) for other in self._ranks.others().items()):
+            self._journal.publish()
         self._look(is_waiting)
         if self.stop_is_asked and not self.group.is_waiting:
             self._stop_if_waiting_in_vain()
@@ -422,7 +552,7 @@ class Member:
         if steps.role is Role.TRAINS:
             self._division.end_step()
             account = self._division.plan.account
-            self._server.keep()
+            self._server.keep(is_needed=True)
             self._run.count_step(steps.count, account)
             is_final = 0 in self.group.members  # otherwise a resume may have to write the script's files
             checkpoints.save(is_at_step=False, is_final=is_final)
@@ -435,5 +565,5 @@ class Member:
         elif steps.is_followed and (checkpoints.saved or self.catch_up.members_are_past(self._ranks.own.position)):
             raise LostRankError(
                 f"the script has ended after {steps.count} steps on rank {self._ranks.rank}, while it repeated earlier"
-                " steps whose losses have no meaning; its model is not the final one"
+                " steps; its model is not the final one"
             )

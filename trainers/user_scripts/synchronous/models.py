@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import torch
@@ -12,9 +12,9 @@ from torch import Tensor, nn
 from gosgd.trainers.user_scripts.collectives.call import Call
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.ranks.tensor_records import decode, encode
-from gosgd.trainers.user_scripts.recovery.replay import Replay
 from gosgd.trainers.user_scripts.recovery.script_state import ScriptState
 from gosgd.trainers.user_scripts.synchronous.bucket_restoration import BucketRestoration
+from gosgd.trainers.user_scripts.synchronous.buffers import Buffers
 from gosgd.trainers.user_scripts.synchronous.step_group import StepGroup, broadcast_of
 
 
@@ -42,6 +42,7 @@ class DDPModel:
         self._elements = sum(one.numel() for one in self.synchronized)
         self._elements_to_sum = 0
         self.restoration = BucketRestoration(ddp)
+        self.buffers = Buffers(self.module)
         self.is_used = False
         self.syncs = 0
         self.may_defer = True
@@ -139,34 +140,33 @@ class DDPModel:
         if record := ranks.board.get(name):
             call.deliver(decode(record)[1])
 
-    def begin_to_sync_buffers(self, group: StepGroup) -> list[Callable[[], None]]:
-        """Send the buffers of the lowest member with the gradients. Call the results after `StepGroup.finish`.
-
-        DDP would do so in its next forward pass, which may be an evaluation that a restarted rank is not part of.
-        """
+    @property
+    def broadcasts_buffers(self) -> bool:
+        """Whether DDP gives all ranks the buffers of the lowest one."""
         ddp = self.ddp()
         syncs = getattr(ddp, "forward_sync_buffers", None)
-        if ddp is None or not (ddp.broadcast_buffers if syncs is None else syncs) or not ddp.modules_buffers:
+        return ddp is not None and bool(ddp.broadcast_buffers if syncs is None else syncs) and bool(ddp.modules_buffers)
+
+    def begin_to_sync_buffers(self, group: StepGroup, rank: int) -> list[Callable[[], None]]:
+        """Send the buffers of the lowest member with the gradients. Call the results after `StepGroup.finish`."""
+        if not self.broadcasts_buffers or not group.members:
             return []
+        ddp = self.ddp()
         ddp._assign_modules_buffers()
         by_type: dict[torch.dtype, list[Tensor]] = {}
         for buffer in ddp.modules_buffers:
-            by_type.setdefault(buffer.dtype, []).append(buffer.data)  # a graph may still need their versions
-        return [_begin_broadcast(buffers, group) for buffers in by_type.values()]
+            by_type.setdefault(buffer.dtype, []).append(buffer)
+        self.buffers.drop_received()
+        return [self.buffers.begin_broadcast(buffers, group, rank) for buffers in by_type.values()]
 
 
 class Models:
-    """The models that a script has in DDP at present.
-
-    Attributes:
-        replay: answers their passes in steps that the script only repeats.
-    """
+    """The models that a script has in DDP at present."""
 
     def __init__(self) -> None:
         self._models: list[DDPModel] = []
         self._count = 0
         self._state: ScriptState | None = None
-        self.replay = Replay()
 
     def __iter__(self) -> Iterator[DDPModel]:
         return iter(self._models)
@@ -180,7 +180,6 @@ class Models:
         self._models = [*kept, DDPModel(self._count, ddp, group)]
         self._count += 1
         self._state = None
-        self.replay.end()
         return self._models[-1]
 
     def find(self, ddp: Any) -> DDPModel | None:
@@ -199,22 +198,3 @@ class Models:
         if self._state is None:
             self._state = ScriptState([model.module for model in self._models])
         return self._state
-
-    def load(self, state: Mapping[str, Any], with_schedules: bool) -> None:
-        """Take the state of another process; see `ScriptState.write`."""
-        self.replay.end()  # its outputs are those of other weights, and the optimizer's state needs its memory
-        self.state.write(state, with_schedules)
-
-
-def _begin_broadcast(buffers: Sequence[Tensor], group: StepGroup) -> Callable[[], None]:
-    """Begin to broadcast buffers of one type as one tensor, and return the function that gives them the result."""
-    sizes = [buffer.numel() for buffer in buffers]
-    whole = buffers[0].new_empty(sum(sizes))
-    parts = [part.view(buffer.shape) for part, buffer in zip(torch.split(whole, sizes), buffers, strict=True)]
-
-    def fill() -> None:
-        torch._foreach_copy_(parts, list(buffers))
-
-    fill()
-    group.begin(broadcast_of([whole]), prepare_restore=lambda: fill)
-    return lambda: torch._foreach_copy_(list(buffers), parts)

@@ -16,6 +16,9 @@ from gosgd.trainers.user_scripts.batch_contents import leading_size, tensors_in
 from gosgd.trainers.user_scripts.call_places import place_of
 from gosgd.trainers.user_scripts.collectives.call import CPU, Call
 from gosgd.trainers.user_scripts.collectives.operations import GroupState, ScriptWork
+from gosgd.trainers.user_scripts.journal.calls import Call as ModuleCall
+from gosgd.trainers.user_scripts.journal.frames import OPEN
+from gosgd.trainers.user_scripts.journal.layouts import MISSING
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.strategy import Forward
 from gosgd.trainers.user_scripts.synchronous.division import Division, MovedWorkError
@@ -51,6 +54,7 @@ class Passes:
         self._member = member
         self._group = member.group
         self._run = run
+        self._repetition = member.repetition
         self._first_place = self._own_steps = 0
         self._room: Room | None = None
         self._is_ordering_buckets = False
@@ -65,17 +69,15 @@ class Passes:
         if self._steps.is_followed:
             self._first_place = 0
             self._steps.present.has_updated = True
-            member.stand_ins.forget()
         if self._steps.role is Role.TRAINS:
             self.rows.begin_other_model()
             self._division.begin_other_model()
         model = self._models.add(ddp, state.name)
         group.device = ddp.device if state.uses_gpus else CPU
         group.timeout_s, group.options = state.timeout_s, state.options
+        self._repetition.add_model(model)
         if not model.number:
-            member.checkpoints.read()
-            if not member.is_behind:
-                group.connect_founders()
+            member.prepare_training()
         self._read_buckets(model)
         member.clock.measure_on(ddp.device)
         self._room, self._own_steps = Room(ddp.device), 0
@@ -91,16 +93,14 @@ class Passes:
 
     def forward(self, model: DDPModel, ddp: Any, inputs: Any, frame: FrameType) -> Forward:
         """Take note of a forward pass with gradients."""
-        step, stand_ins = self._steps.present, self._member.stand_ins
-        changes = contextlib.ExitStack()
-        end = functools.partial(self._end_forward, model, inputs, changes)
+        step = self._steps.present
         if step.is_in_further_batch:
             step.is_in_forward = True
-            return Forward(end=end)
+            return Forward(end=functools.partial(self._end_forward, model, None, contextlib.ExitStack()))
         self._member.check()
         self.check_local_gradients()
         if not step.forwarded:
-            stand_ins.begin_batch()
+            self._repetition.batches.begin_batch()
             if step.has_updated and self._is_first_place(frame):
                 self._begin_step()
                 step = self._steps.present
@@ -111,16 +111,34 @@ class Passes:
             self._order_buckets(model)
         step.skips_work &= model.is_warm
         step.forwarded.append(model)
-        is_skipped = step.skips_work and stand_ins.is_any_batch
-        output = self._models.replay.output(model.number, inputs) if is_skipped else None
-        step.is_in_forward = output is None
-        if step.skips_work and output is None:
+        # Lightning's step logs, so its calls are skipped and taken below it.
+        is_lightning = hasattr(model.module, "training_step")
+        call = None if is_lightning else self._repetition.calls.begin(model.module, inputs, is_pass=True)
+        step.is_in_forward = call is None or call.output is MISSING
+        if call is not None and call.output is not MISSING:
+            return Forward(is_skipped=True, output=call.output)
+        if step.skips_work:
             model.pause_sync(ddp)  # DDP would otherwise expect the backward pass, and sum the next one
-        if self.rows.is_active and output is None and getattr(model.module, "automatic_optimization", True):
+        changes = contextlib.ExitStack()
+        if self.rows.is_active and getattr(model.module, "automatic_optimization", True):
             self.rows.sums.begin_forward(model, ddp)
-            if not hasattr(model.module, "training_step"):  # Lightning's step logs, so its calls are taken below it
+            if not is_lightning:
                 changes.enter_context(self.rows.taking_calls(model))
-        return Forward(output, end)
+        return Forward(end=functools.partial(self._end_forward, model, call, changes))
+
+    def evaluate(self, model: DDPModel, inputs: Any) -> Forward:
+        """Take note of a forward pass without gradients."""
+        if hasattr(model.module, "training_step") or self._steps.present.is_in_further_batch:
+            return Forward()
+        calls = self._repetition.calls
+        call = calls.begin(model.module, inputs, is_pass=not self._steps.has_updated)
+        if call.output is not MISSING:
+            return Forward(is_skipped=True, output=call.output)
+        return Forward(end=functools.partial(self._end_call, call))
+
+    def _end_call(self, call: ModuleCall, output: Any) -> None:
+        with self._repetition.unwatched:
+            self._repetition.calls.end(call, MISSING if output is None else output)
 
     def _order_buckets(self, model: DDPModel) -> None:
         """Take DDP past its first iteration. A script that has loaded its own checkpoint may have no step to repeat."""
@@ -146,9 +164,10 @@ class Passes:
     def _begin_step(self) -> None:
         steps, member, models = self._steps, self._member, self._models
         member.begin_step()
-        is_repeated = steps.role in (Role.REPEATS, Role.RESUMES)
         is_warm = all(one.is_warm for one in models if one.is_used)
-        steps.present.skips_work = is_repeated and is_warm and models.replay.is_possible
+        steps.present.skips_work = steps.is_behind and is_warm and not self._repetition.needs_graphs
+        if not steps.present.skips_work:
+            self._repetition.forget_gradients()
         may_move = all(one.takes_further_passes for one in models)
         self.rows.end_step()
         if steps.role is Role.TRAINS:
@@ -190,6 +209,11 @@ class Passes:
         self._run.say(line, logging.WARNING, key="local-gradients")
 
     @property
+    def has_journal(self) -> bool:
+        """Whether the steps that this process repeats have true numbers."""
+        return self._repetition.journal.end != OPEN
+
+    @property
     def may_move_rows(self) -> bool:
         """Whether rows may move in the next pass, which may begin a step."""
         division = self._division
@@ -212,30 +236,34 @@ class Passes:
         self.rows.sums.end_forward(model, [loss])
         model.resume_sync()
 
-    def _end_forward(self, model: DDPModel, inputs: Any, changes: contextlib.ExitStack, output: Any) -> None:
-        changes.close()
-        self._steps.present.is_in_forward = False
-        if self.rows.is_active and output is not None:
-            self.rows.sums.end_forward(model, tensors_of_output(output))
-        model.resume_sync()
-        self._read_buckets(model)
-        is_repeated = self._steps.role in (Role.REPEATS, Role.RESUMES)
-        if is_repeated and output is not None and self._member.stand_ins.is_any_batch:
-            self._models.replay.keep(model.number, inputs, output)
+    def _end_forward(
+        self, model: DDPModel, call: ModuleCall | None, changes: contextlib.ExitStack, output: Any
+    ) -> None:
+        with self._repetition.unwatched:
+            changes.close()
+            self._steps.present.is_in_forward = False
+            if self.rows.is_active and output is not None:
+                self.rows.sums.end_forward(model, tensors_of_output(output))
+            model.resume_sync()
+            self._read_buckets(model)
+            if call is not None:
+                self._end_call(call, output)
+            self._repetition.journal.write()
 
     # ---- backward passes
 
     def backward(self, run: Callable[[], None], roots: Any, is_usual: bool) -> None:
         """Make a backward pass; see `Strategy.backward`."""
-        step, replay = self._steps.present, self._models.replay
+        step, repetition = self._steps.present, self._repetition
         if step.is_in_further_batch:
             with self._watching_gradients([]), self._in_backward():
                 run()
             return
         step.summed = []
         if step.skips_work and step.forwarded:
-            replay.backward(parameter for model in step.forwarded for parameter in model.parameters)
+            repetition.skip_backward(step.forwarded)
         else:
+            repetition.make_gradients_writable()
             self.check_local_gradients()
             with self._watching_gradients(step.summed), self._in_backward():
                 if self.rows.is_active:
@@ -245,7 +273,11 @@ class Passes:
                 self._finish_sums()
         if not step.forwarded and not step.summed:  # it has not gone through DDP
             return
-        replay.is_possible &= bool(step.forwarded) and not step.is_in_forward
+        repetition.can_skip &= bool(step.forwarded) and not step.is_in_forward
+        if not step.summed:
+            repetition.end_pass(sums=False)
+        elif not self._steps.trains:
+            repetition.note_local_gradients(one for model in step.summed for one in model.synchronized)
         for model in step.summed:
             model.note_sum()
         step.holds_sum |= bool(step.summed)
@@ -278,7 +310,7 @@ class Passes:
 
     def skip_batch(self, rows: int) -> None:
         """Count a batch of this rank that another one computes."""
-        self._member.stand_ins.begin_batch()
+        self._repetition.batches.begin_batch()
         self._division.count_batch(rows)
         self._end_batch()
 
@@ -288,7 +320,8 @@ class Passes:
         step = self._steps.present
         step.is_in_further_batch = True
         try:
-            yield
+            with self._repetition.unwatched:
+                yield
         finally:
             step.is_in_further_batch = False
 
@@ -308,7 +341,8 @@ class Passes:
     def _sum_gradients(self, model: DDPModel, call: Call) -> ScriptWork:
         """Begin an all-reduce of DDP or of its communication hook."""
         steps, step = self._steps, self._steps.present
-        if not step.summed and steps.role is Role.SHADOWS and not self._ranks.is_guest:
+        is_first = not step.summed
+        if is_first and steps.role is Role.SHADOWS and not self._ranks.is_guest:
             self._member.take_seat()
         if model not in step.summed:
             step.summed.append(model)
@@ -319,6 +353,8 @@ class Passes:
         model.count_bucket(call)
         prepare_restore = functools.partial(model.restoration.prepare, call, is_of_hook=self.hook_model is not None)
         work = self._group.begin_gradients(call, model.defers, prepare_restore)
+        if is_first:  # while the sum is under way
+            self._repetition.end_pass(sums=True)
         if not model.defers:
             self._finish_sums()
         elif not step.is_finish_queued:  # DDP queues its own wait after its last all-reduce, and so behind this one
@@ -337,7 +373,9 @@ class Passes:
         step = self._steps.present
         # The buffers go last, so that their copy takes no memory beside the activations.
         models, step.with_own_buffers = step.with_own_buffers, []
-        deliveries = [deliver for model in models for deliver in model.begin_to_sync_buffers(self._group)]
+        deliveries = [
+            deliver for model in models for deliver in model.begin_to_sync_buffers(self._group, self._ranks.rank)
+        ]
         if has_sums := self._group.has_pending:
             self.rows.note_operation()
         self._group.finish()

@@ -8,12 +8,14 @@ from typing import Any
 
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.ranks.status import Status
+from gosgd.trainers.user_scripts.recovery.script_state import fingerprint
 from gosgd.trainers.user_scripts.recovery.snapshots import (
     COMPLETE,
     Snapshot,
     Snapshots,
     admission_record,
     answer_record,
+    due_record,
     seat_record,
     weights_record,
 )
@@ -72,11 +74,24 @@ class RecoveryServer:
         for rank, status in self._asking:
             assert status.needs is not None
             is_due = status.needs <= ranks.own.position if status.needs_at_once else status.needs <= ranks.own.met
-            if is_due and (is_waiting or status.needs_at_once):
-                name = answer_record(rank, status.generation, status.needs, status.needs_at_once)
-                if ranks.board.put(f"{name}-due"):
+            if is_due and (is_waiting or status.needs_at_once) and self._is_on_nearest_host(rank, status):
+                name = answer_record(rank, status, status.needs, status.needs_at_once)
+                if ranks.board.put(due_record(name)):
                     self._send(name)
         self._asking = []
+
+    def _senders(self, rank: int, process: Status) -> list[tuple[int, Status]]:
+        """Return the members that could send a process the state: first those of its host, and then the lowest."""
+        ranks, found = self._ranks, []
+        for member, seat in self._group.members.items():
+            status = ranks.own if member == ranks.rank else ranks.status(member)
+            is_seated = status is not None and seat.generation in (None, status.generation) and status.in_exchange
+            if status is not None and member != rank and is_seated and ranks.responds(member, status):
+                found.append((member, status))
+        return sorted(found, key=lambda one: (one[1].host != process.host, one[0]))
+
+    def _is_on_nearest_host(self, rank: int, process: Status) -> bool:
+        return all(status.host == self._ranks.own.host for _, status in self._senders(rank, process)[:1])
 
     def _send(self, name: str) -> None:
         state = self._models.state.read(is_whole=True)
@@ -89,39 +104,38 @@ class RecoveryServer:
             self._ranks.board.put(name, pickle.dumps(self._membership()))
 
     def admit(self, rank: int, generation: int) -> None:
-        """Make a process a member. The lowest member that lives sends it the state."""
-        ranks, group = self._ranks, self._group
-        lower = [one for one in group.members if one < ranks.rank]
-        name = admission_record(rank, generation, ranks.own.position)
-        ranks.board.put(f"{name}-due")
-        seats = dict(group.members)
-        group.admit(rank, generation)
+        """Make a process a member. The first of `_senders` sends it the state."""
+        ranks, process = self._ranks, self._ranks.status(rank)
+        self._group.admit(rank, generation)
         self.applicant = None
+        if process is None or process.generation != generation:
+            return
+        name = admission_record(rank, process, ranks.own.position)
+        ranks.board.put(due_record(name))
 
-        def will_send(member: int) -> bool:
-            status = ranks.status(member)
-            return bool(status and status.generation == seats[member].generation and ranks.responds(member, status))
+        def is_first() -> bool:
+            return all(member == ranks.rank for member, _ in self._senders(rank, process)[:1])
 
         self.is_admitting = True
-        ranks.wait(lambda: ranks.board.has(f"{name}-sent") or not any(map(will_send, lower)))
+        ranks.wait(lambda: ranks.board.has(f"sent-{name}") or is_first())
         self.is_admitting = False
-        if not ranks.board.has(f"{name}-sent"):
+        if not ranks.board.has(f"sent-{name}"):
             self._send(name)
-            ranks.board.put(f"{name}-sent")
+            ranks.board.put(f"sent-{name}")
 
-    def keep(self) -> None:
-        """Keep the model that the script evaluates or saves, so that a restarted one repeats its decisions."""
+    def keep(self, is_needed: bool) -> None:
+        """Keep the model for a rank that misses this evaluation, or if the journal cannot stand for it."""
         ranks, position, state = self._ranks, self._ranks.own.position, self._models.state
         self.note_weights()
-        lacks_founder = not self._group.members.keys() >= set(range(ranks.size))
-        if not lacks_founder and state.weight_bytes() > _ALWAYS_KEPT_BYTES:
+        lacks_founder = not self._group.has_all_founders
+        if not lacks_founder and (not is_needed or state.weight_bytes() > _ALWAYS_KEPT_BYTES):
             return
         if ranks.board.put(f"keeps-{position}-{ranks.own.host}") and not self._snapshots.has_kept(position):
             self._snapshots.keep(Snapshot(position, state.read(is_whole=lacks_founder)), is_news=lacks_founder)
 
     def note_weights(self) -> None:
         """Let a restarted script find this position if it loads these weights, in whatever format it has saved them."""
-        name = weights_record(self._models.state.fingerprint())
+        name = weights_record(fingerprint(model.module for model in self._models))
         self._ranks.board.put(name, pickle.dumps(self._ranks.own.position))
 
     def steps_of_missing(self) -> dict[int, int]:

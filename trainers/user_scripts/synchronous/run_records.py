@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import functools
+import itertools
 import logging
 import math
 import os
 import shutil
+import threading
 import time
 import zlib
 from collections.abc import Callable, Sequence
@@ -15,18 +17,23 @@ from typing import Any, NamedTuple, NoReturn
 
 import torch
 from torch import Tensor
+from torch.utils._pytree import tree_leaves
 
 from gosgd.configs.support.errors import UserError
+from gosgd.configs.support.usable_memory import free_memory
+from gosgd.gossip.devices.sharded_replicas import Part, Scattered
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.member import Finish, JobPhase
 from gosgd.gossip.transports.shared_memory import SharedMemory
 from gosgd.gossip.transports.vector_layout import VectorSpec
 from gosgd.trainers.checkpoints import file_format
+from gosgd.trainers.checkpoints.tensor_file import TensorFile
 from gosgd.trainers.run_files.run_directory import packages
 from gosgd.trainers.run_files.run_summary import RunSummary, empty_summary
 from gosgd.trainers.user_scripts.config import BALANCED
 from gosgd.trainers.user_scripts.files.job_marks import Stopped
 from gosgd.trainers.user_scripts.files.run_files import RunFiles
+from gosgd.trainers.user_scripts.journal.store import Archive
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.ranks.status import Position
 from gosgd.trainers.user_scripts.recovery.snapshots import Snapshot
@@ -45,6 +52,7 @@ class Saved(NamedTuple):
         obstacle: why all ranks start again with equal parts, or an empty text.
         short_of_memory: see `Plan`.
         reached: the `Position.step` of each rank that was dead or behind.
+        journals: see `Archive`; None in the runs of gosgd 0.4.0.
     """
 
     snapshot: Snapshot
@@ -54,6 +62,7 @@ class Saved(NamedTuple):
     obstacle: str
     short_of_memory: list[int]
     reached: dict[int, int]
+    journals: dict[str, Any] | None = None
 
 
 class RunRecords:
@@ -68,6 +77,8 @@ class RunRecords:
         self._records = files.records
         self._checkpoint = files.checkpoint
         self._evaluated = files.directory.checkpoints / "evaluated"
+        self.archive = Archive(ranks.board, files.directory.journal.absolute())
+        self._writer: threading.Thread | None = None
         self._said: set[str] = set()
         self._transport: SharedMemory | None = None
         self._began_at = math.inf
@@ -143,41 +154,67 @@ class RunRecords:
 
     # ---- the checkpoint
 
-    @property
-    def is_checkpoint_due(self) -> bool:
-        """Whether this process is the first of its host to notice that another period is over."""
+    def is_checkpoint_due(self, is_writer: Callable[[], bool]) -> bool:
+        """Return whether another period is over, and this process is free to write the checkpoint."""
         every_s = self._run.run.checkpoint_every_s
+        if self._writer is not None and self._writer.is_alive():
+            return False
         periods = int((time.time() - self._began_at) / every_s) if every_s else 0
         is_new, self._periods = periods > self._periods, periods
-        return is_new and self._job.directory.claim(f"checkpoint-{periods}")
+        return is_new and is_writer()
 
-    def save(
-        self, position: Position, read: Callable[[], Saved], evaluated: Callable[[], list[Snapshot]], is_own: bool
-    ) -> bool:
-        """Write the checkpoint, and return whether that has worked.
+    def claims_checkpoint(self, position: Position) -> bool:
+        """Return whether this process is the first of its host to ask for the checkpoint of a position."""
+        return self._job.directory.claim(f"saves-{position}")
+
+    def save(self, read: Callable[[], Saved], evaluated: Sequence[Snapshot], in_background: bool) -> bool:
+        """Write the checkpoint, and return whether that has worked or is under way.
 
         Args:
-            evaluated: returns the states that the script has evaluated or saved so far.
-            is_own: whether to write it even if another process of this host does so for the position.
+            evaluated: the weights that the script has copied or saved so far.
+            in_background: whether a thread may write a copy of the state, if the host has room for one.
         """
-        if not self._job.directory.claim(f"saves-{position}") and not is_own:
-            return True
+        self.wait_for_checkpoint()
         try:
             saved = read()
-            self._write(saved, self._checkpoint.path)
+            tensors = [one for one in tree_leaves(saved.snapshot.state) if isinstance(one, Tensor)]
+            in_background = in_background and 2 * sum(one.nbytes for one in tensors) < free_memory()
+            file = self._file_of(saved, copies=in_background)
         except (OSError, UserError) as error:
-            _log.warning("the checkpoint of step %d is not written: %s", self._steps, error)
-            return False
-        self._save_evaluated(evaluated())
+            return self._note_unwritten(error)
+
+        def write() -> bool:
+            try:
+                self.archive.write_segments(saved.journals or {})
+                file.write(self._checkpoint.path)
+            except OSError as error:
+                return self._note_unwritten(error)
+            self._save_evaluated(evaluated)
+            return True
+
+        if not in_background:
+            return write()
+        self._writer = threading.Thread(target=write, name="gosgd-checkpoint")
+        self._writer.start()
         return True
 
-    def _write(self, saved: Saved, path: Path) -> None:
+    def _note_unwritten(self, error: Exception) -> bool:
+        _log.warning("the checkpoint of step %d is not written: %s", self._steps, error)
+        return False
+
+    def wait_for_checkpoint(self) -> None:
+        """Wait until one that is being written in the background is complete."""
+        if self._writer is not None:
+            self._writer.join()
+            self._writer = None
+
+    def _file_of(self, saved: Saved, copies: bool = False) -> TensorFile:
         state = dict(saved.snapshot.state)
         weights = state["weights"]
         trained = {name: one for name, one in weights.items() if one.requires_grad and one.is_floating_point()}
         state["weights"] = {name: one for name, one in weights.items() if name not in trained}
         state["trained"] = {name: one.shape for name, one in trained.items()}
-        vector = _joined_on_cpu(list(trained.values()))
+        vector = _joined(list(trained.values()))
         about = file_format.About(
             step=saved.steps,
             worker=self._ranks.rank,
@@ -187,7 +224,7 @@ class RunRecords:
             method=BALANCED,
             optimizer="",
             fingerprint=0,
-            dimension=len(vector),
+            dimension=vector.shape[0],
             packages=packages(),
             job_step=saved.steps,
         )
@@ -198,9 +235,10 @@ class RunRecords:
             "equal_parts": saved.obstacle,
             "short_of_memory": saved.short_of_memory,
             "reached": saved.reached,
+            "journals": saved.journals,
         }
         content = {"vector": vector, "began_at": self._checkpoint.run_began_at, "script": script}
-        file_format.to_file(about, content).write(path)
+        return file_format.to_file(about, content, copy=copies)
 
     def read(self) -> Saved | None:
         """Return the checkpoint, or None if there is none of this method.
@@ -225,7 +263,15 @@ class RunRecords:
         snapshot = Snapshot(Position(1, 0, script["position"]), state)
         # gosgd 0.4.0 has other entries here, about batches that it cut in the loader.
         division = script.get("equal_parts", ""), script.get("short_of_memory", [])
-        return Saved(snapshot, about.workers, about.step, script["is_at_step"], *division, script["reached"])
+        return Saved(
+            snapshot,
+            about.workers,
+            about.step,
+            script["is_at_step"],
+            *division,
+            script["reached"],
+            script.get("journals"),
+        )
 
     def check_ranks(self, saved: Saved) -> None:
         """Raise a `UserError` unless this job can continue from a checkpoint."""
@@ -261,7 +307,7 @@ class RunRecords:
             for path, snapshot in paths.items():
                 if not path.exists():
                     self._evaluated.mkdir(mode=0o700, exist_ok=True)
-                    self._write(Saved(snapshot, self._ranks.size, 0, False, "", [], {}), path)
+                    self._file_of(Saved(snapshot, self._ranks.size, 0, False, "", [], {})).write(path)
         except (OSError, UserError) as error:
             _log.warning("the weights of earlier evaluations are not written: %s", error)
 
@@ -272,6 +318,7 @@ class RunRecords:
 
     def forget_evaluated(self) -> None:
         """Remove them, because the script is complete or begins anew."""
+        self.wait_for_checkpoint()
         shutil.rmtree(self._evaluated, ignore_errors=True)
 
     def _path_of_evaluated(self, position: Position) -> Path:
@@ -317,6 +364,7 @@ class RunRecords:
 
     def leave(self, finish: Finish) -> None:
         """Tell the launcher that this worker makes no more steps."""
+        self.wait_for_checkpoint()
         if self._transport is not None:
             self._transport.status.set_finish(finish)
             self._transport.status.become_gone()
@@ -324,11 +372,9 @@ class RunRecords:
             self._transport = None
 
 
-def _joined_on_cpu(tensors: Sequence[Tensor]) -> Tensor:
-    """Return tensors as one vector of a type that holds all their values, without a further copy on their device."""
+def _joined(tensors: Sequence[Tensor]) -> Scattered:
+    """Return tensors as one vector of a type that holds all their values. Only those of other types are copied."""
     dtype = functools.reduce(torch.promote_types, {one.dtype for one in tensors} or {torch.float32})
-    sizes = [one.numel() for one in tensors]
-    vector = torch.empty(sum(sizes), dtype=dtype, device="cpu")
-    for part, tensor in zip(torch.split(vector, sizes), tensors, strict=False):
-        part.copy_(tensor.detach().reshape(-1))
-    return vector
+    starts = list(itertools.accumulate((one.numel() for one in tensors), initial=0))
+    of_one_type = (one.detach() if one.dtype == dtype else one.detach().to("cpu").to(dtype) for one in tensors)
+    return Scattered(torch.Size([starts[-1]]), dtype, list(map(Part, starts, of_one_type)))

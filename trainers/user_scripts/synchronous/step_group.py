@@ -15,7 +15,7 @@ import hashlib
 import math
 import pickle
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from datetime import timedelta
 from typing import Any, NamedTuple, Protocol
 
@@ -24,8 +24,10 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.futures import Future
 
+from gosgd.gossip.membership.failure_detector import Liveness
 from gosgd.gossip.synchronous.commits import Action, Commits, Standing, reconcile
 from gosgd.gossip.synchronous.group import GroupBrokenError, text_of
+from gosgd.gossip.synchronous.quorum import may_succeed
 from gosgd.trainers.user_scripts.collectives.call import CPU, Call, Restore
 from gosgd.trainers.user_scripts.collectives.operations import ScriptWork
 from gosgd.trainers.user_scripts.collectives.roll_call import Invitation, LostRankError, RollCalls, Team
@@ -49,6 +51,9 @@ class Listener(Protocol):
 
     def may_wait_for(self, rank: int, has_gradient: bool) -> bool:
         """Return whether a rank that is being restarted can take part in the present sum of gradients."""
+
+    def note_minority(self, unreachable: Sequence[int]) -> None:
+        """Take note that this member waits, because some ranks may be training on the other side of a split network."""
 
 
 class Seat(NamedTuple):
@@ -160,6 +165,7 @@ class StepGroup:
         self._began_at = 0.0
         self._spare: list[Tensor] = []
         self._messages: dict[int, bytes] = {}
+        self._earlier_members: list[dict[int, Seat]] = []
         self.members: dict[int, Seat] = {}
         self.reports: dict[int, bytes] = {}
         self.is_waiting = self.awaits_restart = False
@@ -168,6 +174,11 @@ class StepGroup:
     def standing(self) -> Standing:
         """How far this member is. Its `sums` are all commits so far."""
         return self._commits.standing._replace(pending=None)
+
+    @property
+    def has_all_founders(self) -> bool:
+        """Whether each rank with which the job has begun is a member."""
+        return all(rank in self.members for rank in range(self._ranks.size))
 
     @property
     def has_pending(self) -> bool:
@@ -274,6 +285,7 @@ class StepGroup:
         if len(present) > 1:  # the first touch of new host memory takes several times as long as a copy
             self._spare = [one for results in values for one in results if one.is_cpu and not one.is_sparse]
         self._commits.commit()
+        self._earlier_members = []
         self._messages, self._is_unpublished = messages, True
         self._expects_return = any(message[0] for message in messages.values())
         self.reports = {rank: message[1:] for rank, message in messages.items()}
@@ -309,7 +321,15 @@ class StepGroup:
         self._began_at = time.monotonic()
         name, subject = f"steps-{_short(self.standing.committed)}", "the all-reduce of the gradients"
         invitation = Invitation(
-            name, subject, None, self.device, self._candidates, self._awaits, self._is_decided, self.options
+            name,
+            subject,
+            None,
+            self.device,
+            self._candidates,
+            self._awaits,
+            self._is_decided,
+            self.options,
+            self._has_quorum,
         )
         for team in self._attempts(invitation):
             self._enter(team)
@@ -342,6 +362,30 @@ class StepGroup:
         self.awaits_restart |= is_awaited
         self._began_at = time.monotonic()
         return is_awaited
+
+    def _has_quorum(self, present: Collection[int]) -> bool:
+        """Return whether some ranks have a majority of each set of members since the last commit, as in YAML jobs."""
+        for members in (*self._earlier_members, self.members):
+            liveness = {rank: self._liveness(rank, seat, rank in present) for rank, seat in members.items()}
+            if not may_succeed(sorted(members), present, liveness, needs_member=False):
+                missing = [rank for rank in members if rank not in present and liveness[rank] is not Liveness.ENDED]
+                if time.monotonic() - self._began_at > self.timeout_s:
+                    raise LostRankError(
+                        f"the all-reduce of the gradients has waited for rank {missing[0]} until its timeout"
+                    )
+                self._listener.note_minority(missing)
+                return False
+        return True
+
+    def _liveness(self, rank: int, seat: Seat, is_present: bool) -> Liveness:
+        status = self._ranks.status(rank)
+        is_replaced = status is not None and seat.generation not in (None, status.generation)
+        if status is None or is_replaced or self._board.has(_drop_record(rank, seat.since)):
+            return Liveness.ENDED
+        if is_present:
+            return Liveness.RESPONDS
+        liveness = self._ranks.tested_liveness(rank, status)
+        return Liveness.FROZEN if liveness is Liveness.RESPONDS else liveness  # it will see what has been decided
 
     def _is_seated(self, rank: int, status: Status | None) -> bool:
         """Return whether the process with a status is a member that runs."""
@@ -406,6 +450,7 @@ class StepGroup:
             if rank not in seats:
                 self._board.put(_drop_record(rank, self.members[rank].since))
             self._listener.note_loss(rank)
+        self._earlier_members.append(self.members)
         self.members, self._team, self.awaits_restart = seats, team, False
         self._commits.enter_group(team.name)
 
@@ -435,6 +480,7 @@ class StepGroup:
         """Become one of some members, who have admitted this process or wait for it."""
         ranks = self._ranks
         self._commits.received(standing)
+        self._earlier_members = []
         self.members = members | {ranks.rank: Seat(ranks.own.generation, standing.sums)}
         self._board.put(self._seated_record(ranks.rank, ranks.own.generation))
 

@@ -83,6 +83,28 @@ class Steps:
         return self.role in (Role.TRAINS, Role.RESUMES)
 
     @property
+    def trains(self) -> bool:
+        """Whether this process has the job's weights, and makes its steps."""
+        return self.role is Role.TRAINS
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the job is past the present step."""
+        return self.role is Role.REPEATS or self.role is Role.RESUMES
+
+    @property
+    def skips_work(self) -> bool:
+        return self.present.skips_work
+
+    @property
+    def is_in_step(self) -> bool:
+        return self.present.is_in_step
+
+    @property
+    def has_updated(self) -> bool:
+        return self.present.has_updated
+
+    @property
     def is_followed(self) -> bool:
         """Whether the training has begun, and gosgd has a part in it."""
-        return self.role not in (Role.STARTS, Role.PLAIN)
+        return self.role is not Role.STARTS and self.role is not Role.PLAIN

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import logging
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager
 from datetime import timedelta
 from types import FrameType
 from typing import Any
@@ -18,16 +18,18 @@ from torch.optim import Optimizer
 
 from gosgd.configs.support.errors import UserError
 from gosgd.gossip.devices.out_of_memory import is_out_of_memory
-from gosgd.trainers.user_scripts.call_places import RoutineUses, is_trainers_own, place_of
+from gosgd.trainers.user_scripts.batch_contents import tensors_in
+from gosgd.trainers.user_scripts.call_places import RoutineUses, is_trainers_own
 from gosgd.trainers.user_scripts.collectives.call import Call
 from gosgd.trainers.user_scripts.collectives.operations import GroupState, ScriptWork, Situation
 from gosgd.trainers.user_scripts.collectives.roll_call import LostRankError
 from gosgd.trainers.user_scripts.ddp_setup import is_data_parallel, take_weights_of_rank_0
 from gosgd.trainers.user_scripts.files.run_files import RunFiles
+from gosgd.trainers.user_scripts.journal.batches import SkippingPass
 from gosgd.trainers.user_scripts.process import ScriptProcess
 from gosgd.trainers.user_scripts.ranks.status import START
+from gosgd.trainers.user_scripts.recovery.log_files import LogFiles
 from gosgd.trainers.user_scripts.recovery.script_state import can_be_sent
-from gosgd.trainers.user_scripts.recovery.stand_in_batches import SkippingPass
 from gosgd.trainers.user_scripts.strategy import Forward, Function, Strategy
 from gosgd.trainers.user_scripts.synchronous import lightning_trainer, transformers_trainer
 from gosgd.trainers.user_scripts.synchronous.division import Division, MovedWorkError
@@ -49,8 +51,9 @@ class Synchronous(Strategy):
         has_updated_without_ddp: whether an optimizer has made a step before there was a model in DDP.
     """
 
-    def __init__(self, process: ScriptProcess, files: RunFiles) -> None:
+    def __init__(self, process: ScriptProcess, files: RunFiles, logs: LogFiles) -> None:
         self._process = process
+        self._logs = logs
         self._ranks = ranks = process.ranks
         self._marks = files.marks
         options = files.run.run
@@ -59,7 +62,10 @@ class Synchronous(Strategy):
         self._models = models = Models()
         split: Any = "equal" if options.steps == "equal" else options.exchange.get("split", "auto")
         self._division = Division(ranks, split, run.say_once)
-        self._member = Member(process, run, steps, models, self._division)
+        self._member = Member(process, run, steps, models, self._division, logs)
+        self._repetition = self._member.repetition
+        self._unwatched = self._repetition.unwatched
+        self._updating = contextlib.ExitStack()
         self._passes = Passes(ranks, run, steps, models, self._division, self._member)
         self._uses = RoutineUses(2)
         self._is_marked_plain = self.has_updated_without_ddp = False
@@ -82,6 +88,10 @@ class Synchronous(Strategy):
         return self._member.checkpoints.repeats_earlier_job
 
     @property
+    def repeats_journal(self) -> bool:
+        return self._repetition.journal.repeats and self._steps.is_followed
+
+    @property
     def is_outside_steps(self) -> bool:
         steps = self._steps
         return steps.role is Role.TRAINS and steps.count > 0 and not steps.present.is_in_step
@@ -101,6 +111,7 @@ class Synchronous(Strategy):
             self._member.group.close()  # its communicator would only take memory
         steps.role, self._member.checkpoints.saved = Role.PLAIN, None
         self._run.mark_plain(why)
+        self._logs.stop_following()
         self._process.collectives.agree_anew()
 
     def note_other_parallelism(self, name: str) -> None:
@@ -114,6 +125,7 @@ class Synchronous(Strategy):
         if not self._is_marked_plain and not self.is_plain:
             self._is_marked_plain = True
             self._run.mark_plain("it trains without DistributedDataParallel")
+            self._logs.begin_training(continues=False)
 
     def _begin_to_follow(self) -> None:
         if self.has_updated_without_ddp:
@@ -125,6 +137,29 @@ class Synchronous(Strategy):
         """Leave the process to another strategy, before any training."""
         self._begin_to_follow()
         self._ranks.behind_until, self._ranks.waiting = START, contextlib.nullcontext
+        self._logs.stop_following()
+
+    # ---- the script's own work
+
+    def unwatched(self) -> AbstractContextManager[None]:
+        return self._unwatched
+
+    def call_of_module(self, module: nn.Module) -> Function | None:
+        return self._repetition.calls.of_module(module) if self._unwatched.is_watching else None
+
+    def call_compiled(self, function: Function, arguments: Any, options: Any) -> Any:
+        if not self._unwatched.is_watching:
+            return function(*arguments, **options)
+        return self._repetition.calls.call_unskipped(function, arguments, options)
+
+    def call_on_gradients(self, name: str, run: Callable[[], Any]) -> Any:
+        repetition = self._repetition
+        if not self._steps.is_followed:
+            return run()
+        if not self._unwatched.is_watching:
+            repetition.make_gradients_writable()
+            return run()
+        return repetition.calls.call_on_gradients(name, run, repetition.make_gradients_writable)
 
     # ---- models
 
@@ -138,13 +173,15 @@ class Synchronous(Strategy):
             construct(ddp, **options)
             return
         self._begin_to_follow()
+        self._steps.present.is_in_step = False
         if options.get("init_sync", True):
             take_weights_of_rank_0(module, with_buffers=options.get("broadcast_buffers") is not False)
         # A group of its own tells the sums of gradients from the script's operations.
         whole, backend = collectives.default_group, dist.get_backend(options.get("process_group"))
         group = dist.new_group(None, timedelta(seconds=whole.timeout_s), backend, whole.options)
-        construct(ddp, **options | {"process_group": group, "device_mesh": None, "init_sync": False})
-        self._passes.add_model(ddp, collectives.newest_group)
+        with self._unwatched:
+            construct(ddp, **options | {"process_group": group, "device_mesh": None, "init_sync": False})
+            self._passes.add_model(ddp, collectives.newest_group)
 
     def register_comm_hook(self, register: Function, ddp: Any, state: Any, hook: Function) -> None:
         model = self._models.find(ddp)
@@ -169,13 +206,16 @@ class Synchronous(Strategy):
 
     def sends_buffers(self, ddp: Any) -> bool:
         """Return True for a model that gosgd follows, whose buffers have come with the last gradients."""
-        is_followed = self._models.find(ddp) is not None
-        if is_followed and hasattr(ddp, "buffer_hook"):
+        if (model := self._models.find(ddp)) is None:
+            return False
+        if hasattr(ddp, "buffer_hook"):
             self._become_plain("DDP has a hook for its buffers")
-        return is_followed and not self.is_plain
+        with self._unwatched:
+            model.buffers.take_received()
+        return not self.is_plain
 
     def before_use(self, module: nn.Module | None, frame: FrameType, evaluates: bool = False) -> None:
-        steps, member, rank = self._steps, self._member, self._ranks.rank
+        steps, member = self._steps, self._member
         is_other = module is not None and not any(module is model.module for model in self._models)
         if (
             not steps.is_followed
@@ -185,41 +225,63 @@ class Synchronous(Strategy):
         ):
             return
         member.clock.is_timed = False
-        if not member.show_model():
-            line = "the resumed script repeats earlier evaluations with newer weights, so its best one may be wrong"
-            self._run.say(line, logging.WARNING, key="newer-weights")
-        if module is None and member.catch_up.has_newer_state and not steps.is_member:
-            line = f"the restarted rank {rank} saves its file of step {steps.count} with later weights"
-            self._run.say(line, logging.WARNING, key=f"later-weights-{rank}-{steps.count}")
+        with self._unwatched:
+            member.show_model()
+
+    def before_save(self, saved: Any) -> None:
+        recorder = self._repetition.recorder
+        with self._unwatched:
+            if self._steps.trains and recorder.stand_ins and recorder.stand_ins.origin(tensors_in(saved)):
+                recorder.name_line()
+
+    def before_new_file(self) -> None:
+        """Take note that a script whose files are protected saves tensors to a new one."""
+        if self._steps.is_followed:
+            with self._unwatched:
+                self._member.before_new_file()
 
     # ---- one step
 
-    def new_pass(self, sampler: Iterable[Batch], samples: int | None, dataset: Any, frame: FrameType) -> WatchedPass:
-        return self._member.stand_ins.new_pass(sampler, samples, dataset, place_of(frame))
+    def begin_loading(self, frame: FrameType) -> None:
+        member, position = self._member, None
+        if self.is_plain or (self._steps.role is Role.STARTS and not self._models):
+            return
+        if self._steps.role is Role.STARTS and member.is_behind:
+            position = member.first_position().step or None
+        self._repetition.batches.begin_loading(frame, position)
+
+    def new_pass(self, sampler: Iterable[Batch], samples: int | None, loader: Any, frame: FrameType) -> WatchedPass:
+        if self.is_plain:
+            return WatchedPass(sampler, samples)
+        return self._repetition.batches.new_pass(sampler, samples, loader, frame)
 
     def hand_over(self, loader_pass: WatchedPass, frame: FrameType) -> None:
         if isinstance(loader_pass, SkippingPass):
-            self._member.stand_ins.hand_over(loader_pass, may_train=torch.is_grad_enabled())
+            self._repetition.batches.hand_over(loader_pass, may_train=torch.is_grad_enabled())
 
     def begin_forward(self, ddp: Any, inputs: Any, frame: FrameType) -> Forward:
         model = None if self.is_plain else self._models.find(ddp)
         if model is None:
             return Forward()
-        if not torch.is_grad_enabled():
+        self._updating.close()  # the last update may have raised an error
+        with self._unwatched:
+            if torch.is_grad_enabled():
+                return self._passes.forward(model, ddp, inputs, frame)
             self.before_use(model.module, frame)
-            return Forward()
-        return self._passes.forward(model, ddp, inputs, frame)
+            return self._passes.evaluate(model, inputs) if self._steps.is_followed else Forward()
 
     def backward(self, run: Callable[[], None], roots: Any, is_usual: bool, frame: FrameType) -> None:
-        if self._steps.is_followed and not self._passes.rows.guard.is_in_part:
-            self._passes.backward(run, roots, is_usual)
-        else:
-            run()
+        with self._unwatched:
+            if self._steps.is_followed and not self._passes.rows.guard.is_in_part:
+                self._passes.backward(run, roots, is_usual)
+            else:
+                run()
 
     def note_gradient_call(self, creates_graph: bool) -> None:
         self._passes.rows.guard.forbid("needs a gradient in its forward pass")
-        if creates_graph and self._steps.is_followed:
-            self._models.replay.is_possible = False
+        if self._steps.is_followed and not self.is_in_backward and not self._steps.present.is_in_forward:
+            self._repetition.note_gradient_call()
+        self._repetition.can_skip &= not (creates_graph and self._steps.is_followed)
 
     def before_update(self, optimizer: Optimizer, closure: Function | None) -> Function | None:
         if closure is None:
@@ -242,6 +304,7 @@ class Synchronous(Strategy):
             self.has_updated_without_ddp = True
         if not steps.is_followed or not self._models.state.add_optimizer(optimizer):
             return
+        self._updating.enter_context(self._unwatched)
         self._passes.check_local_gradients()
         steps.present.is_updating = True
         if steps.role is not Role.TRAINS:
@@ -256,11 +319,13 @@ class Synchronous(Strategy):
             if self._steps.count < 2 and not can_be_sent(optimizer):
                 self._become_plain(f"the state of {type(optimizer).__name__} cannot be sent to a restarted worker")
             self._member.count_update()
+        self._updating.close()
 
     def after_scaler(self, scaler: Any, frame: FrameType) -> None:
         if self._steps.is_followed:
-            self._models.state.add_control(scaler)
-            self._member.count_update()
+            with self._unwatched:
+                self._models.state.add_control(scaler)
+                self._member.count_update()
 
     def step_scheduler(self, scheduler: Any, step: Callable[[], None], has_arguments: bool) -> None:
         if self._steps.is_followed:
@@ -269,14 +334,22 @@ class Synchronous(Strategy):
 
     def finish_pass(self, loader_pass: WatchedPass) -> None:
         """After an epoch a script may read its model in any way."""
-        current = self._member.stand_ins.current
+        current = self._repetition.batches.current
         if self._steps.is_followed and loader_pass is current and not current.waiting:
-            self._member.show_model()
+            with self._unwatched:
+                self._member.show_model()
 
     # ---- collective operations
 
     def operation_of_ddp(self, group: GroupState, call: Call) -> ScriptWork | None:
         return self._passes.operation_of_ddp(group, call) if self._steps.is_followed else None
+
+    def repeat_operation(self, group: GroupState, call: Call, frame: FrameType) -> bool:
+        if not self._steps.is_followed:
+            return False
+        is_watched = self._unwatched.is_watching
+        with self._unwatched:
+            return self._repetition.operations.answer(group, call, frame, is_watched)
 
     def situation_of(self, call: Call, frame: FrameType) -> Situation | None:
         steps, step = self._steps, self._steps.present
@@ -292,8 +365,9 @@ class Synchronous(Strategy):
         return Situation(step.is_in_step, steps.is_member, is_for_log, waits_for_restart=True)
 
     def while_waiting(self) -> None:
-        self._passes.rows.while_waiting()
-        self._member.while_waiting()
+        with self._unwatched:
+            self._passes.rows.while_waiting()
+            self._member.while_waiting()
 
     # ---- trainers
 
@@ -337,6 +411,6 @@ class Synchronous(Strategy):
             self._member.checkpoints.save(is_at_step=not step.has_updated)
 
     def close(self) -> None:
-        self._models.replay.hide_output(False)
+        self._run.wait_for_checkpoint()
         self._passes.close()
         self._member.group.close()

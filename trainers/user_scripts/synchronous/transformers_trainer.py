@@ -18,7 +18,7 @@ from gosgd.trainers.user_scripts.process import ScriptProcess
 from gosgd.trainers.user_scripts.recovery.trainer_records import note_logs, save_checkpoint
 from gosgd.trainers.user_scripts.synchronous.division import Mode
 from gosgd.trainers.user_scripts.synchronous.passes import Passes
-from gosgd.trainers.user_scripts.synchronous.steps import Role, Steps
+from gosgd.trainers.user_scripts.synchronous.steps import Steps
 from gosgd.trainers.user_scripts.synchronous.whole_batches import WholeBatch
 
 _KNOWN_STEPS = ("transformers.trainer", "trl.trainer.sft_trainer")
@@ -40,8 +40,8 @@ def following(process: ScriptProcess, steps: Steps, passes: Passes, trainer: Any
         return original(args, state, *arguments, **options)
 
     def log(original: Any, args: Any, state: Any, control: Any, logs: Any, **options: Any) -> Any:
-        if "grad_norm" in logs and steps.role in (Role.REPEATS, Role.SHADOWS) and not process.repeats:
-            del logs["grad_norm"], state.log_history[-1]["grad_norm"]  # it has not had the gradient of the job
+        if process.repeats and passes.has_journal:  # the numbers are true, and each log takes those that it lacks
+            return original(args, state, control, logs, **options)
         return note_logs(process, original, args, state, control, logs, **options)
 
     of_trainer = {"_save_checkpoint": functools.partial(save_checkpoint, process, trainer, trainer._save_checkpoint)}

@@ -210,7 +210,8 @@ class MovedRows:
             return call.run(inputs)
         self._is_in_call = True
         try:
-            return self._own(call, inputs) if self._is_owner else self._help(call, inputs)
+            with self._member.repetition.unwatched:
+                return self._own(call, inputs) if self._is_owner else self._help(call, inputs)
         finally:
             self._is_in_call = False
 

@@ -1,0 +1,1 @@
+"""What remains of kills and stops in the results of unchanged scripts, and what the journal costs."""

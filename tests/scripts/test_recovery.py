@@ -1,0 +1,62 @@
+"""Kills and stops leave no trace in the weights and the logs of a script with equal parts."""
+
+import pytest
+from script_runs import Run
+from support.shared_folders import filled_once
+
+from benchmarks.scripts.recovery import results
+
+pytestmark = pytest.mark.slow
+
+SCRIPT = "../../../benchmarks/scripts/recovery/kinds"
+KINDS = ["loader", "own_batches", "accelerate", "trainer", "lightning"]
+
+
+@pytest.fixture
+def check_result(run, tmp_path_factory, with_libraries):
+    def check(kind):
+        ddp = filled_once(
+            tmp_path_factory, kind, lambda folder: Run(folder, with_libraries).under_torchrun(SCRIPT, [kind])
+        )
+        expected = results.read(ddp / "work", (ddp / "work/output").read_text())
+        found = results.read(run.work, run.output)
+        with run.output_on_failure():
+            for name in results.compare(found, expected).unequal:
+                assert repr(found.get(name)).split(",") == repr(expected.get(name)).split(","), name
+            assert not results.compare(found, expected).unequal
+            assert "gosgd: warning" not in run.output and "not exact" not in run.output
+
+    return check
+
+
+def train(run, kind, faults, options=(), code=0):
+    options = [
+        "--run-dir",
+        str(run.folder / "run"),
+        "--resume",
+        "auto",
+        "--steps",
+        "equal",
+        "--restarts",
+        "9",
+        *options,
+    ]
+    run.under_gosgd(SCRIPT, [kind], code, options, method=None, FAULTS=faults)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_kills_at_any_moment_leave_no_trace(run, check_result, kind):
+    faults = "1:KILL:forward:7 0:KILL:backward:14 1:KILL:evaluation:20 0:KILL:save:40 1:KILL:update:54 0:KILL:log:60"
+    train(run, kind, faults)
+    assert len(list(run.work.glob("fault-*"))) == len(faults.split()), run.output
+    check_result(kind)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_stop_and_the_death_of_all_leave_no_trace(run, check_result, kind):
+    faults = "0:TERM:backward:28 1:TERM:backward:28 1:KILL:repeats:5 0:KILL:update:66 1:KILL:update:66"
+    train(run, kind, faults)
+    assert "continue with --resume auto" in run.output
+    train(run, kind, faults)
+    assert "all start again" in run.output and len(list(run.work.glob("fault-*"))) == len(faults.split()), run.output
+    check_result(kind)

@@ -1,0 +1,74 @@
+"""A restarted script repeats its steps without their work, sees true values, and names those that it lacks."""
+
+import json
+import re
+
+import pytest
+import torch
+from script_runs import Run
+
+pytestmark = pytest.mark.slow
+
+SCRIPT = "../balanced/repeats"
+
+
+def train(run, traits, options=(), **variables):
+    run.under_gosgd(SCRIPT, traits.split(), options=["--steps", "equal", *options], method=None, **variables)
+    assert (run.notes_folder / "died").exists()
+
+
+def numbers(run, rank=0):
+    return json.loads((run.work / f"numbers-{rank}.json").read_text())
+
+
+def steps_of(run, kind):
+    return [note["step"] for note in run.notes(kind, 0)]
+
+
+@pytest.fixture
+def check_exact(run, tmp_path_factory, with_libraries):
+    def check(traits):
+        ddp = Run(tmp_path_factory.mktemp("torchrun"), with_libraries)
+        ddp.under_torchrun(SCRIPT, traits.split())
+        with run.output_on_failure():
+            for rank in (0, 1):
+                found, expected = (torch.load(one.work / f"result-{rank}.pt") for one in (run, ddp))
+                torch.testing.assert_close(found, expected, rtol=0, atol=0)
+                assert numbers(run, rank) == numbers(ddp, rank)
+            assert "gosgd: warning" not in run.output and "not exact" not in run.output
+
+    return check
+
+
+def test_repeated_steps_load_no_batches_and_compute_no_passes_and_no_evaluations(run, check_exact):
+    train(run, traits := "lengths counter own_buffers tensor_rate best")
+    check_exact(traits)
+    assert [step for step in steps_of(run, "forward") if step < 52] == [0]
+    assert [step for step in steps_of(run, "batch") if 3 < step < 45] == [19, 20, 39, 40]
+    assert steps_of(run, "evaluation").count(40) == 0 and steps_of(run, "held-out batch").count(40) == 2
+
+
+@pytest.mark.parametrize(
+    "traits",
+    ["hidden encoder teacher cycle in=update", "own_generator gradient teacher die=40", "compiled", "repeat=20000"],
+    ids=["values that cross steps", "loads and graphs", "compiled", "too large to record"],
+)
+def test_a_script_that_needs_more_than_small_values_is_exact_too(run, check_exact, traits):
+    train(run, traits)
+    check_exact(traits)
+
+
+def test_each_line_that_lacks_a_value_is_named(run):
+    train(run, "departs lone_average predictions")
+    named = re.findall(r"after its restart, rank 0 (.*) at \S+repeats.py:\d+ \((.*)\); what", run.output)
+    assert named == [
+        ("gives its model other inputs than the first time", "logits, last_hidden = model(x, hidden)"),
+        ("uses a value that it could not restore", "mean.data.lerp_(weight.data, 0.1)"),
+        ("uses a value that it could not restore", "log(torch.cat(predictions).std().item())"),
+    ], run.output
+
+
+def test_a_rank_has_the_losses_of_a_peer_for_the_steps_that_it_has_missed(run):
+    train(run, "die=30", ["--restarts", "0"])  # rank 0 is started once more at the end
+    assert numbers(run, 0)[33:43] == numbers(run, 1)[33:43] and numbers(run, 0)[:20] != numbers(run, 1)[:20]
+    assert "for the steps that it has missed, its losses are those of rank 1" in run.output, run.output

@@ -1,0 +1,251 @@
+"""Records the outputs of the calls that a repetition skips: those of modules with weights, and those on gradients."""
+
+from __future__ import annotations
+
+import functools
+import sys
+from collections.abc import Callable, Hashable, Sequence
+from enum import Enum, auto
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.weak import WeakIdKeyDictionary
+
+from gosgd.trainers.user_scripts.batch_contents import tensors_in
+from gosgd.trainers.user_scripts.journal.frames import OPEN, Entry, Key, describe, tensor_of
+from gosgd.trainers.user_scripts.journal.layouts import MISSING, Layouts, without_values
+from gosgd.trainers.user_scripts.journal.places import place_of_call
+from gosgd.trainers.user_scripts.journal.recorder import Recorder
+from gosgd.trainers.user_scripts.journal.stand_ins import SMALL, Origin, is_hollow, is_plain
+
+HELD_BYTES = 2**17
+"""Of the outputs of the last pass. A script may read them after its update, or feed them to the next pass."""
+_SAMPLED_INPUTS = 32
+
+
+class _Kind(Enum):
+    """What becomes of the calls of a module."""
+
+    WATCHED = auto()
+    """It has no weights, and may be a metric with a state."""
+    SKIPPED = auto()
+    IS_DDP = auto()
+    """The strategy reports its pass."""
+    MADE = auto()
+    """It contains DDP or is compiled, so that only its outputs can be recorded."""
+
+
+class Call:
+    """A call between `Calls.begin` and `Calls.end`.
+
+    Attributes:
+        output: takes the place of the call, unless it is `MISSING`.
+    """
+
+    __slots__ = ("entry", "is_own", "is_pass", "key", "origin", "output", "owner", "shapes")
+
+    def __init__(self, owner: Hashable, key: Key, shapes: list[list[int]], is_pass: bool) -> None:
+        self.owner = owner
+        self.key = key
+        self.shapes = shapes
+        self.is_pass = is_pass
+        self.entry: Entry | None = None
+        self.is_own = False
+        self.origin = Origin.NOTHING
+        self.output = MISSING
+
+
+class Calls:
+    """The outermost calls of a script.
+
+    Args:
+        is_near: returns whether the script may prepare a step that will be real.
+    """
+
+    def __init__(self, recorder: Recorder, layouts: Layouts, is_near: Callable[[], bool]) -> None:
+        self._recorder = recorder
+        self._journal = recorder.journal
+        self._stand_ins = recorder.stand_ins
+        self._loop = recorder.loop
+        self._layouts = layouts
+        self._is_near = is_near
+        self._kinds: Any = WeakIdKeyDictionary()  # type: ignore[no-untyped-call, unused-ignore]
+        self._last: dict[Any, Entry] = {}
+
+    # ---- modules and functions
+
+    def of_module(self, module: nn.Module) -> Callable[..., Any] | None:
+        """Return what takes the place of a module's call, or None if the script is watched inside it too."""
+        kind = self._kinds.get(module) or self._kinds.setdefault(module, _kind_of(module))
+        # Lightning logs in the steps to which it redirects DDP's call.
+        if kind is _Kind.WATCHED or getattr(vars(module).get("forward"), "__name__", "") == "wrapped_forward":
+            return None
+        return functools.partial(self._call_module, module, kind)
+
+    def _call_module(self, module: Any, kind: _Kind, /, *arguments: Any, **options: Any) -> Any:
+        with self._recorder.unwatched:
+            if kind is _Kind.IS_DDP or not self._loop.is_followed:
+                return module._call_impl(*arguments, **options)
+            if kind is _Kind.MADE:
+                return self.call_unskipped(module._call_impl, arguments, options)
+            call = self.begin(module, (arguments, options), is_pass=not self._loop.has_updated)
+            if call.output is not MISSING:
+                return call.output
+            output = MISSING
+            try:
+                output = self._run(module._call_impl, arguments, options)
+                return output
+            finally:
+                self.end(call, output)
+
+    def call_unskipped(self, function: Callable[..., Any], arguments: Any, options: Any) -> Any:
+        """Call a compiled function, or a module around DDP. It may contain a whole step."""
+        recorder = self._recorder
+        with recorder.unwatched:
+            origin = self._stand_ins.origin(tensors_in((arguments, options)))
+            if recorder.has_stale_weights and self._needs_weights():
+                recorder.on_use(False)
+            output = self._run(function, arguments, options)
+            if self._loop.is_followed:
+                call = Call(None, self._key("function"), [], is_pass=False)
+                call.origin = Origin.OWN if recorder.has_stale_weights else origin
+                self._look_up(call, may_borrow=self._loop.is_in_step)
+                self.end(call, output)
+            return output
+
+    def _run(self, function: Callable[..., Any], arguments: Any, options: Any) -> Any:
+        """Stand-ins get memory first. The function may write to them, or would be compiled anew for their strides."""
+        if self._stand_ins:
+            arguments, options = list(map(_dense, arguments)), {name: _dense(one) for name, one in options.items()}
+        return function(*arguments, **options)
+
+    def call_on_gradients(self, name: str, run: Callable[[], Any], prepare: Callable[[], None]) -> Any:
+        """Call a function whose output depends only on the summed gradients. `prepare` makes stand-ins writable."""
+        with self._recorder.unwatched:
+            call = Call(name, self._key(name), [], is_pass=False)
+            if not self._loop.trains:
+                call.origin = Origin.COMMON
+                self._look_up(call, may_borrow=True)
+                if self._loop.skips_work and self._skip(call) is not MISSING:
+                    return call.output
+                prepare()
+            output = run()
+            self.end(call, output)
+            return output
+
+    # ---- one call
+
+    def _key(self, name: str) -> Key:
+        return self._journal.key(place_of_call(sys._getframe(), name))
+
+    def begin(self, module: nn.Module, inputs: Any, is_pass: bool) -> Call:
+        """Take note of a call of a module, which `is_pass` if it is a part of the training's step."""
+        recorder, loop, tensors = self._recorder, self._loop, tensors_in(inputs)
+        call = Call(id(module), self._key("module"), [list(one.shape) for one in tensors[:2]], is_pass)
+        if is_pass:
+            self._follow_inputs(call.key, tensors)
+        if not self._stand_ins:
+            return call
+        weights = [
+            next((one for one in module.parameters() if one.requires_grad), None),
+            next(module.parameters(), None),
+        ]
+        if not is_pass and not loop.trains and self._stand_ins.origin(weights) and self._needs_weights():
+            recorder.on_use(False)
+        is_stale = bool(self._stand_ins.origin(weights))
+        call.origin = Origin.OWN if is_stale or self._stand_ins.origin(tensors) else Origin.NOTHING
+        if not loop.is_behind and not self._journal.repeats and (is_pass or loop.trains) and call.origin:
+            recorder.name_line()
+            self._stand_ins.clear([*tensors, *module.parameters()])
+            call.origin = Origin.NOTHING
+        if loop.trains:
+            return call
+        self._look_up(call, may_borrow=loop.is_behind and (is_pass or loop.is_in_step) and not self._needs_weights())
+        if is_pass and call.is_own:  # the members may have sent the weights after this step
+            call.origin = Origin.OWN
+        is_needed = not is_pass and (self._needs_weights() or (not call.origin and self._is_near()))
+        if loop.skips_work and not is_needed and (is_pass or loop.is_in_step or call.is_own):
+            self._skip(call)
+        if call.output is not MISSING:
+            recorder.follow_generators(call.key._replace(name=f"after {call.key.name}"))
+        else:
+            recorder.is_discarded = call.is_own and not is_needed
+        return call
+
+    def _needs_weights(self) -> bool:
+        return self._recorder.is_before_last_step or self._journal.is_incomplete
+
+    def _look_up(self, call: Call, may_borrow: bool) -> None:
+        call.entry = self._journal.find(call.key)
+        call.is_own = call.entry is not None
+        if call.entry is None and may_borrow and call.origin:
+            call.entry = self._recorder.borrow(call.key, call.origin, call.is_pass)
+
+    def _skip(self, call: Call) -> Any:
+        """Build the output. The runs of gosgd 0.4.0 have no journal, and get that of an earlier call."""
+        entry = call.entry or (self._last.get(_alike(call)) if self._journal.end == OPEN else None)
+        if entry is not None:
+            call.output = self._layouts.build(call.owner, entry, call.origin or Origin.OWN, call.shapes)
+        return call.output
+
+    def end(self, call: Call, output: Any) -> None:
+        """Take note of the output of a call that has not been skipped, which is `MISSING` after an error."""
+        recorder, journal, layouts = self._recorder, self._journal, self._layouts
+        recorder.is_discarded = False
+        if output is MISSING:
+            return
+        layout = layouts.take_apart(call.owner, output)
+        if not self._loop.trains:
+            layouts.learn(call.owner, layout)
+            layouts.restore(layout, call.entry, call.origin)
+            if journal.end == OPEN:
+                self._last[_alike(call)] = without_values(layouts.entry_of(layout, call.shapes))
+        if not journal.repeats and not call.origin:
+            journal.add(call.key, layouts.entry_of(layout, call.shapes))
+            if call.is_pass and any(SMALL < one.numel() <= HELD_BYTES // one.dtype.itemsize for one in layout.tensors):
+                journal.hold(call.key, layouts.entry_of(layout, call.shapes, room=HELD_BYTES))
+        if not isinstance(call.owner, str):  # nothing is drawn for gradients
+            recorder.follow_generators(call.key._replace(name=f"after {call.key.name}"))
+
+    def _follow_inputs(self, key: Key, tensors: Sequence[Tensor]) -> None:
+        """Compare a few inputs of the last passes with those of the first time. The script may have other batches."""
+        journal, key = self._journal, key._replace(name=f"before {key.name}")
+        entry = journal.find_recent(key)
+        if (journal.repeats and entry is None) or not tensors or not is_plain(first := tensors[0]) or not first.dim():
+            return
+        if not first.is_contiguous() or self._stand_ins.origin([first]):
+            return
+        flat = first.detach().view(-1)
+        sample = flat[:: max(1, len(flat) // _SAMPLED_INPUTS) | 1]
+        if entry is None:
+            journal.add_passing(key, Entry(describe(sample), [journal.part_of(sample)]))
+        elif journal.to_last_step <= 2 and not _is_close(sample, entry):
+            self._recorder.name_line("gives its model other inputs than the first time")
+
+    def forget(self) -> None:
+        """Free all that only a repetition needs."""
+        self._last.clear()
+
+
+def _dense(value: Any) -> Any:
+    return value.contiguous() if is_plain(value) and is_hollow(value) else value
+
+
+def _alike(call: Call) -> Any:
+    return call.owner, torch.is_grad_enabled(), repr(call.shapes)
+
+
+def _is_close(sample: Tensor, entry: Entry) -> bool:
+    """The inputs may come from kernels that are not deterministic."""
+    earlier = tensor_of(entry.about, entry.parts[0])
+    return describe(sample) == entry.about and torch.allclose(sample.cpu(), earlier, 1e-2, 1e-3, equal_nan=True)
+
+
+def _kind_of(module: nn.Module) -> _Kind:
+    if isinstance(uncompiled := getattr(module, "_orig_mod", module), DistributedDataParallel):
+        return _Kind.WATCHED if hasattr(uncompiled.module, "training_step") else _Kind.IS_DDP
+    if any(isinstance(one, DistributedDataParallel) for one in module.modules()):
+        return _Kind.MADE
+    return _Kind.WATCHED if next(module.parameters(), None) is None else _Kind.SKIPPED

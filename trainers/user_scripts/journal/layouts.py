@@ -1,0 +1,138 @@
+"""Describes outputs and batches in the journal, and builds their stand-ins.
+
+An entry has only a checksum of an object's structure. A process can build the object once it has seen one like it, so
+no class comes from a file.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Hashable, Sequence
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from gosgd.trainers.user_scripts.batch_contents import tensors_in
+from gosgd.trainers.user_scripts.journal.frames import Entry, describe, dtype_of, tensor_of
+from gosgd.trainers.user_scripts.journal.recorder import Recorder
+from gosgd.trainers.user_scripts.journal.stand_ins import SMALL, Origin, is_plain
+from gosgd.trainers.user_scripts.trees import Tree
+
+MISSING: Any = object()
+"""Takes the place of an object that cannot be built."""
+
+_LONGEST_SKELETON, _MOST_LEAVES, _MOST_TEMPLATES = 2**14, 2**10, 2**10
+_TENSOR, _UNKNOWN = 0, -1
+
+
+class Layout(NamedTuple):
+    """An object, taken apart. Its `structure` is `_UNKNOWN` if it cannot be built again."""
+
+    structure: int
+    leaves: Sequence[Any]
+    tree: Tree | None = None
+
+    @property
+    def tensors(self) -> list[Tensor]:
+        return [leaf for leaf in self.leaves if isinstance(leaf, Tensor)]
+
+
+class Layouts:
+    """The structures that this process has seen, each for its *owner*, such as a module."""
+
+    def __init__(self, recorder: Recorder) -> None:
+        self._journal = recorder.journal
+        self._stand_ins = recorder.stand_ins
+        self._templates: dict[tuple[Hashable, int], Layout] = {}
+        self._unwieldy: set[Hashable] = set()
+
+    def take_apart(self, owner: Hashable, value: Any) -> Layout:
+        """Return the layout of an object."""
+        if isinstance(value, Tensor):
+            return Layout(_TENSOR if value.layout is torch.strided else _UNKNOWN, [value])
+        if owner not in self._unwieldy:
+            try:
+                tree = Tree(value)
+            except Exception:  # pickle raises errors of any kind
+                tree = None
+            if tree is not None and _is_handy(tree):
+                return Layout(zlib.crc32(tree.skeleton) or 1, tree.leaves, tree)
+            self._unwieldy.add(owner)
+        return Layout(_UNKNOWN, tensors_in(value))
+
+    def entry_of(self, layout: Layout, inputs: Any = None, room: int = 0) -> Entry:
+        """Return the entry with the small tensors of an object, and with larger ones of `room` bytes in all."""
+        leaves: list[Any] = []
+        parts = []
+        for leaf in layout.leaves:
+            if not isinstance(leaf, Tensor):
+                leaves.append(leaf)
+                continue
+            is_small = leaf.numel() <= SMALL
+            has_values = (is_small or room > 0) and is_plain(leaf) and (is_small or leaf.nbytes <= room)
+            if has_values:
+                parts.append(self._journal.part_of(leaf))
+                room -= 0 if is_small else leaf.nbytes
+            leaves.append([*describe(leaf), int(leaf.requires_grad), int(has_values)])
+        return Entry([layout.structure, inputs, leaves], parts)
+
+    def learn(self, owner: Hashable, layout: Layout) -> None:
+        """Keep the structure of an object, without its tensors."""
+        if layout.structure == _UNKNOWN or (owner, layout.structure) in self._templates:
+            return
+        if len(self._templates) >= _MOST_TEMPLATES:  # texts in the batches make each one another structure
+            self._templates.clear()
+        devices = [leaf.device if isinstance(leaf, Tensor) else None for leaf in layout.leaves]
+        tree = layout.tree and layout.tree.with_leaves([])
+        self._templates[owner, layout.structure] = Layout(layout.structure, devices, tree)
+
+    def build(self, owner: Hashable, entry: Entry, origin: Origin, inputs: Any = None) -> Any:
+        """Return the object of an entry with stand-ins for the tensors that it lacks, or `MISSING`."""
+        structure, its_inputs, described = entry.about
+        template = self._templates.get((owner, structure))
+        if template is None or its_inputs != inputs:
+            return MISSING
+        leaves, parts = [], iter(entry.parts)
+        for leaf, device in zip(described, template.leaves, strict=True):
+            if device is None:
+                leaves.append(leaf)
+                continue
+            dtype, shape, has_graph, has_values = leaf
+            has_graph = bool(has_graph) and torch.is_grad_enabled()
+            if not has_values:
+                leaves.append(self._stand_ins.new(shape, dtype_of(dtype), device, origin, has_graph))
+            else:
+                tensor = tensor_of(leaf, next(parts)).to(device)
+                leaves.append(tensor.requires_grad_().clone() if has_graph else tensor)
+        return leaves[0] if template.tree is None else template.tree.build(leaves)
+
+    def restore(self, layout: Layout, entry: Entry | None, origin: Origin) -> None:
+        """Give the tensors of an object the values that an entry has for them. The others lack `origin`."""
+        if origin:
+            self._stand_ins.mark(layout.leaves, origin)
+        if entry is None or len(entry.about[2]) != len(layout.leaves):
+            return
+        parts = iter(entry.parts)
+        for leaf, described in zip(layout.leaves, entry.about[2], strict=True):
+            if isinstance(described, list) and described[3]:
+                part = next(parts)
+                if is_plain(leaf) and describe(leaf) == described[:2]:
+                    self._stand_ins.overwrite(leaf, tensor_of(described, part))
+
+    def forget(self) -> None:
+        """Free the structures."""
+        self._templates.clear()
+
+
+def without_values(entry: Entry) -> Entry:
+    """Return an entry from which all tensors are built as stand-ins."""
+    structure, inputs, leaves = entry.about
+    return Entry([structure, inputs, [[*one[:3], 0] if isinstance(one, list) else one for one in leaves]])
+
+
+def _is_handy(tree: Tree) -> bool:
+    is_small = len(tree.skeleton) <= _LONGEST_SKELETON and len(tree.leaves) <= _MOST_LEAVES
+    return is_small and all(
+        leaf.layout is torch.strided if isinstance(leaf, Tensor) else type(leaf) in (int, float) for leaf in tree.leaves
+    )

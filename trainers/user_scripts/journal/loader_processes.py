@@ -1,0 +1,64 @@
+"""The random generators of loader processes. Each batch brings back the states with which it was loaded."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from torch.utils.data._utils.fetch import _MapDatasetFetcher
+
+from gosgd.configs.support.patches import wrap
+from gosgd.trainers.user_scripts.journal.frames import Entry
+from gosgd.trainers.user_scripts.journal.generators import Generators
+
+
+class Order(NamedTuple):
+    """The indices of a batch on their way to a loader process.
+
+    Attributes:
+        name: of its entry in the journal.
+        generators: the states with which it was loaded the first time, if it has been.
+    """
+
+    indices: Any
+    name: str
+    generators: Entry | None
+
+    def __reduce__(self) -> Any:
+        return _arrive, tuple(self)
+
+
+class Delivery:
+    """A batch on its way back. Its `pin_memory` is what torch calls for a class that it does not know."""
+
+    def __init__(self, batch: Any, name: str, generators: Entry) -> None:
+        self.batch = batch
+        self.name = name
+        self.generators = generators
+
+    def pin_memory(self) -> Delivery:
+        from torch.utils.data._utils.pin_memory import pin_memory
+
+        self.batch = pin_memory(self.batch)  # type: ignore[no-untyped-call, unused-ignore]
+        return self
+
+
+def _arrive(*fields: Any) -> Order:
+    """Prepare the process that unpickles an order. Unless it is a fork, it has nothing of gosgd's before."""
+    _patch_fetcher()
+    return Order(*fields)
+
+
+@functools.cache
+def _patch_fetcher() -> None:
+    generators = Generators()
+
+    @wrap("torch", _MapDatasetFetcher, "fetch")
+    def fetch(original: Callable[..., Any], fetcher: Any, order: Any) -> Any:
+        if not isinstance(order, Order):
+            return original(fetcher, order)
+        if order.generators is not None:
+            generators.write(order.generators)
+        before = generators.read()
+        return Delivery(original(fetcher, order.indices), order.name, before)

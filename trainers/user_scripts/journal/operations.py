@@ -1,0 +1,82 @@
+"""Records the results of a script's collective operations, so that a repetition needs no other rank for them."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Sequence
+from types import FrameType
+
+from torch import Tensor
+
+from gosgd.trainers.user_scripts.collectives.call import Call
+from gosgd.trainers.user_scripts.collectives.operations import GroupState
+from gosgd.trainers.user_scripts.journal.frames import Entry, Key, describe, tensor_of
+from gosgd.trainers.user_scripts.journal.journal import BYTES_PER_STEP
+from gosgd.trainers.user_scripts.journal.places import place_of_call
+from gosgd.trainers.user_scripts.journal.recorder import Recorder
+from gosgd.trainers.user_scripts.journal.stand_ins import SMALL, Origin, is_hollow, is_plain
+
+
+class Operations:
+    """The collective operations of a script outside the calls that a repetition skips."""
+
+    def __init__(self, recorder: Recorder) -> None:
+        self._recorder = recorder
+        self._journal = recorder.journal
+        self._stand_ins = recorder.stand_ins
+
+    def answer(self, group: GroupState, call: Call, frame: FrameType, is_watched: bool) -> bool:
+        """Give the script the earlier results and return True, or prepare to record those that it will get."""
+        recorder, journal = self._recorder, self._journal
+        if recorder.is_discarded:
+            self._deliver_stand_ins(call)
+            return True
+        if not is_watched or call.name in ("send", "recv") or not all(map(is_plain, call.results)):
+            return False
+        key = journal.key(place_of_call(frame, call.name))
+        entry = journal.find(key)
+        is_passed = recorder.loop.is_behind and journal.tick < journal.horizon
+        if entry is None and is_passed and (call.is_common or group.ranks.is_guest):
+            entry = (journal.find_elsewhere(key) or (None, None))[1]
+        if entry is not None and self._deliver(group, call, entry):
+            return True
+        if self._stand_ins.origin(call.inputs):
+            recorder.name_line()
+            for tensor in filter(is_hollow, call.results):
+                tensor.data = tensor.contiguous()
+        call.on_delivery = functools.partial(self._record, key, call)
+        return False
+
+    def _deliver(self, group: GroupState, call: Call, entry: Entry) -> bool:
+        if entry.about is None:
+            self._deliver_stand_ins(call)
+            group.pass_operation(call, None)
+            return True
+        if [about[0] for about in entry.about] != [describe(one)[0] for one in call.results]:
+            return False
+        values = [tensor_of(about, part) for about, part in zip(entry.about, entry.parts, strict=True)]
+        if any(value.shape != result.shape for value, result in zip(values, call.results, strict=True)):
+            return False
+        for result, value in zip(call.results, values, strict=True) if call.delivers else ():
+            self._stand_ins.overwrite(result, value)
+        # The operation may have failed on the other ranks, because this one has died right after it.
+        group.pass_operation(call, values if self._journal.to_last_step <= 0 and call.is_common else None)
+        return True
+
+    def _deliver_stand_ins(self, call: Call) -> None:
+        if call.delivers and call.results and not any(map(is_hollow, call.results)):
+            call.deliver(call.alone(1))
+        self._stand_ins.mark(call.results, Origin.OWN)
+
+    def _record(self, key: Key, call: Call, values: Sequence[Tensor]) -> None:
+        journal = self._journal
+        with self._recorder.unwatched:
+            for result in call.results if call.delivers else ():
+                self._stand_ins.note_overwritten(result)
+            size = sum(value.nbytes for value in values)
+            is_small = all(value.numel() <= SMALL for value in values)
+            is_wanted = size <= BYTES_PER_STEP or not self._recorder.loop.is_in_step
+            if is_small or (is_wanted and journal.has_room(size)):
+                journal.add(key, Entry(list(map(describe, call.results)), list(map(journal.part_of, values))))
+            else:
+                journal.add(key, Entry(None))

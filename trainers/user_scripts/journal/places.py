@@ -1,0 +1,58 @@
+"""Names for the places in a script at which it sees values. They stay the same if other lines are edited."""
+
+from __future__ import annotations
+
+import linecache
+import zlib
+from types import CodeType, FrameType
+
+from gosgd.trainers.user_scripts.call_places import frames_of_script, is_installed
+
+_DEPTH = 3
+"""A helper function may be called by a regular log, and by one that goes by the clock."""
+_WRAPPERS = ("gosgd.configs.support.patches", "gosgd.trainers.user_scripts.patches.", f"{__package__}.")
+_PASSED, _OURS, _STARTS = "passed", "ours", "starts"
+
+_lines: dict[tuple[int, int], tuple[CodeType, str | int]] = {}
+"""By the id of the code, which the value keeps alive. To hash the code would take longer than all else."""
+
+
+def place_of_value(frame: FrameType | None, name: str) -> str | None:
+    """Return the place of the call of a function, or None if it is gosgd's own work."""
+    number = depth = 0
+    while frame is not None and depth < _DEPTH:
+        at = id(frame.f_code), frame.f_lasti
+        line = (_lines.get(at) or _lines.setdefault(at, (frame.f_code, _line_of(frame))))[1]
+        if isinstance(line, int):
+            number, depth = (number * 31 + line) & 0xFFFFFFFF, depth + 1
+        elif line is _STARTS:
+            break
+        elif line is _OURS and not depth:
+            return None
+        frame = frame.f_back
+    return f"{name}{number:x}"
+
+
+def place_of_call(frame: FrameType, name: str) -> str:
+    """Return the place of a call that has reached gosgd."""
+    return place_of_value(next(iter(frames_of_script(frame)), None), name) or name
+
+
+def _line_of(frame: FrameType) -> str | int:
+    module, code = str(frame.f_globals.get("__name__", "")), frame.f_code
+    if module == "runpy":
+        return _STARTS
+    if module.startswith(("torch.", *_WRAPPERS)) or module in ("torch", "contextlib"):
+        return _PASSED
+    if module.startswith("gosgd."):
+        return _OURS
+    text = linecache.getline(code.co_filename, frame.f_lineno).strip() or frame.f_lineno
+    return zlib.crc32(f"{code.co_name} {text}".encode())
+
+
+def line_of_user(frame: FrameType) -> str:
+    """Describe the innermost line of the user's own code that has led to a frame."""
+    frames = frames_of_script(frame)
+    own = next((one for one in frames if not is_installed(one.f_code)), frames[0] if frames else frame)
+    file, number = own.f_code.co_filename, own.f_lineno
+    return f"{file}:{number} ({linecache.getline(file, number).strip()})"

@@ -1,0 +1,163 @@
+"""What all parts of the journal share: whether the script works or repeats, and what to do if a value is missing."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable
+from typing import Any, Protocol
+
+import torch
+from torch.overrides import TorchFunctionMode
+
+from gosgd.trainers.user_scripts.journal.frames import OPEN, Entry, Key
+from gosgd.trainers.user_scripts.journal.generators import Generators
+from gosgd.trainers.user_scripts.journal.journal import Journal
+from gosgd.trainers.user_scripts.journal.places import line_of_user
+from gosgd.trainers.user_scripts.journal.stand_ins import Origin, StandIns
+from gosgd.trainers.user_scripts.ranks.ranks import Ranks
+
+_NAMED_LINES = 3
+
+
+class Loop(Protocol):
+    """The loop of the script, as the strategy knows it."""
+
+    @property
+    def is_followed(self) -> bool:
+        """Whether the training has begun, and gosgd has a part in it."""
+
+    @property
+    def trains(self) -> bool:
+        """Whether this process has the job's weights, and makes its steps."""
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the job is past the present step."""
+
+    @property
+    def skips_work(self) -> bool:
+        """Whether the present step needs no graphs."""
+
+    @property
+    def is_in_step(self) -> bool:
+        """False once the script evaluates or saves, or its loader has ended."""
+
+    @property
+    def has_updated(self) -> bool:
+        """Whether there has been an update since the last backward pass."""
+
+
+class Unwatched:
+    """A context in which torch works as without the journal. It can be nested.
+
+    The function mode has to leave torch's stack, because its presence alone turns off fused kernels of some modules.
+
+    Attributes:
+        is_watching: whether there is a mode, and the script is outside this context.
+    """
+
+    def __init__(self) -> None:
+        self._mode: TorchFunctionMode | None = None
+        self._depth = 0
+        self._is_removed = self.is_watching = False
+
+    def install(self, mode: TorchFunctionMode) -> None:
+        """Let a mode see the operations of this thread outside the context."""
+        if self._mode is None:
+            with self:
+                self._mode, self._is_removed = mode, True
+            os.register_at_fork(after_in_child=self.__enter__)
+
+    def __enter__(self) -> None:
+        self._depth += 1
+        if self._depth == 1 and self._mode is not None:
+            modes = torch._C._len_torch_function_stack()
+            self._is_removed = modes > 0 and torch._C._get_function_stack_at(modes - 1) is self._mode
+            if self._is_removed:
+                torch._C._pop_torch_function_stack()
+        self.is_watching = False
+
+    def __exit__(self, *error: Any) -> None:
+        self._depth -= 1
+        if not self._depth and self._mode is not None:
+            if self._is_removed:
+                torch._C._push_on_torch_function_stack(self._mode)
+            self.is_watching = True
+
+
+class Recorder:
+    """The journal of a script's process, and what else its parts need.
+
+    Args:
+        warn: shows a warning on the terminal.
+
+    Attributes:
+        lender: the rank whose values this one has taken for its own, or None.
+        borrows: whether it has done so for a pass of the present step.
+        has_stale_weights: whether the job has had other weights here than this process has.
+        is_discarded: whether the script is in a call whose results come from the journal.
+        on_use: is called when the script needs the weights that the job has had here. Its argument tells whether the
+            script reads them, instead of computing with them.
+    """
+
+    def __init__(self, ranks: Ranks, loop: Loop, warn: Callable[[str], None]) -> None:
+        self._ranks = ranks
+        self._warn = warn
+        self._named: set[str] = set()
+        self._vain: set[str] = set()
+        self.loop = loop
+        self.journal = Journal(ranks)
+        self.stand_ins = StandIns()
+        self.generators = Generators()
+        self.unwatched = Unwatched()
+        self.lender: int | None = None
+        self.borrows = self.is_discarded = self.has_stale_weights = False
+        self.on_use: Callable[[bool], Any] = lambda reads: None
+
+    @property
+    def is_before_last_step(self) -> bool:
+        """Whether the script is between two steps of which the second may be real, and may need what it computes."""
+        journal = self.journal
+        return self.loop.has_updated and journal.to_last_step <= 0 and not journal.is_past_end
+
+    def follow_generators(self, key: Key) -> None:
+        """Record the random generators here, or give them the recorded states."""
+        if not self.journal.repeats:
+            self.journal.add_passing(key, self.generators.read())
+        elif (entry := self.journal.find_recent(key)) is not None:
+            self.generators.write(entry)
+
+    def follow_generators_for_good(self, key: Key) -> None:
+        """Do so where the script draws numbers that it may use for many steps, such as the order of an epoch."""
+        if not self.journal.repeats:
+            self.journal.add(key, self.generators.read_changed())
+        elif (entry := self.journal.find(key)) is not None:
+            self.generators.write(entry)
+
+    def borrow(self, key: Key, origin: Origin, is_pass: bool = False) -> Entry | None:
+        """Return another rank's entry for a value that this one lacks, if it has not computed that step."""
+        journal = self.journal
+        has_computed_step = journal.repeats and not (self.borrows or is_pass)
+        if self.loop.trains or (has_computed_step and origin is Origin.OWN):
+            return None
+        place = key.name.partition(".")[0]
+        waits = not is_pass and journal.tick >= journal.end and not journal.is_resumed and place not in self._vain
+        found = journal.find_elsewhere(key, waits)
+        if found is None:
+            self._vain.update([place] if waits else ())
+            return None
+        if origin is Origin.OWN and found[0] != self._ranks.rank:
+            self.lender, self.borrows = found[0], self.borrows or is_pass
+        return found[1]
+
+    def name_line(self, fault: str = "uses a value that it could not restore") -> None:
+        """Tell the user that the present line of the script does not get what it would without the restart."""
+        if self._ranks.is_guest or self.journal.end == OPEN or len(self._named) >= _NAMED_LINES:
+            return  # without a journal, another line has said that nothing is exact
+        if (line := line_of_user(sys._getframe())) not in self._named:
+            self._named.add(line)
+            self._warn(
+                f"after its restart, rank {self._ranks.rank} {fault} at {line}; what the script derives from it is not"
+                " exact"
+            )

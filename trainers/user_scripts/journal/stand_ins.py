@@ -1,0 +1,101 @@
+"""Tensors that take the place of those which a repetition does not compute, and all that is derived from them."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Iterable, Sequence
+from enum import IntEnum
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+SMALL = 16
+"""The elements of a tensor whose values are always recorded."""
+_PLAIN_TYPES = (Tensor, nn.Parameter)
+_is_wrapped = torch._C._functorch.is_functorch_wrapped_tensor
+
+
+class Origin(IntEnum):
+    """What a tensor lacks."""
+
+    NOTHING = 0
+    COMMON = 1
+    """The weights or the summed gradients of its step, which are the same on all ranks."""
+    OWN = 2
+    """The rank's own batch, or the outputs for it."""
+
+
+def is_plain(value: Any) -> bool:
+    """Return whether a value is a tensor whose bytes can be read."""
+    return (
+        type(value) in _PLAIN_TYPES
+        and value.layout is torch.strided
+        and not (value.is_meta or value.is_nested or value.is_quantized or _is_wrapped(value))
+    )
+
+
+def is_hollow(tensor: Tensor) -> bool:
+    """Return whether all elements of a large tensor have the same memory."""
+    return tensor.numel() > SMALL and tensor.layout is torch.strided and not any(tensor.stride())
+
+
+class StandIns:
+    """Knows the memory whose values are not those that the script has had. It is false if there is none."""
+
+    def __init__(self) -> None:
+        self._origins: weakref.WeakKeyDictionary[Any, Origin] = weakref.WeakKeyDictionary()
+
+    def __bool__(self) -> bool:
+        return bool(self._origins)
+
+    def new(
+        self, shape: Sequence[int], dtype: torch.dtype, device: torch.device, origin: Origin, has_graph: bool = False
+    ) -> Tensor:
+        """Return zeros, which need no memory if they are many."""
+        zero = torch.zeros((), dtype=dtype, device=device, requires_grad=has_graph)
+        tensor = zero.expand(shape)
+        if tensor.numel() <= SMALL:
+            tensor = tensor.clone(memory_format=torch.contiguous_format)
+        self._origins[tensor.untyped_storage()] = origin
+        return tensor
+
+    def origin(self, tensors: Iterable[Any]) -> Origin:
+        """Return what the worst of some tensors lacks."""
+        worst = Origin.NOTHING
+        for tensor in tensors if self._origins else ():
+            if is_plain(tensor):
+                worst = max(worst, self._origins.get(tensor.untyped_storage(), worst))
+        return worst
+
+    def mark(self, tensors: Iterable[Any], origin: Origin) -> None:
+        """Take note that some tensors lack something."""
+        for tensor in tensors:
+            if is_plain(tensor):
+                storage = tensor.untyped_storage()
+                self._origins[storage] = max(origin, self._origins.get(storage, origin))
+
+    def clear(self, tensors: Iterable[Any]) -> None:
+        """Take note that the memory of some tensors has the right values."""
+        for tensor in tensors if self._origins else ():
+            if is_plain(tensor):
+                self._origins.pop(tensor.untyped_storage(), None)
+
+    def clear_memory(self, storages: Iterable[Any]) -> None:
+        """Do so for storages, each of which may be None."""
+        for storage in storages:
+            if storage is not None:
+                self._origins.pop(storage, None)
+
+    def overwrite(self, tensor: Tensor, values: Tensor) -> None:
+        """Give a tensor the right values, unless it has no room for them. Its graph stays as it is."""
+        if is_hollow(tensor):
+            return
+        with torch.inference_mode(tensor.is_inference()):
+            tensor.data.copy_(values)
+        self.note_overwritten(tensor)
+
+    def note_overwritten(self, tensor: Tensor) -> None:
+        """Take note that a tensor has got the right values. It may be only a part of its memory."""
+        if self._origins and is_plain(tensor) and tensor.nbytes == tensor.untyped_storage().nbytes():
+            self._origins.pop(tensor.untyped_storage(), None)
