@@ -71,4 +71,4 @@ def test_each_line_that_lacks_a_value_is_named(run):
 def test_a_rank_has_the_losses_of_a_peer_for_the_steps_that_it_has_missed(run):
     train(run, "die=30", ["--restarts", "0"])  # rank 0 is started once more at the end
     assert numbers(run, 0)[33:43] == numbers(run, 1)[33:43] and numbers(run, 0)[:20] != numbers(run, 1)[:20]
-    assert "for the steps that it has missed, its losses are those of rank 1" in run.output, run.output
+    assert "rank 0 has missed some steps; its losses for them are those of rank 1" in run.output, run.output

@@ -64,10 +64,10 @@ class Net(nn.Module):
 
 
 def fail_once(moment):
-    if (rank, step, moment) == (0, int(traits.get("die", 52)), traits.get("in", "pass")) and not is_restarted:
-        if os.environ["TORCHELASTIC_RUN_ID"] == "gosgd":
-            (notes / "died").touch()
-            os.kill(os.getpid(), signal.SIGKILL)
+    is_due = (rank, step, moment) == (0, int(traits.get("die", 52)), traits.get("in", "pass"))
+    if is_due and not is_restarted and os.environ["TORCHELASTIC_RUN_ID"] == "gosgd":
+        (notes / "died").touch()
+        os.kill(os.getpid(), signal.SIGKILL)
 
 
 def log(value):

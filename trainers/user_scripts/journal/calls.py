@@ -42,9 +42,10 @@ class Call:
 
     Attributes:
         output: takes the place of the call, unless it is `MISSING`.
+        module: that of a real call in a repetition, and the small tensors that were in its attributes before.
     """
 
-    __slots__ = ("entry", "is_own", "is_pass", "key", "origin", "output", "owner", "shapes")
+    __slots__ = ("entry", "is_own", "is_pass", "key", "module", "origin", "output", "owner", "shapes")
 
     def __init__(self, owner: Hashable, key: Key, shapes: list[list[int]], is_pass: bool) -> None:
         self.owner = owner
@@ -55,6 +56,7 @@ class Call:
         self.is_own = False
         self.origin = Origin.NOTHING
         self.output = MISSING
+        self.module: tuple[nn.Module, list[Tensor]] | None = None
 
 
 class Calls:
@@ -73,6 +75,7 @@ class Calls:
         self._is_near = is_near
         self._kinds: Any = WeakIdKeyDictionary()  # type: ignore[no-untyped-call, unused-ignore]
         self._last: dict[Any, Entry] = {}
+        self._left_behind: dict[Hashable, list[Tensor]] = {}
 
     # ---- modules and functions
 
@@ -169,8 +172,10 @@ class Calls:
         if loop.skips_work and not is_needed and (is_pass or loop.is_in_step or call.is_own):
             self._skip(call)
         if call.output is not MISSING:
+            self._stand_ins.mark(self._left_behind.get(call.owner, ()), Origin.OWN)
             recorder.follow_generators(call.key._replace(name=f"after {call.key.name}"))
         else:
+            call.module = module, _small_attributes(module)
             recorder.is_discarded = call.is_own and not is_needed
         return call
 
@@ -200,6 +205,11 @@ class Calls:
         if not self._loop.trains:
             layouts.learn(call.owner, layout)
             layouts.restore(layout, call.entry, call.origin)
+            if call.module is not None:  # such as an auxiliary loss, which a skipped call will not replace
+                module, before = call.module
+                new = [one for one in _small_attributes(module) if not any(one is old for old in before)]
+                self._left_behind[call.owner] = new or self._left_behind.get(call.owner, [])
+                self._stand_ins.mark(new if call.origin else (), Origin.OWN)
             if journal.end == OPEN:
                 self._last[_alike(call)] = without_values(layouts.entry_of(layout, call.shapes))
         if not journal.repeats and not call.origin:
@@ -227,6 +237,12 @@ class Calls:
     def forget(self) -> None:
         """Free all that only a repetition needs."""
         self._last.clear()
+        self._left_behind.clear()
+
+
+def _small_attributes(module: nn.Module) -> list[Tensor]:
+    values = (value for one in module.modules() for value in vars(one).values())
+    return [value for value in values if is_plain(value) and value.numel() <= SMALL]
 
 
 def _dense(value: Any) -> Any:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import sys
 from collections.abc import Callable
@@ -90,20 +91,19 @@ class Recorder:
     """The journal of a script's process, and what else its parts need.
 
     Args:
-        warn: shows a warning on the terminal.
+        say: shows a line on the terminal, and takes its level.
 
     Attributes:
-        lender: the rank whose values this one has taken for its own, or None.
-        borrows: whether it has done so for a pass of the present step.
+        borrows: whether this rank has taken another one's values for a pass of the present step.
         has_stale_weights: whether the job has had other weights here than this process has.
         is_discarded: whether the script is in a call whose results come from the journal.
         on_use: is called when the script needs the weights that the job has had here. Its argument tells whether the
             script reads them, instead of computing with them.
     """
 
-    def __init__(self, ranks: Ranks, loop: Loop, warn: Callable[[str], None]) -> None:
+    def __init__(self, ranks: Ranks, loop: Loop, say: Callable[..., None]) -> None:
         self._ranks = ranks
-        self._warn = warn
+        self._say = say
         self._named: set[str] = set()
         self._vain: set[str] = set()
         self.loop = loop
@@ -111,7 +111,7 @@ class Recorder:
         self.stand_ins = StandIns()
         self.generators = Generators()
         self.unwatched = Unwatched()
-        self.lender: int | None = None
+        self._has_borrowed = False
         self.borrows = self.is_discarded = self.has_stale_weights = False
         self.on_use: Callable[[bool], Any] = lambda reads: None
 
@@ -148,7 +148,12 @@ class Recorder:
             self._vain.update([place] if waits else ())
             return None
         if origin is Origin.OWN and found[0] != self._ranks.rank:
-            self.lender, self.borrows = found[0], self.borrows or is_pass
+            self.borrows |= is_pass
+            if not self._has_borrowed and not self._ranks.is_guest:
+                self._has_borrowed = True
+                self._say(
+                    f"rank {self._ranks.rank} has missed some steps; its losses for them are those of rank {found[0]}"
+                )
         return found[1]
 
     def name_line(self, fault: str = "uses a value that it could not restore") -> None:
@@ -157,7 +162,8 @@ class Recorder:
             return  # without a journal, another line has said that nothing is exact
         if (line := line_of_user(sys._getframe())) not in self._named:
             self._named.add(line)
-            self._warn(
+            self._say(
                 f"after its restart, rank {self._ranks.rank} {fault} at {line}; what the script derives from it is not"
-                " exact"
+                " exact",
+                logging.WARNING,
             )

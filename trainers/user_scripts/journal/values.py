@@ -172,7 +172,7 @@ class Values(TorchFunctionMode):
         if kind is _Kind.SELECTS and type(result) is Tensor and _has_selected(name, operands):
             result = self._follow_shape(name, result, origin)
         results = result if isinstance(result, tuple | list) else (result,)
-        if _is_worth_recording(name, results, operands) and (key := key or self._key(name)) is not None:
+        if _is_worth_recording(name, results, operands, origin) and (key := key or self._key(name)) is not None:
             self._follow_results(key, results, origin)
         elif origin:
             self._stand_ins.mark([one for one in results if not any(one is old for old in operands)], origin)
@@ -258,13 +258,13 @@ def _has_selected(name: str, operands: Sequence[Tensor]) -> bool:
     return name != "where" or len(operands) == 1
 
 
-def _is_worth_recording(name: str, results: Sequence[Any], operands: Sequence[Tensor]) -> bool:
-    """Return whether results are small and new, and do not follow from small values that are recorded."""
+def _is_worth_recording(name: str, results: Sequence[Any], operands: Sequence[Tensor], origin: Origin) -> bool:
+    """Return whether results are small and new, and do not follow from small values that are right."""
     largest = _COUNTS if name in ("bincount", "histc") else SMALL
     for result in results:
         if type(result) is not Tensor or result.numel() > largest or not is_plain(result):
             return False
-    if not results or not any(_is_source(operand, results[0]) for operand in operands):
+    if not results or not (origin or any(_is_source(operand, results[0]) for operand in operands)):
         return largest > SMALL
     if name == "detach":  # of a loss that the model has left in an attribute, for example
         return True

@@ -244,9 +244,12 @@ class LogFiles:
     # ---- the progress of the script
 
     def prepare_training(self) -> None:
-        """Hold back what the script writes once it has its model, such as an evaluation before the first step."""
+        """Hold back what the script logs once it has its model, such as an evaluation before the first step.
+
+        What it appends to a file that is not open yet may be a note about its own start.
+        """
         for log in self._continued():
-            if log.sink is None:
+            if log.sink is None and log.open_files():
                 log.divert(is_held=True)
 
     def begin_training(self, continues: bool, shown_until: int = 0) -> None:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import functools
-import logging
 import time
 import weakref
 from collections.abc import Callable, Iterable, Mapping
@@ -48,7 +46,7 @@ class Repetition:
         self._models = models
         self._say = say
         self._members_are_near = members_are_near
-        self.recorder = recorder = Recorder(ranks, steps, functools.partial(say, level=logging.WARNING))
+        self.recorder = recorder = Recorder(ranks, steps, say)
         self.journal = recorder.journal
         self.unwatched = recorder.unwatched
         self._stand_ins = recorder.stand_ins
@@ -205,7 +203,6 @@ class Repetition:
     def end(self) -> str:
         """Free all that a member does not need, and return what has not been exact, for the user."""
         self.journal.end_repetition()
-        lender, self.recorder.lender = self.recorder.lender, None
         large = next((name for model in self._models if (name := model.buffers.changed_large_buffer())), "")
         for part in (self.journal, self._layouts, self.batches, self.calls):
             part.forget()
@@ -218,7 +215,4 @@ class Repetition:
             return ""
         if self.journal.end == OPEN:
             return "; what the script has added up from the losses of its earlier steps is not exact"
-        borrowed = (
-            "" if lender is None else f"; for the steps that it has missed, its losses are those of rank {lender}"
-        )
-        return borrowed + (f"; its buffer {large} is that of another rank, and not exact" if large else "")
+        return f"; its buffer {large} is that of another rank, and not exact" if large else ""
