@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from torch import Tensor
@@ -10,21 +10,23 @@ from torch import Tensor
 _DEPTH = 5
 
 
-def _leaves(value: Any, depth: int = _DEPTH) -> Iterator[Any]:
-    if isinstance(value, Mapping):
-        value = list(value.values())
-    if not isinstance(value, list | tuple):
-        yield value
-    elif depth:
-        for item in value:
-            yield from _leaves(item, depth - 1)
-
-
 def tensors_in(value: Any) -> list[Tensor]:
     """Return the tensors in nested lists, tuples and mappings."""
-    return [leaf for leaf in _leaves(value) if isinstance(leaf, Tensor)]
+    tensors: list[Tensor] = []
+    _add_tensors(tensors, [value], _DEPTH)
+    return tensors
+
+
+def _add_tensors(tensors: list[Tensor], values: Iterable[Any], depth: int) -> None:
+    for value in values:
+        if isinstance(value, Tensor):
+            tensors.append(value)
+        elif depth and isinstance(value, (list, tuple)):
+            _add_tensors(tensors, value, depth - 1)
+        elif depth and isinstance(value, (dict, Mapping)):
+            _add_tensors(tensors, value.values(), depth - 1)
 
 
 def leading_size(inputs: Any) -> int:
     """Return the rows of a batch as far as its first tensor shows them, or 0."""
-    return next((len(leaf) for leaf in _leaves(inputs) if isinstance(leaf, Tensor) and leaf.dim()), 0)
+    return next((tensor.shape[0] for tensor in tensors_in(inputs) if tensor.dim()), 0)

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import functools
+import itertools
 import sys
+import weakref
 from collections.abc import Callable, Hashable, Sequence
 from enum import Enum, auto
 from typing import Any
@@ -11,7 +13,6 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils.weak import WeakIdKeyDictionary
 
 from gosgd.trainers.user_scripts.batch_contents import tensors_in
 from gosgd.trainers.user_scripts.journal.frames import OPEN, Entry, Key, describe, tensor_of
@@ -73,15 +74,18 @@ class Calls:
         self._loop = recorder.loop
         self._layouts = layouts
         self._is_near = is_near
-        self._kinds: Any = WeakIdKeyDictionary()  # type: ignore[no-untyped-call, unused-ignore]
+        self._kinds: dict[int, _Kind] = {}
         self._last: dict[Any, Entry] = {}
+        self._weights: dict[Hashable, list[weakref.ref[Tensor]]] = {}
         self._left_behind: dict[Hashable, list[Tensor]] = {}
 
     # ---- modules and functions
 
     def of_module(self, module: nn.Module) -> Callable[..., Any] | None:
         """Return what takes the place of a module's call, or None if the script is watched inside it too."""
-        kind = self._kinds.get(module) or self._kinds.setdefault(module, _kind_of(module))
+        if (kind := self._kinds.get(id(module))) is None:  # metrics have their own `__hash__` and `__eq__`
+            kind = self._kinds[id(module)] = _kind_of(module)
+            weakref.finalize(module, self._kinds.pop, id(module), None)
         # Lightning logs in the steps to which it redirects DDP's call.
         if kind is _Kind.WATCHED or getattr(vars(module).get("forward"), "__name__", "") == "wrapped_forward":
             return None
@@ -151,13 +155,10 @@ class Calls:
             self._follow_inputs(call.key, tensors)
         if not self._stand_ins:
             return call
-        weights = [
-            next((one for one in module.parameters() if one.requires_grad), None),
-            next(module.parameters(), None),
-        ]
-        if not is_pass and not loop.trains and self._stand_ins.origin(weights) and self._needs_weights():
+        is_stale = bool(self._stand_ins.origin(weights := self._some_weights(module)))
+        if is_stale and not is_pass and not loop.trains and self._needs_weights():
             recorder.on_use(False)
-        is_stale = bool(self._stand_ins.origin(weights))
+            is_stale = bool(self._stand_ins.origin(weights))
         call.origin = Origin.OWN if is_stale or self._stand_ins.origin(tensors) else Origin.NOTHING
         if not loop.is_behind and not self._journal.repeats and (is_pass or loop.trains) and call.origin:
             recorder.name_line()
@@ -176,8 +177,17 @@ class Calls:
             recorder.follow_generators(call.key._replace(name=f"after {call.key.name}"))
         else:
             call.module = module, _small_attributes(module)
-            recorder.is_discarded = call.is_own and not is_needed
+            recorder.is_discarded = call.is_own and loop.is_behind and not is_needed
         return call
+
+    def _some_weights(self, module: nn.Module) -> list[Tensor | None]:
+        """Return the first parameter and the first trained one, which show whether the module's weights are stale."""
+        weights = [weight() for weight in self._weights.get(id(module), ())]
+        if not weights or weights[0] is None:
+            trained = (one for one in module.parameters() if one.requires_grad)
+            found = [*itertools.islice(module.parameters(), 1), *itertools.islice(trained, 1)]
+            self._weights[id(module)], weights = list(map(weakref.ref, found)), [*found]
+        return weights
 
     def _needs_weights(self) -> bool:
         return self._recorder.is_before_last_step or self._journal.is_incomplete
@@ -237,6 +247,7 @@ class Calls:
     def forget(self) -> None:
         """Free all that only a repetition needs."""
         self._last.clear()
+        self._weights.clear()
         self._left_behind.clear()
 
 

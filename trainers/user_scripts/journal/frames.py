@@ -17,6 +17,7 @@ _LENGTH = struct.Struct("<Q")
 _COMPRESSED_BYTES = 2**18
 """Larger blocks mostly hold floats, which would take long and hardly shrink."""
 _to_json = json.JSONEncoder(separators=(",", ":"), check_circular=False).encode
+_from_json = json.JSONDecoder().raw_decode
 
 OPEN = -1
 """The tick of a frame that ends wherever its rank happened to wait."""
@@ -76,7 +77,7 @@ class Frame(NamedTuple):
 
     def entries(self) -> Iterator[tuple[Key, Entry]]:
         """Yield the arguments of `of`."""
-        for position, name, about, spans in json.loads(self.text):
+        for position, name, about, spans in _from_json(self.text.decode())[0]:
             yield Key(self.first + position, name), Entry(about, [self.data[start:end] for start, end in spans])
 
     def encode(self) -> bytes:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import random
 import struct
 from typing import Any
@@ -13,6 +14,7 @@ from gosgd.trainers.user_scripts.collectives.call import CPU
 from gosgd.trainers.user_scripts.journal.frames import Entry, bytes_of, tensor_of
 
 _WORDS = struct.Struct("<625I")
+"""The state of a Mersenne Twister, and its position."""
 
 
 class Generators:
@@ -25,24 +27,32 @@ class Generators:
     def __init__(self) -> None:
         self.device = CPU
         self._of_python: Any = None
+        self._numpy_memory = b""
+        self._numpy_rest: list[Any] = [0, 0, 0.0]
         self._parts = [b""] * 4
         self._lasting = self._parts
 
     def read(self) -> Entry:
         """Return the states. One that has not changed is the same object as before, which a frame stores once."""
-        of_python = random.getstate()
-        of_numpy: Any = np.random.get_state(legacy=False)
-        is_usual = of_numpy["bit_generator"] == "MT19937"
-        parts = [
-            self._parts[0] if of_python == self._of_python else _WORDS.pack(*of_python[1]),
-            of_numpy["state"]["key"].tobytes() if is_usual else b"",
-            bytes_of(torch.default_generator.get_state()),
-            b"" if self.device == CPU else bytes_of(torch.get_device_module(self.device).get_rng_state(self.device)),
-        ]
-        self._of_python = of_python
-        self._parts = [old if old == new else new for old, new in zip(self._parts, parts, strict=True)]
-        about = [of_python[2], of_numpy["state"].get("pos"), of_numpy["has_gauss"], of_numpy["gauss"]]
-        return Entry(about, self._parts)
+        parts = self._parts = list(self._parts)
+        if (of_python := random.getstate()) != self._of_python:
+            self._of_python, parts[0] = of_python, _WORDS.pack(*of_python[1])
+        self._read_numpy()
+        if (of_torch := bytes_of(torch.default_generator.get_state())) != parts[2]:
+            parts[2] = of_torch
+        if self.device != CPU:
+            parts[3] = bytes_of(torch.get_device_module(self.device).get_rng_state(self.device))
+        return Entry([of_python[2], *self._numpy_rest], parts)
+
+    def _read_numpy(self) -> None:
+        """`get_state` takes longer than all other generators together, so look at the generator's memory first."""
+        generator: Any = np.random.get_bit_generator()  # type: ignore[no-untyped-call, unused-ignore]
+        if type(generator) is not np.random.MT19937:
+            return
+        memory = ctypes.string_at(generator.ctypes.state_address, _WORDS.size)
+        if memory != self._numpy_memory or self._numpy_rest[1]:  # a cached normal number is used without a change
+            state: Any = np.random.get_state()
+            self._numpy_memory, self._parts[1], self._numpy_rest = memory, state[1].tobytes(), list(state[2:])
 
     def read_changed(self) -> Entry:
         """Return the states that differ from those of the last call. A repetition has not advanced the others."""

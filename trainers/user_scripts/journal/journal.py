@@ -24,6 +24,8 @@ BEFORE_TRAINING = -1
 LARGE_BYTES, BYTES_PER_STEP = 2**26, 2**14
 """Large values are recorded up to the first size, and every step makes room for the second."""
 _PASSING_ENTRIES = 256
+_PASSING_BYTES = 2**14
+"""Held entries up to this size go with the passing ones, which saves a record."""
 _AHEAD_POSITIONS = 2**11
 """No passing entry is further from the last step."""
 _PUBLISHED_FRAMES = 8
@@ -41,6 +43,10 @@ def tick_of_step(position: int) -> int:
 def tick_of_sum(position: int) -> int:
     """Return the tick of the backward pass that begins at a position."""
     return 2 * position + 1
+
+
+def _size_of(part: Any) -> int:
+    return part.nbytes if isinstance(part, Tensor) else len(part)
 
 
 class _Cut(NamedTuple):
@@ -71,6 +77,8 @@ class _Reader:
         self.tick = OPEN
 
     def find(self, key: Key) -> Entry | None:
+        if self._next is not None and self._next.first > key.position:
+            return self._entries.get(key)
         while (frame := self._next or next(self._frames)) is not None:
             self._next, self.tick = frame, max(self.tick, frame.tick)
             if frame.first > key.position:
@@ -135,7 +143,7 @@ class Journal:
         frames = (*self._store.passing(), *self._store.held())
         steps = [frame.tick // 2 for frame in frames if frame.tick % 2 == 0 and frame.tick <= self.end]
         self._last_step = max(steps, default=0)
-        self._recent = {key: entry for frame in frames for key, entry in frame.entries()}
+        self._recent = {key: entry for frame in sorted(frames) for key, entry in frame.entries()}
         if self.repeats:
             self._open = _Cut.empty()
 
@@ -183,7 +191,9 @@ class Journal:
 
     def find_held(self, rank: int, key: Key) -> Entry | None:
         """Return a held entry of any rank."""
-        found = (entry for frame in Store(self._ranks.board, rank).held() for at, entry in frame.entries() if at == key)
+        store = Store(self._ranks.board, rank)
+        frames = sorted(one for one in (*store.passing(), *store.held()) if one.first <= key.position <= one.last)
+        found = (entry for frame in frames for at, entry in frame.entries() if at == key)
         return next(reversed(list(found)), None)
 
     def find_elsewhere(self, key: Key, waits: bool = False) -> tuple[int, Entry] | None:
@@ -282,7 +292,8 @@ class Journal:
 
     def publish(self) -> None:
         """Write the entries since the last cut, which a restarted rank may lack."""
-        if self._open.lasting and self._published < _PUBLISHED_FRAMES:
+        # Before the first cut, a resumed job has yet to restore the frames that this one would follow.
+        if self._open.lasting and self._published < _PUBLISHED_FRAMES and self.tick != OPEN:
             since, self._published = self._open, self._published + 1
             self._open = since._replace(lasting=[], events=dict(since.events))
             self._unwritten.append(_Cut.empty()._replace(lasting=since.lasting, events=since.events))
@@ -301,8 +312,10 @@ class Journal:
             if self._ranks.is_guest:  # it is never restarted
                 continue
             number = self._store.continue_writing() if self._number is None else self._number
-            held = Frame.of(number, cut.tick, cut.held.items()) if cut.held else None
-            self._store.write(Frame.of(number, cut.tick, cut.lasting), Frame.of(number, cut.tick, cut.passing), held)
+            is_large = sum(_size_of(part) for entry in cut.held.values() for part in entry.parts) > _PASSING_BYTES
+            held = Frame.of(number, cut.tick, cut.held.items()) if is_large else None
+            passing = Frame.of(number, cut.tick, cut.passing if is_large else (*cut.passing, *cut.held.items()))
+            self._store.write(Frame.of(number, cut.tick, cut.lasting), passing, held)
             self._number = number + 1
 
     def end_of(self, rank: int) -> int:

@@ -19,23 +19,28 @@ _lines: dict[tuple[int, int], tuple[CodeType, str | int]] = {}
 
 def place_of_value(frame: FrameType | None, name: str) -> str | None:
     """Return the place of the call of a function, or None if it is gosgd's own work."""
-    number = depth = 0
-    while frame is not None and depth < _DEPTH:
-        at = id(frame.f_code), frame.f_lasti
-        line = (_lines.get(at) or _lines.setdefault(at, (frame.f_code, _line_of(frame))))[1]
-        if isinstance(line, int):
-            number, depth = (number * 31 + line) & 0xFFFFFFFF, depth + 1
-        elif line is _STARTS:
-            break
-        elif line is _OURS and not depth:
-            return None
-        frame = frame.f_back
-    return f"{name}{number:x}"
+    number = _number_of(frame, is_ours_possible=True)
+    return None if number is None else f"{name}{number:x}"
 
 
 def place_of_call(frame: FrameType, name: str) -> str:
     """Return the place of a call that has reached gosgd."""
-    return place_of_value(next(iter(frames_of_script(frame)), None), name) or name
+    return f"{name}{_number_of(frame, is_ours_possible=False):x}"
+
+
+def _number_of(frame: FrameType | None, is_ours_possible: bool) -> int | None:
+    number = depth = 0
+    while frame is not None and depth < _DEPTH:
+        at = id(frame.f_code), frame.f_lasti
+        line = (_lines.get(at) or _lines.setdefault(at, (frame.f_code, _line_of(frame))))[1]
+        if type(line) is int:
+            number, depth = (number * 31 + line) & 0xFFFFFFFF, depth + 1
+        elif line is _STARTS:
+            break
+        elif line is _OURS and is_ours_possible and not depth:
+            return None
+        frame = frame.f_back
+    return number
 
 
 def _line_of(frame: FrameType) -> str | int:

@@ -45,6 +45,7 @@ class StandIns:
 
     def __init__(self) -> None:
         self._origins: weakref.WeakKeyDictionary[Any, Origin] = weakref.WeakKeyDictionary()
+        self._zeros: dict[Any, Tensor] = {}
 
     def __bool__(self) -> bool:
         return bool(self._origins)
@@ -53,19 +54,25 @@ class StandIns:
         self, shape: Sequence[int], dtype: torch.dtype, device: torch.device, origin: Origin, has_graph: bool = False
     ) -> Tensor:
         """Return zeros, which need no memory if they are many."""
-        zero = torch.zeros((), dtype=dtype, device=device, requires_grad=has_graph)
+        kind = dtype, device, origin, has_graph, torch.is_inference_mode_enabled()
+        if (zero := self._zeros.get(kind)) is None:
+            zero = self._zeros[kind] = torch.zeros((), dtype=dtype, device=device, requires_grad=has_graph)
         tensor = zero.expand(shape)
         if tensor.numel() <= SMALL:
             tensor = tensor.clone(memory_format=torch.contiguous_format)
         self._origins[tensor.untyped_storage()] = origin
         return tensor
 
+    def forget(self) -> None:
+        """Let the stand-ins end with their last use by the script."""
+        self._zeros.clear()
+
     def origin(self, tensors: Iterable[Any]) -> Origin:
         """Return what the worst of some tensors lacks."""
         worst = Origin.NOTHING
         for tensor in tensors if self._origins else ():
-            if is_plain(tensor):
-                worst = max(worst, self._origins.get(tensor.untyped_storage(), worst))
+            if is_plain(tensor) and (origin := self._origins.get(tensor.untyped_storage(), worst)) > worst:
+                worst = origin
         return worst
 
     def mark(self, tensors: Iterable[Any], origin: Origin) -> None:

@@ -18,6 +18,7 @@ from torch.optim import Optimizer
 from gosgd.configs.support.errors import UserError
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.methods.replicated_exchange import ReplicatedExchange
+from gosgd.trainers.user_scripts.call_places import stack
 from gosgd.trainers.user_scripts.collectives.call import Call
 from gosgd.trainers.user_scripts.collectives.operations import Situation
 from gosgd.trainers.user_scripts.local_steps.divisions import StepsBySpeed
@@ -276,7 +277,11 @@ class DDPTraining(Training):
         self._notice_abandoned_pass()
         mode = self.mode
         if self.meeting.in_model or self.phase is Phase.BETWEEN_EPOCHS:
-            return Situation(is_lockstep=mode.is_equal and self.division.is_lockstep)
+            # A repetition may reach the first step after an evaluation that the others have made without this rank.
+            counts_tokens = self.ranks.repeats and any(
+                one.f_code.co_name == "get_batch_samples" for one in stack(frame)
+            )
+            return Situation(is_lockstep=mode.is_equal and self.division.is_lockstep, is_for_log=counts_tokens)
         if mode.evaluates_alone:
             self._require_equal_steps(collective_obstacle(call))
         if not mode.is_chosen and not (is_small_reduction(call) or self._is_for_log(call, frame)):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -37,6 +38,9 @@ class OwnState(NamedTuple):
     def of(cls, entry: Entry) -> OwnState:
         """Undo `entry`."""
         return cls(list(map(tensor_of, entry.about[0], entry.parts)), entry.about[1])
+
+
+_NOTHING = OwnState([], [])
 
 
 class Buffers:
@@ -78,7 +82,10 @@ class Buffers:
 
     def read(self) -> OwnState:
         """Return a copy."""
-        pairs = enumerate(zip(self._numbers(), self._first_numbers, strict=True))
+        numbers = self._numbers()
+        if not self._groups and all(map(operator.is_, numbers, self._first_numbers)):
+            return _NOTHING
+        pairs = enumerate(zip(numbers, self._first_numbers, strict=True))
         changed = [(index, new) for index, (new, old) in pairs if new is not old and type(new) in (int, float)]
         return OwnState([_joined(group) for group in self._of_groups()], changed)
 

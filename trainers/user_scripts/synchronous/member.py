@@ -347,7 +347,7 @@ class Member:
             step.is_last_repeated = True  # a second optimizer may follow, and has to be skipped too
             checkpoints.load(with_schedules=False)
             self._ranks.on_announcement()
-        elif self._steps.role is Role.REPEATS and own.position == self.catch_up.end:
+        elif self._steps.role is Role.REPEATS and not self._journal.repeats and own.position == self.catch_up.end:
             self.repetition.load(self.catch_up.final_state().state, with_schedules=False)
 
     # ---- the weights between two steps

@@ -163,11 +163,15 @@ class Passes:
 
     def _begin_step(self) -> None:
         steps, member, models = self._steps, self._member, self._models
+        was_skipped = steps.present.skips_work and steps.is_behind
         member.begin_step()
         is_warm = all(one.is_warm for one in models if one.is_used)
         steps.present.skips_work = steps.is_behind and is_warm and not self._repetition.needs_graphs
         if not steps.present.skips_work:
             self._repetition.forget_gradients()
+        if steps.present.skips_work and was_skipped:  # all that follows is as the last step has left it
+            self._division.forget_work()
+            return
         may_move = all(one.takes_further_passes for one in models)
         self.rows.end_step()
         if steps.role is Role.TRAINS:
@@ -263,9 +267,8 @@ class Passes:
         if step.skips_work and step.forwarded:
             repetition.skip_backward(step.forwarded)
         else:
-            repetition.make_gradients_writable()
             self.check_local_gradients()
-            with self._watching_gradients(step.summed), self._in_backward():
+            with self._watching_gradients(step.summed), self._in_backward(), repetition.real_backward():
                 if self.rows.is_active:
                     self.rows.backward(run, tensors_in(roots), is_usual)
                 else:

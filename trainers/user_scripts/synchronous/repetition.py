@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 import weakref
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 from torch import Tensor
@@ -160,6 +161,16 @@ class Repetition:
                     self._hollow[id(parameter)] = self._stand_ins.new(*layout, Origin.COMMON)
                 parameter.grad = self._hollow[id(parameter)]
 
+    @contextlib.contextmanager
+    def real_backward(self) -> Iterator[None]:
+        """Take note of a backward pass that is made. In a repetition only DDP needs it, to order its buckets."""
+        self.make_gradients_writable()
+        self.recorder.is_discarded = self._steps.is_behind and self.journal.repeats
+        try:
+            yield
+        finally:
+            self.recorder.is_discarded = False
+
     def make_gradients_writable(self) -> None:
         """Give the stand-ins for gradients memory, before real work on them."""
         for parameter in self._trained(self._models) if self._hollow else ():
@@ -204,7 +215,7 @@ class Repetition:
         """Free all that a member does not need, and return what has not been exact, for the user."""
         self.journal.end_repetition()
         large = next((name for model in self._models if (name := model.buffers.changed_large_buffer())), "")
-        for part in (self.journal, self._layouts, self.batches, self.calls):
+        for part in (self.journal, self._stand_ins, self._layouts, self.batches, self.calls):
             part.forget()
         self.forget_gradients()
         self._hollow.clear()
