@@ -137,7 +137,7 @@ class HostCommand:
     def kill(self) -> None:
         """Kill all processes of the command at once."""
         if self._process.poll() is None:
-            for process in _with_descendants(self._process.pid):
+            for process in with_descendants(self._process.pid):
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(process, signal.SIGKILL)
             self._process.wait()
@@ -147,11 +147,12 @@ class HostCommand:
         return f"the command on host {self._folder.name} has exit code {self._process.poll()}:\n{said}"
 
 
-def _with_descendants(process: int) -> list[int]:
+def with_descendants(process: int) -> list[int]:
+    """Return a process and all that it has started."""
     found = [process]
     for path in Path(f"/proc/{process}/task").glob("*/children"):
         with contextlib.suppress(OSError):  # the thread has ended
-            found += [one for child in path.read_text().split() for one in _with_descendants(int(child))]
+            found += [one for child in path.read_text().split() for one in with_descendants(int(child))]
     return found
 
 

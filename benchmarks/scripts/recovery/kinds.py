@@ -33,11 +33,13 @@ EPOCHS, PASS_S = int(os.environ.get("EPOCHS", "4")), float(os.environ.get("PASS_
 BATCH, BATCHES, ACCUMULATION = 24, 20, 2
 count = 0
 """The batches of the script so far."""
+_progress = os.open(f"progress-{RANK}", os.O_WRONLY | os.O_CREAT)
 
 
 def moment(name: str) -> None:
-    """Send the signal that FAULTS names for this moment. Every moment may take time, so that a kill can hit it."""
-    time.sleep(PASS_S / 8 if name != "repeats" else 0)
+    """Tell where this rank is, take some time so that a kill can hit it here, and send the signal of FAULTS."""
+    os.pwrite(_progress, f"{os.getpid():10}{count:10} {name:12}".encode(), 0)
+    time.sleep(PASS_S * (4 if name in ("save", "evaluation") else 0.1))
     for fault in os.environ.get("FAULTS", "").split():
         rank, number, at, its_count = fault.split(":")
         is_due = (int(rank), at, int(its_count)) == (RANK, name, count)
