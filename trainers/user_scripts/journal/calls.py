@@ -18,7 +18,7 @@ from gosgd.trainers.user_scripts.batch_contents import tensors_in
 from gosgd.trainers.user_scripts.journal.frames import OPEN, Entry, Key, describe, tensor_of
 from gosgd.trainers.user_scripts.journal.layouts import MISSING, Layouts, without_values
 from gosgd.trainers.user_scripts.journal.places import place_of_call
-from gosgd.trainers.user_scripts.journal.recorder import Recorder
+from gosgd.trainers.user_scripts.journal.recorder import Recorder, is_tracing
 from gosgd.trainers.user_scripts.journal.stand_ins import SMALL, Origin, is_hollow, is_plain
 
 HELD_BYTES = 2**17
@@ -93,7 +93,7 @@ class Calls:
 
     def _call_module(self, module: Any, kind: _Kind, /, *arguments: Any, **options: Any) -> Any:
         with self._recorder.unwatched:
-            if kind is _Kind.IS_DDP or not self._loop.is_followed:
+            if kind is _Kind.IS_DDP or not self._loop.is_followed or is_tracing():
                 return module._call_impl(*arguments, **options)
             if kind is _Kind.MADE:
                 return self.call_unskipped(module._call_impl, arguments, options)
@@ -115,7 +115,7 @@ class Calls:
             if recorder.has_stale_weights and self._needs_weights():
                 recorder.on_use(False)
             output = self._run(function, arguments, options)
-            if self._loop.is_followed:
+            if self._loop.is_followed and not is_tracing():
                 call = Call(None, self._key("function"), [], is_pass=False)
                 call.origin = Origin.OWN if recorder.has_stale_weights else origin
                 self._look_up(call, may_borrow=self._loop.is_in_step)
@@ -131,6 +131,8 @@ class Calls:
     def call_on_gradients(self, name: str, run: Callable[[], Any], prepare: Callable[[], None]) -> Any:
         """Call a function whose output depends only on the summed gradients. `prepare` makes stand-ins writable."""
         with self._recorder.unwatched:
+            if is_tracing():
+                return run()
             call = Call(name, self._key(name), [], is_pass=False)
             if not self._loop.trains:
                 call.origin = Origin.COMMON

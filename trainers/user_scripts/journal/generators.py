@@ -46,7 +46,7 @@ class Generators:
 
     def _read_numpy(self) -> None:
         """`get_state` takes longer than all other generators together, so look at the generator's memory first."""
-        generator: Any = np.random.get_bit_generator()  # type: ignore[no-untyped-call, unused-ignore]
+        generator: Any = np.random.get_bit_generator()  # type: ignore[attr-defined, no-untyped-call, unused-ignore]
         if type(generator) is not np.random.MT19937:
             return
         memory = ctypes.string_at(generator.ctypes.state_address, _WORDS.size)

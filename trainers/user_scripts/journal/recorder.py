@@ -49,6 +49,13 @@ class Loop(Protocol):
         """Whether there has been an update since the last backward pass."""
 
 
+def is_tracing() -> bool:
+    """Return whether torch builds a graph, in which tensors may have no values and shapes no numbers."""
+    if torch._C._get_tracing_state() is not None or torch._C._len_torch_dispatch_stack():
+        return True
+    return bool(torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing())  # type: ignore[no-untyped-call, unused-ignore]
+
+
 class Unwatched:
     """A context in which torch works as without the journal. It can be nested.
 

@@ -83,9 +83,9 @@ class StandIns:
                 self._origins[storage] = max(origin, self._origins.get(storage, origin))
 
     def clear(self, tensors: Iterable[Any]) -> None:
-        """Take note that the memory of some tensors has the right values."""
+        """Take note that the memory of some tensors has the right values, or has been reported."""
         for tensor in tensors if self._origins else ():
-            if is_plain(tensor):
+            if is_plain(tensor) and not is_hollow(tensor):  # its memory is that of others too
                 self._origins.pop(tensor.untyped_storage(), None)
 
     def clear_memory(self, storages: Iterable[Any]) -> None:

@@ -14,10 +14,11 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
+from torch.utils._pytree import tree_map_only
 
 from gosgd.trainers.user_scripts.journal.frames import Entry, Key, bytes_of, describe, tensor_of
 from gosgd.trainers.user_scripts.journal.places import place_of_value
-from gosgd.trainers.user_scripts.journal.recorder import Recorder
+from gosgd.trainers.user_scripts.journal.recorder import Recorder, is_tracing
 from gosgd.trainers.user_scripts.journal.stand_ins import SMALL, Origin, is_hollow, is_plain
 
 Function = Callable[..., Any]
@@ -106,7 +107,7 @@ class Values(TorchFunctionMode):
     def _key(self, name: str) -> Key | None:
         """Return the key of the present call, or None if there is nothing to record."""
         place = place_of_value(sys._getframe(), name)
-        return None if place is None or _is_recording_graph() else self._journal.key(place)
+        return None if place is None or is_tracing() else self._journal.key(place)
 
     def _find(self, key: Key, origin: Origin) -> Entry | None:
         if self._recorder.borrows and self._loop.is_in_step:  # a skipped pass may have left values in attributes
@@ -161,9 +162,11 @@ class Values(TorchFunctionMode):
             else:
                 result = function(*arguments, **options)
         except (RuntimeError, IndexError):
-            if origin and kind in (_Kind.WRITES, _Kind.REPLACES):  # a stand-in has no room for the result
+            if not origin:
+                raise
+            if kind in (_Kind.WRITES, _Kind.REPLACES):  # a stand-in has no room for the result
                 return arguments[0]
-            raise
+            result = self._without_values(function, arguments, options, operands[0].device, origin)
         if kind in (_Kind.WRITES, _Kind.REPLACES):
             self._note_write(kind, name, arguments, operands, origin)
             return result
@@ -190,6 +193,17 @@ class Values(TorchFunctionMode):
         tensor = arguments[0]
         corner = function(tensor[(slice(1),) * tensor.dim()], *arguments[1:], **options)
         return self._stand_ins.new(tensor.shape, corner.dtype, corner.device, origin, corner.requires_grad)
+
+    def _without_values(
+        self, function: Function, arguments: Any, options: Any, device: torch.device, origin: Origin
+    ) -> Any:
+        """Return stand-ins for the results of a function that refuses zeros, such as the inverse of a matrix."""
+
+        def stand_in(result: Tensor) -> Tensor:
+            return self._stand_ins.new(result.shape, result.dtype, device, origin, result.requires_grad)
+
+        arguments, options = tree_map_only(Tensor, lambda one: one.to("meta"), (arguments, options))
+        return tree_map_only(Tensor, stand_in, function(*arguments, **options))
 
     def _note_write(self, kind: _Kind, name: str, arguments: Any, operands: Sequence[Tensor], origin: Origin) -> None:
         if not self._stand_ins or not arguments:
@@ -235,11 +249,6 @@ class Values(TorchFunctionMode):
 def _copies_weights(kind: _Kind, arguments: Any) -> bool:
     sources = arguments[:1] if kind is _Kind.COPIES else arguments[1:] if kind is _Kind.REPLACES else ()
     return any(type(source) is nn.Parameter for source in sources)
-
-
-def _is_recording_graph() -> bool:
-    is_capturing = torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()  # type: ignore[no-untyped-call, unused-ignore]
-    return is_capturing or torch._C._get_tracing_state() is not None
 
 
 def _operands(arguments: Any, options: Any) -> list[Tensor]:

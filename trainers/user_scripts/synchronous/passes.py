@@ -19,6 +19,7 @@ from gosgd.trainers.user_scripts.collectives.operations import GroupState, Scrip
 from gosgd.trainers.user_scripts.journal.calls import Call as ModuleCall
 from gosgd.trainers.user_scripts.journal.frames import OPEN
 from gosgd.trainers.user_scripts.journal.layouts import MISSING
+from gosgd.trainers.user_scripts.journal.recorder import is_tracing
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.strategy import Forward
 from gosgd.trainers.user_scripts.synchronous.division import Division, MovedWorkError
@@ -113,7 +114,9 @@ class Passes:
         step.forwarded.append(model)
         # Lightning's step logs, so its calls are skipped and taken below it.
         is_lightning = hasattr(model.module, "training_step")
-        call = None if is_lightning else self._repetition.calls.begin(model.module, inputs, is_pass=True)
+        call = (
+            None if is_lightning or is_tracing() else self._repetition.calls.begin(model.module, inputs, is_pass=True)
+        )
         step.is_in_forward = call is None or call.output is MISSING
         if call is not None and call.output is not MISSING:
             return Forward(is_skipped=True, output=call.output)
@@ -128,7 +131,7 @@ class Passes:
 
     def evaluate(self, model: DDPModel, inputs: Any) -> Forward:
         """Take note of a forward pass without gradients."""
-        if hasattr(model.module, "training_step") or self._steps.present.is_in_further_batch:
+        if hasattr(model.module, "training_step") or self._steps.present.is_in_further_batch or is_tracing():
             return Forward()
         calls = self._repetition.calls
         call = calls.begin(model.module, inputs, is_pass=not self._steps.has_updated)
