@@ -178,6 +178,16 @@ def test_a_survivor_that_waits_for_its_gpu_in_the_backward_pass_goes_on(job):
     check_weights(job, in_one_process(without_last_rank(2)))
 
 
+def test_a_script_is_restarted_and_resumed_to_the_bit_in_the_memory_of_its_training(job, with_torchrun):
+    ddp = with_torchrun("large_outputs.py")
+    for _ in range(2):
+        assert not (job.folder / "result-0.pt").exists()
+        job.under_gosgd(f"large_outputs.py faults {int(1.03 * ddp.result()['peak'])}", f"--resume auto {EQUAL}")
+    for rank in (0, 1):
+        torch.testing.assert_close(job.result(rank)["state"], ddp.result(rank)["state"], rtol=0, atol=0)
+    assert (job.folder / "killed-1").exists() and not job.log.events("race")
+
+
 # ---- NCCL's connection
 
 

@@ -7,9 +7,11 @@ import pytest
 import torch
 from launching import environment, start_torchrun
 from support.commands import Command
-from support.hosts import why_no_nixl
+from support.hosts import why_no_network, why_no_nixl
 from support.interpreters import torchrun, unshare_mounts
 from support.run_files import lines
+
+from benchmarks.common.network_namespaces import network
 
 needs_nixl = pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())
 
@@ -253,3 +255,27 @@ def test_a_host_that_has_joined_keeps_the_state_until_the_first_one_takes_its_ra
     assert "rank 0 trains from step" in first.errors()
     expected = result_of_torchrun(tmp_path / "ddp", *traits)
     torch.testing.assert_close(torch.load(first.folder / "result-0.pt"), expected)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(bool(why_no_network()), reason=why_no_network())
+def test_of_a_split_network_only_the_side_with_rank_0_trains_on(host):
+    with network(2) as net:
+        first, second = hosts = [host(f"node-{node}", net.names[node]) for node in (0, 1)]
+        nodes = ["--nnodes=2", "--nproc-per-node=1", f"--master-addr={net.addresses[0]}", "--master-port=29500"]
+        for node, one in enumerate(hosts):
+            one.start("run", *nodes, f"--node-rank={node}", "--steps=equal", OWN_LOOP, "epochs=30", "wait=3", NOTES=".")
+        notes = second.folder / "rank-1.jsonl"
+        second.wait_until(lambda: notes.exists() and len(lines(notes)) > 3)
+        net.cut(1)
+        first.says("the job lacks the samples of rank 1")
+        second.says("waits for rank 0, which is out of reach and may be training without this host")
+        assert "lacks the samples" not in second.errors()
+        net.mend(1)
+        second.says("rank 1 trains from step")
+        for one in hosts:
+            (one.folder / "back").touch()
+        for one in hosts:
+            one.ends()
+    results = [torch.load(one.folder / f"result-{node}.pt")["model"] for node, one in enumerate(hosts)]
+    torch.testing.assert_close(*results, rtol=0, atol=0)

@@ -33,11 +33,11 @@ def test_the_job_survives_a_death(name, rank, place, run, with_ddp):
         check_earlier_files(case, run)
 
 
-@pytest.mark.parametrize("death", ["0:2:3", "1:2:3", "0:end"])
 @pytest.mark.parametrize("name", NAMES)
-def test_balanced_sync_ends_with_the_loss_of_ddp_after_a_death(name, death, run, with_ddp):
+def test_balanced_sync_ends_with_the_files_of_ddp_after_a_death_before_the_last_save(name, run, with_ddp):
+    """test_recovery.py has the deaths during the training."""
     case, ddp = CASES[name], with_ddp(name)
-    run.under_gosgd(case.script, method=None, DEATH=death)
+    run.under_gosgd(case.script, method=None, DEATH="0:end")
 
     with run.output_on_failure():
         assert (run.notes_folder / "died").exists() and not run.notes("timeout")
@@ -47,8 +47,8 @@ def test_balanced_sync_ends_with_the_loss_of_ddp_after_a_death(name, death, run,
             assert held_out_loss(run.work / model) == pytest.approx(held_out_loss(ddp.work / model), abs=0.02)
         # After the last step a restart cannot know whether its predecessor has saved, and so saves again.
         last_log = "out/checkpoint-80/trainer_state.json"
-        check_earlier_files(case, run, may_change={last_log} if death == "0:end" else ())
-        if death == "0:end" and last_log in files(run.work):
+        check_earlier_files(case, run, may_change={last_log})
+        if last_log in files(run.work):
             norms = [gradient_norms(folder / last_log) for folder in (run.work, run.notes_folder / "before_death")]
             assert norms[0] and norms[0] <= norms[1], "it logs a norm that no step has had"
 

@@ -6,6 +6,8 @@ import re
 import pytest
 import torch
 from script_runs import Run
+from support.optional_software import need_package
+from support.wandb_files import wandb_records
 
 pytestmark = pytest.mark.slow
 
@@ -50,7 +52,12 @@ def test_repeated_steps_load_no_batches_and_compute_no_passes_and_no_evaluations
 
 @pytest.mark.parametrize(
     "traits",
-    ["hidden encoder teacher cycle in=update", "own_generator gradient teacher die=40", "compiled", "repeat=20000"],
+    [
+        "hidden encoder teacher cycle in=update",
+        "own_generator gradient teacher traced die=40",
+        "compiled",
+        "inverse repeat=20000",
+    ],
     ids=["values that cross steps", "loads and graphs", "compiled", "too large to record"],
 )
 def test_a_script_that_needs_more_than_small_values_is_exact_too(run, check_exact, traits):
@@ -59,7 +66,7 @@ def test_a_script_that_needs_more_than_small_values_is_exact_too(run, check_exac
 
 
 def test_each_line_that_lacks_a_value_is_named(run):
-    train(run, "departs lone_average predictions")
+    train(run, "departs lone_average predictions width=256")
     named = re.findall(r"after its restart, rank 0 (.*) at \S+repeats.py:\d+ \((.*)\); what", run.output)
     assert named == [
         ("gives its model other inputs than the first time", "logits, last_hidden = model(x, hidden)"),
@@ -72,3 +79,19 @@ def test_a_rank_has_the_losses_of_a_peer_for_the_steps_that_it_has_missed(run):
     train(run, "die=30", ["--restarts", "0"])  # rank 0 is started once more at the end
     assert numbers(run, 0)[33:43] == numbers(run, 1)[33:43] and numbers(run, 0)[:20] != numbers(run, 1)[:20]
     assert "rank 0 has missed some steps; its losses for them are those of rank 1" in run.output, run.output
+
+
+def test_wandb_and_mlflow_continue_their_runs_with_each_step_once(run):
+    need_package("wandb")
+    need_package("mlflow")
+    store = run.folder / "mlflow"
+    variables = {"MLFLOW_TRACKING_URI": str(store), "MLFLOW_ALLOW_FILE_STORE": "true", "HOME": str(run.folder)}
+    variables |= {"MLFLOW_DISABLE_TELEMETRY": "true", "WANDB_ERROR_REPORTING": "false", "DO_NOT_TRACK": "true"}
+    train(run, "wandb mlflow die=5", **variables)
+    expected = list(range(1, len(numbers(run)) + 1))
+    for name in ("value", "in a batch"):
+        (metric,) = store.glob(f"*/*/metrics/{name}")
+        assert [int(line.split()[2]) for line in metric.read_text().splitlines()] == expected
+    first, second = sorted(run.work.glob("wandb/offline-run-*/*.wandb"))
+    assert first.name == second.name
+    assert [row["number"] for row in wandb_records(second)["history"]] == expected[5:]

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 from support.optional_software import need_package
 from support.remote_objects import in_new_process, reaped
+from support.wandb_files import wandb_records
 
 from gosgd.configs import load
 from gosgd.gossip.job import Job
@@ -134,28 +135,6 @@ class Services:
                 run.data.to_dictionary() | {"name": run.info.run_name, "status": run.info.status, "history": history}
             )
         return found
-
-
-def wandb_records(path):
-    """The run and the logged values in the file of an offline run, which is a LevelDB log of protocol buffers."""
-    from wandb.proto.wandb_internal_pb2 import Record
-
-    header = 7  # of the file, and of each record: checksum (4 bytes), length (2), type (1)
-    content, records = path.read_bytes(), []
-    assert len(content) < 32768, "records of several blocks would be split"
-    start = header
-    while start < len(content):
-        end = start + header + int.from_bytes(content[start + 4 : start + 6], "little")
-        records.append(Record.FromString(content[start + header : end]))
-        start = end
-    (run,) = [record.run for record in records if record.HasField("run")]
-    config = {item.key: json.loads(item.value_json) for item in run.config.update}
-    history = [
-        {item.key or ".".join(item.nested_key): json.loads(item.value_json) for item in record.history.item}
-        for record in records
-        if record.HasField("history")
-    ]
-    return {"name": run.display_name, "group": run.run_group, "config": config, "history": history}
 
 
 @pytest.mark.slow

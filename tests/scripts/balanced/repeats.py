@@ -128,8 +128,10 @@ for epoch in range(EPOCHS):
             mean.data.lerp_(weight.data, 0.1)
         fail_once("update")
         elements += len(y[logits.argmax(1) == y])
-        predictions.append(logits.detach())
+        predictions.append(last_hidden.detach())
         log(loss.item())
+        if "inverse" in traits:
+            log(torch.linalg.inv(x.T @ x).trace().item())
         step += 1
     log(penalties.item())
     log(elements)
@@ -144,6 +146,8 @@ for epoch in range(EPOCHS):
 
 result = {"weights": net.state_dict(), "best": best, "rate": float(scheduler.get_last_lr()[0])}
 result["has_own_rate"] = optimizer.param_groups[0]["lr"] is rate
+if "traced" in traits:
+    result["traced"] = torch.jit.trace(net.first, x)(x).detach()
 if "compiled" in traits:
     result["graphs"] = torch._dynamo.utils.counters["stats"]["unique_graphs"]
 torch.save(result, f"result-{rank}.pt")

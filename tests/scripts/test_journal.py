@@ -1,0 +1,98 @@
+"""The records of the journal, and their copy in a checkpoint."""
+
+import itertools
+import random
+
+import numpy as np
+import pytest
+import torch
+
+from gosgd.configs.support.errors import UserError
+from gosgd.configs.support.format_versions import NewerFormatError
+from gosgd.trainers.user_scripts.journal.frames import Entry, Frame, Key, bytes_of, describe, tensor_of
+from gosgd.trainers.user_scripts.journal.generators import Generators
+from gosgd.trainers.user_scripts.journal.store import Archive, Store
+from gosgd.trainers.user_scripts.ranks.board import Board
+
+FRAMES = 300
+
+
+class KilledError(Exception):
+    pass
+
+
+def frame(number):
+    size = 100_000 if number % 70 == 69 else 500
+    return Frame.of(
+        number, 2 * number, [(Key(number, "loss.1"), Entry([number], [random.Random(number).randbytes(size)]))]
+    )
+
+
+def write(board, until):
+    store = Store(board, 0)
+    for number in range(store.continue_writing(), until):
+        store.write(frame(number), Frame.of(number, 2 * number, []), None)
+
+
+def frames(board):
+    return list(itertools.takewhile(bool, Store(board, 0).frames()))
+
+
+def test_a_successor_continues_wherever_its_predecessor_was_killed_between_two_records(tmp_path):
+    board, changes = Board(tmp_path / "board", tmp_path / "spill"), itertools.count()
+
+    def kill_now_and_then(name, change):
+        if "recent" not in name or next(changes) % 41 == 40:
+            raise KilledError
+
+    board.on_change, deaths = kill_now_and_then, 0
+    while len(frames(board)) < FRAMES:
+        with pytest.raises(KilledError):
+            write(board, 2 * FRAMES)
+        deaths += 1
+    assert frames(board)[:FRAMES] == list(map(frame, range(FRAMES))) and deaths > 10
+
+
+@pytest.fixture
+def saved(tmp_path):
+    write(board := Board(tmp_path / "board"), FRAMES)
+    archive = Archive(board, tmp_path / "journal")
+    archive.write_segments(journals := archive.collect())
+    return journals
+
+
+def restore(tmp_path, journals):
+    Archive(board := Board(tmp_path / "later"), tmp_path / "journal").restore(journals, tmp_path / "checkpoint", 0)
+    return board
+
+
+def test_a_resumed_job_continues_the_journal_of_its_checkpoint(tmp_path, saved):
+    write(board := restore(tmp_path, saved), FRAMES + 100)
+    assert frames(board) == list(map(frame, range(FRAMES + 100)))
+    assert Store(board, 0).end() == 2 * (FRAMES + 99)
+
+
+def test_a_damaged_segment_and_a_later_format_are_refused(tmp_path, saved):
+    with pytest.raises(NewerFormatError, match="got journal format version 2, expected at most 1"):
+        restore(tmp_path, saved | {"format_version": 2})
+    segment = next((tmp_path / "journal").glob("*.segment"))
+    segment.write_bytes(segment.read_bytes()[:-1])
+    with pytest.raises(UserError, match=f"{segment} is missing or damaged"):
+        restore(tmp_path, saved)
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.bool, torch.complex64])
+def test_a_tensor_keeps_its_bits(dtype):
+    tensor = torch.randn(2, 3).to(dtype)
+    assert tensor_of(describe(tensor), bytes_of(tensor)).equal(tensor)
+
+
+def test_generators_draw_the_same_numbers_again_also_from_a_pair_of_normal_numbers():
+    def draw():
+        return random.gauss(0, 1), np.random.randn(), torch.randn(()).item()
+
+    generators = Generators()
+    states, numbers = zip(*[(generators.read(), draw()) for _ in range(4)], strict=True)
+    for state, expected in zip(states[::-1], numbers[::-1], strict=True):
+        generators.write(state)
+        assert draw() == expected

@@ -1,0 +1,95 @@
+"""A log has each line once, whatever its last process has left in it."""
+
+import contextlib
+
+import pytest
+from support.remote_objects import in_new_process, reaped
+
+from gosgd.trainers.user_scripts.ranks.board import Board
+from gosgd.trainers.user_scripts.recovery.log_files import LogFiles
+
+
+class Script:
+    """Writes two lines with its own time in each step."""
+
+    def __init__(self, folder, rank, minute):
+        self.path, self.rank, self.minute = folder / "train.log", rank, minute
+        self.logs = LogFiles(folder / "journal", Board(folder / "board"), rank, exempt=(f"{folder}/journal",))
+        self.logs.follow()
+
+    def begin(self, mode, continues=True):
+        self.file = self.path.open(mode)
+        self.logs.prepare_training()
+        self.logs.begin_training(continues)
+
+    def line(self, step, name):
+        return f"12:{self.minute}:00 rank {self.rank} step {step} {name}\n"
+
+    def train(self, steps):
+        for step in steps:
+            self.logs.begin_step(step)
+            self.file.writelines([self.line(step, "loss"), self.line(step, "norm")])
+
+    def die_in(self, step, characters):
+        """Let only some characters of a step reach the file."""
+        self.logs.begin_step(step)
+        self.file.write((self.line(step, "loss") + self.line(step, "norm"))[:characters])
+        self.file.flush()
+
+    def end(self):
+        self.logs.release()
+        self.file.close()
+
+
+@pytest.fixture
+def start(tmp_path):
+    with contextlib.ExitStack() as stack:
+
+        def start(mode, minute, rank=0, continues=True):
+            (process,) = stack.enter_context(reaped([in_new_process(Script, tmp_path, rank, minute)]))
+            process.answer()
+            process.ask("begin", mode, continues)
+            return process
+
+        yield start
+
+
+def logged(folder, rank=0):
+    return [line[9:] for line in (folder / "train.log").read_text().splitlines() if f"rank {rank}" in line]
+
+
+def expected(steps, rank=0):
+    return [f"rank {rank} step {step} {name}" for step in steps for name in ("loss", "norm")]
+
+
+@pytest.mark.parametrize(("mode", "characters"), [("w", 0), ("a", 28), ("w", 45), ("a", 56)])
+def test_a_successor_adds_what_the_log_lacks(tmp_path, start, mode, characters):
+    first = start(mode, 10)
+    first.ask("train", range(3))
+    first.ask("die_in", 3, characters)
+    second = start(mode, 11)
+    second.ask("train", range(6))
+    second.ask("end")
+    assert logged(tmp_path) == expected(range(6))
+
+
+def test_the_lines_of_another_rank_in_the_same_file_are_not_taken_for_the_own(tmp_path, start):
+    first, other = start("a", 10), start("a", 10, rank=1)
+    first.ask("train", range(2))
+    first.ask("die_in", 2, 28)
+    other.ask("train", range(4))
+    other.ask("end")
+    second = start("a", 11)
+    second.ask("train", range(4))
+    second.ask("end")
+    assert (logged(tmp_path), logged(tmp_path, 1)) == (expected(range(4)), expected(range(4), 1))
+
+
+def test_a_script_that_resumes_by_itself_has_its_logs_as_under_torchrun(tmp_path, start):
+    first = start("w", 10)
+    first.ask("train", range(4))
+    first.ask("end")
+    second = start("w", 11, continues=False)
+    second.ask("train", range(2))
+    second.ask("end")
+    assert logged(tmp_path) == expected(range(2))
