@@ -76,6 +76,10 @@ class Comparison:
         if job["failure"]:
             report.progress("\n".join((folder / "output.txt").read_text(errors="replace").splitlines()[-15:]))
 
+    def reserved_by_torchrun(self, script: str) -> int:
+        """Return the peak of the memory that torch has taken on a GPU in that job, which must have been run."""
+        return int(self._results[script]["torchrun"]["reserved_bytes"])
+
     def table(self) -> str:
         """Return all jobs as a Markdown table."""
         heads = ("script", "launcher", "loss", "above torchrun", "steps, s", "over torchrun", "command, s", "samples")

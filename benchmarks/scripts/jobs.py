@@ -23,10 +23,17 @@ _TIME_TO_END_S = 40
 
 
 class Launcher(NamedTuple):
-    """The command that starts a script, and the rank that is killed after a third of the steps."""
+    """The command that starts a script, and the rank that is killed after a third of the steps.
+
+    Attributes:
+        stops: whether the job is stopped after two thirds of them, and started again.
+        limit_bytes: of each GPU's memory; 0 for none.
+    """
 
     command: list[str]
     kill: int | None = None
+    stops: bool = False
+    limit_bytes: int = 0
 
 
 LAUNCHERS = {
@@ -62,13 +69,16 @@ def run_job(launcher: Launcher, script: Sequence[str], pace: Pace, folder: Path,
     environment = _environment(launcher, pace, folder)
     load, began = os.getloadavg()[0], time.monotonic()
     with _busy_loops(pace), (folder / "output.txt").open("w") as output:
-        process = subprocess.Popen(command, cwd=folder, env=environment, stdout=output, stderr=subprocess.STDOUT)
-        try:
-            exit_code = process.wait(limit_s)
-        except subprocess.TimeoutExpired:
-            exit_code = None
-        finally:
-            _end(process)
+        for _ in range(1 + launcher.stops):
+            process = subprocess.Popen(command, cwd=folder, env=environment, stdout=output, stderr=subprocess.STDOUT)
+            try:
+                exit_code = process.wait(limit_s)
+            except subprocess.TimeoutExpired:
+                exit_code = None
+            finally:
+                _end(process)
+            if exit_code != 0:
+                break
     lines = (folder / "output.txt").read_text(errors="replace").splitlines()
     return {
         "exit_code": exit_code,
@@ -104,6 +114,8 @@ def _environment(launcher: Launcher, pace: Pace, folder: Path) -> dict[str, str]
         "kill": launcher.kill,
         "kill_after": pace.steps // 3,
         "cores": _cores(pace),
+        "stop_after": 2 * pace.steps // 3 if launcher.stops else None,
+        "limit_bytes": launcher.limit_bytes,
     }
     inherited = [str(Path(path).resolve()) for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path]
     return os.environ | {
@@ -144,6 +156,9 @@ def step_figures(folder: Path, killed_rank: int | None) -> Figures:
     return {
         "steps_s": max(ends) - min(starts) if ends else None,
         "peak_bytes": max((steps[-1]["peak"] for processes in ranks.values() for steps in processes), default=0),
+        "reserved_bytes": max(
+            (steps[-1]["reserved"] for processes in ranks.values() for steps in processes), default=0
+        ),
         "was_killed": (folder / "steps" / "killed").exists(),
         "steps": [[len(steps) for steps in processes] for processes in ranks.values()],
         "samples": [sum(step["samples"] for steps in processes for step in steps) for processes in ranks.values()],

@@ -22,11 +22,14 @@ from benchmarks.scripts.launchers import gosgd_run
 from benchmarks.scripts.public.cases import CASES
 from benchmarks.scripts.public.inputs import EPOCHS
 
+MEMORY_LIMIT = 1.03
+"""Times torchrun's peak, for the job that is killed, stopped and resumed."""
 LAUNCHERS = jobs.LAUNCHERS | {
     # It shows how far chance moves the loss: noise and masks of a sample depend on the worker that computes it.
     "other-seed": jobs.LAUNCHERS["torchrun"],
     "async_diloco": jobs.Launcher([*gosgd_run(2), "--exchange", "method=async_diloco"]),
     "gossip": jobs.GOSSIP,
+    "recovered": jobs.Launcher([*gosgd_run(2), "--steps=equal", "--resume=auto"], kill=0, stops=True),
 }
 
 
@@ -49,7 +52,8 @@ def compare(name: str, out: Path, given: argparse.Namespace, results: comparison
         script = case.command(steps) + ([f"{case.seed_option}={int(is_reseeded)}"] if case.seed_option else [])
         pace = Pace(own_steps, case.module, [sample_s, comparison.SLOWDOWN * sample_s], given.busy_loops)
         folder = shutil.copytree(prepared, comparison.emptied(out / name / launcher))
-        results.run(folder, LAUNCHERS[launcher], script, pace, case.loss)
+        limit = MEMORY_LIMIT * results.reserved_by_torchrun(name) if launcher == "recovered" else 0
+        results.run(folder, LAUNCHERS[launcher]._replace(limit_bytes=int(limit)), script, pace, case.loss)
 
 
 def main(arguments: list[str] | None = None) -> None:

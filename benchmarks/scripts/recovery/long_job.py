@@ -37,9 +37,8 @@ def bytes_of_journal(run: Path) -> int:
     """Return those of rank 0 that grow with the steps."""
     journals = file_format.read(run / "checkpoints/consensus.safetensors")[1]["script"]["journals"]
     segments = [file for name, file in journals["segments"].items() if name.startswith("journal-0-")]
-    return len(journals["records"].get("journal-0-tail", ())) + sum(
-        (run / "journal" / one).stat().st_size for one in segments
-    )
+    sizes: list[int] = [(run / "journal" / file).stat().st_size for file in segments]
+    return sum(sizes) + len(journals["records"].get("journal-0-tail", ()))
 
 
 def main(arguments: list[str] | None = None) -> None:

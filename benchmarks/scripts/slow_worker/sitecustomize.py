@@ -36,6 +36,8 @@ class SlowWorker:
         sample_s: seconds of one sample, for each rank.
         kill: the rank that is killed, in the forward pass that follows its step `kill_after`.
         cores: the one to which each rank is bound; empty for any.
+        stop_after: the step of a rank that is not killed after which it stops the job, once.
+        limit_bytes: of the memory that torch may take on a GPU from the first pass on; 0 for none.
     """
 
     folder: str
@@ -44,6 +46,8 @@ class SlowWorker:
     kill: int | None
     kill_after: int
     cores: list[int]
+    stop_after: int | None
+    limit_bytes: int
     _steps: int = 0
     _samples: int = 0
     _began: float = 0.0
@@ -57,6 +61,15 @@ class SlowWorker:
             if not killed.exists():
                 killed.touch()
                 os.kill(os.getpid(), signal.SIGKILL)
+        if (
+            rank != self.kill
+            and self._steps == self.stop_after
+            and not (stopped := Path(self.folder, "stopped")).exists()
+        ):
+            stopped.touch()
+            os.kill(int(os.environ["GOSGD_SUPERVISOR"]), signal.SIGTERM)
+        if self.limit_bytes and not self._steps:
+            torch.cuda.set_per_process_memory_fraction(self.limit_bytes / torch.cuda.mem_get_info()[1])
         if self.cores and not self._steps:
             for thread in Path("/proc/self/task").iterdir():
                 os.sched_setaffinity(int(thread.name), {self.cores[rank]})
@@ -68,8 +81,10 @@ class SlowWorker:
     def after_step(self, *_: Any) -> None:
         if not self._samples:  # a restarted script repeats this step without computing it
             return
-        peak = torch.cuda.max_memory_allocated() if torch.cuda.is_initialized() else 0  # type: ignore[no-untyped-call]
-        line = json.dumps({"began": self._began, "ended": time.monotonic(), "samples": self._samples, "peak": peak})
+        memory = {"peak": 0, "reserved": 0}
+        if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+            memory = {"peak": torch.cuda.max_memory_allocated(), "reserved": torch.cuda.max_memory_reserved()}
+        line = json.dumps({"began": self._began, "ended": time.monotonic(), "samples": self._samples, **memory})
         # A restarted script cannot change files that it has not created.
         with Path(self.folder, f"{os.environ['RANK']}-{os.getpid()}.jsonl").open("a") as file:
             file.write(line + "\n")
