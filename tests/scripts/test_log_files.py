@@ -37,8 +37,8 @@ class Script:
         self.file.flush()
 
     def end(self):
-        self.logs.release()
         self.file.close()
+        self.logs.release()
 
 
 @pytest.fixture
@@ -62,15 +62,15 @@ def expected(steps, rank=0):
     return [f"rank {rank} step {step} {name}" for step in steps for name in ("loss", "norm")]
 
 
-@pytest.mark.parametrize(("mode", "characters"), [("w", 0), ("a", 28), ("w", 45), ("a", 56)])
-def test_a_successor_adds_what_the_log_lacks(tmp_path, start, mode, characters):
+@pytest.mark.parametrize(("mode", "characters", "steps"), [("w", 0, 6), ("a", 28, 6), ("w", 45, 4), ("a", 56, 4)])
+def test_a_successor_adds_what_the_log_lacks(tmp_path, start, mode, characters, steps):
     first = start(mode, 10)
     first.ask("train", range(3))
     first.ask("die_in", 3, characters)
     second = start(mode, 11)
-    second.ask("train", range(6))
+    second.ask("train", range(steps))
     second.ask("end")
-    assert logged(tmp_path) == expected(range(6))
+    assert logged(tmp_path) == expected(range(steps))
 
 
 def test_the_lines_of_another_rank_in_the_same_file_are_not_taken_for_the_own(tmp_path, start):

@@ -175,7 +175,9 @@ def measure(kind: str, case: str, folder: Path, given: argparse.Namespace) -> di
         for job in reversed(jobs):
             job.finish()
             shutil.copytree(job.folder, folder / "all", ignore=shutil.ignore_patterns("run"), dirs_exist_ok=True)
-    output = jobs[0].output()
+    # A launcher that is killed may not have shown the last lines, so they are read from the logs of rank 0.
+    attempts = (jobs[0].folder / "run/logs/worker-0").glob("attempt-*")
+    output = "".join((one / "stdout.log").read_text() for one in sorted(attempts, key=lambda one: int(one.name[8:])))
     difference = results.compare(
         results.read(folder / "all", output), results.read(reference, (reference / "output").read_text())
     )

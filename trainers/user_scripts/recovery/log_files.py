@@ -264,6 +264,7 @@ class LogFiles:
         for log in list(self._continued()):
             if continues:
                 log.divert(is_held=False)
+                log.is_replaced = False
                 continue
             if log.is_replaced:
                 os.truncate(log.path, 0)
@@ -312,7 +313,7 @@ class LogFiles:
     def release(self) -> None:
         """Take note that the script has ended."""
         for log in self._logs.values():
-            if log.sink is not None and log.position != END and not (log.is_replaced and log.is_held):
+            if log.sink is not None and log.position != END and not log.is_replaced:
                 self._release(log)
 
     def _release(self, log: _Log) -> None:
