@@ -56,7 +56,7 @@ def test_repeated_steps_load_no_batches_and_compute_no_passes_and_no_evaluations
         "hidden encoder teacher cycle in=update",
         "own_generator gradient teacher traced die=40",
         "compiled",
-        "inverse repeat=20000",
+        "wrapped inverse repeat=20000",
     ],
     ids=["values that cross steps", "loads and graphs", "compiled", "too large to record"],
 )

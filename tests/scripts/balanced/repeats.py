@@ -63,6 +63,14 @@ class Net(nn.Module):
         return self.last(nn.functional.dropout(hidden.tanh(), 0.2, self.training)), hidden
 
 
+class Wrapper(nn.Linear):
+    """Has weights, and calls a DDP that is not among its children."""
+
+    def __init__(self, ddp):
+        super().__init__(1, 1)
+        self.forward = ddp.__call__
+
+
 def fail_once(moment):
     is_due = (rank, step, moment) == (0, int(traits.get("die", 52)), traits.get("in", "pass"))
     if is_due and not is_restarted and os.environ["TORCHELASTIC_RUN_ID"] == "gosgd":
@@ -94,6 +102,8 @@ model = nn.parallel.DistributedDataParallel(net, **({"broadcast_buffers": False}
 criterion = nn.CrossEntropyLoss()
 if "compiled" in traits:
     model, criterion = torch.compile(model, backend="aot_eager"), torch.compile(cross_entropy, backend="aot_eager")
+if "wrapped" in traits:
+    model = Wrapper(model)
 average = copy.deepcopy(net).eval() if "teacher" in traits or ("lone_average" in traits and rank == 0) else None
 rate = torch.tensor(0.01)
 optimizer = torch.optim.Adam(net.parameters(), rate if "tensor_rate" in traits else 0.01)

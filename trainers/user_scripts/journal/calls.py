@@ -35,7 +35,7 @@ class _Kind(Enum):
     IS_DDP = auto()
     """The strategy reports its pass."""
     MADE = auto()
-    """It contains DDP or is compiled, so that only its outputs can be recorded."""
+    """It calls DDP, whose steps have to be counted, so that only its outputs can be recorded."""
 
 
 class Call:
@@ -75,6 +75,7 @@ class Calls:
         self._layouts = layouts
         self._is_near = is_near
         self._kinds: dict[int, _Kind] = {}
+        self._begun = 0
         self._last: dict[Any, Entry] = {}
         self._weights: dict[Hashable, list[weakref.ref[Tensor]]] = {}
         self._left_behind: dict[Hashable, list[Tensor]] = {}
@@ -93,19 +94,23 @@ class Calls:
 
     def _call_module(self, module: Any, kind: _Kind, /, *arguments: Any, **options: Any) -> Any:
         with self._recorder.unwatched:
-            if kind is _Kind.IS_DDP or not self._loop.is_followed or is_tracing():
+            if kind is _Kind.IS_DDP or is_tracing():
                 return module._call_impl(*arguments, **options)
             if kind is _Kind.MADE:
                 return self.call_unskipped(module._call_impl, arguments, options)
-            call = self.begin(module, (arguments, options), is_pass=not self._loop.has_updated)
-            if call.output is not MISSING:
+            inputs, is_pass = (arguments, options), not self._loop.has_updated
+            call = self.begin(module, inputs, is_pass) if self._loop.is_followed else None
+            if call is not None and call.output is not MISSING:
                 return call.output
-            output = MISSING
+            output, begun = MISSING, self._begun
             try:
                 output = self._run(module._call_impl, arguments, options)
                 return output
             finally:
-                self.end(call, output)
+                if self._begun != begun:  # it has called a DDP that is not among its children
+                    self._kinds[id(module)] = _Kind.MADE
+                if call is not None:
+                    self.end(call, output)
 
     def call_unskipped(self, function: Callable[..., Any], arguments: Any, options: Any) -> Any:
         """Call a compiled function, or a module around DDP. It may contain a whole step."""
@@ -153,6 +158,7 @@ class Calls:
         """Take note of a call of a module, which `is_pass` if it is a part of the training's step."""
         recorder, loop, tensors = self._recorder, self._loop, tensors_in(inputs)
         call = Call(id(module), self._key("module"), [list(one.shape) for one in tensors[:2]], is_pass)
+        self._begun += 1
         if is_pass:
             self._follow_inputs(call.key, tensors)
         if not self._stand_ins:

@@ -170,7 +170,7 @@ class CatchUp:
             self._has_whole_state = True
             kept = self._snapshots.kept(own.position)
         found += [] if kept is None else [kept]
-        self.has_newer_state = not found or found[-1].position != own.position
+        self.has_newer_state = not found or not _is_of(found[-1], own.position)
         if kept is None and is_repetition and warns and self._board.put(f"warned-of-weights-{ranks.rank}"):
             _log.warning(
                 "the restarted rank %d repeats early evaluations with newer weights, because the old ones were too"
@@ -202,3 +202,10 @@ class CatchUp:
         if snapshot is None:
             raise NoMemberLeftError
         return snapshot
+
+
+def _is_of(snapshot: Snapshot, position: Position) -> bool:
+    """Return whether a snapshot has the weights of a position. Its sender may have accumulated batches since."""
+    membership = snapshot.membership
+    is_in_its_step = membership is not None and membership.is_at_start and membership.began_at == position
+    return snapshot.position == position or is_in_its_step

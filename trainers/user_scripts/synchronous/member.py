@@ -26,7 +26,8 @@ from gosgd.trainers.user_scripts.synchronous.models import Models
 from gosgd.trainers.user_scripts.synchronous.recovery_server import RecoveryServer
 from gosgd.trainers.user_scripts.synchronous.repetition import Repetition
 from gosgd.trainers.user_scripts.synchronous.reports import Report
-from gosgd.trainers.user_scripts.synchronous.run_records import RunRecords
+from gosgd.trainers.user_scripts.synchronous.run_records import RunRecords, Saved
+from gosgd.trainers.user_scripts.synchronous.shown_weights import ShownWeights
 from gosgd.trainers.user_scripts.synchronous.step_clock import StepClock
 from gosgd.trainers.user_scripts.synchronous.step_group import Seat, StepGroup
 from gosgd.trainers.user_scripts.synchronous.steps import Role, Step, Steps, after_backward
@@ -36,7 +37,6 @@ _log = logging.getLogger("gosgd")
 _LOOK_S = 0.02
 _LOOK_BETWEEN_STEPS_S = 0.2
 """A look between two steps delays the next one, unlike a look during a wait."""
-_SEEN = {"weights", "outside"}
 _SLOW_LINK = 1 / 3
 _NO_BACKUP = "its GPU has no room for a backup of the gradient during the all-reduce"
 ADVICE_TO_JOIN = "start the job with --exchange method=gosgd"
@@ -86,13 +86,12 @@ class Member:
         self.clock = StepClock()
         self.repetition = repetition = Repetition(ranks, steps, models, run.say, self._is_near)
         self._journal = repetition.journal
-        repetition.recorder.on_use, self._journal.on_overflow = self.show_model, self._keep_for_evaluation
         self.catch_up = CatchUp(ranks, run.read_snapshot)
         self._server = RecoveryServer(ranks, self.group, models, self._membership)
         self.checkpoints = Checkpoints(ranks, run, steps, models, division, self._server, repetition)
+        self.weights = ShownWeights(ranks, run, steps, repetition, self.checkpoints, self.catch_up, self._server)
         self._due = Report()
         self._look_at = self._look_between_steps_at = self._announce_at = 0.0
-        self._shown: tuple[Position, bool] | None = None
         self._stopping: list[int] = []
         self._shadowed_steps = -1
         self._lacking: set[int] = set()
@@ -141,15 +140,18 @@ class Member:
         if steps.role in (Role.REPEATS, Role.SHADOWS):
             self._approach()
         if checkpoints.saved is not None and checkpoints.distance <= 0:
-            checkpoints.load(with_schedules=checkpoints.saved.is_at_step)
-            steps.count, has_journal, checkpoints.saved = checkpoints.saved.steps, checkpoints.saved.journals, None
-            if (inexact := self._become_member()) and has_journal:
-                self._run.say(f"rank {self._ranks.rank} trains from step {steps.count} on{inexact}")
+            self._continue_from(checkpoints.saved)
         if steps.role is Role.TRAINS:
             self._serve_between_steps()
         if steps.is_member:
             own.met = own.position
         self._ranks.announce()
+
+    def _continue_from(self, saved: Saved) -> None:
+        self.checkpoints.load(with_schedules=saved.is_at_step)
+        self._steps.count, self.checkpoints.saved = saved.steps, None
+        if (inexact := self._become_member()) and saved.journals:  # otherwise the first line has said it
+            self._run.say(f"rank {self._ranks.rank} trains from step {saved.steps} on{inexact}")
 
     def _is_time_to_look(self) -> bool:
         """Return whether a repetition has to tell the others where it is, and to see where they are."""
@@ -297,13 +299,13 @@ class Member:
     def _is_lowest_of_host(self, among: Iterable[int]) -> bool:
         """Return whether this rank writes the checkpoint. Scripts keep some state on rank 0 alone."""
         ranks = self._ranks
-        lower = ((rank, ranks.status(rank)) for rank in among if rank < ranks.rank)
-        return not any(
-            status
-            and status.host == ranks.own.host
-            and (status.ended or ranks.is_running(rank, status) or self._run.has_stopped)
-            for rank, status in lower
-        )
+        for rank in among:
+            status = ranks.status(rank) if rank < ranks.rank else None
+            if status is not None and status.host == ranks.own.host:
+                has_died = not ranks.is_running(rank, status) and not self._run.has_stopped
+                if not has_died:
+                    return False
+        return True
 
     # ---- the rest of a step
 
@@ -349,71 +351,6 @@ class Member:
             self._ranks.on_announcement()
         elif self._steps.role is Role.REPEATS and not self._journal.repeats and own.position == self.catch_up.end:
             self.repetition.load(self.catch_up.final_state().state, with_schedules=False)
-
-    # ---- the weights between two steps
-
-    def show_model(self, reads: bool = False) -> None:
-        """Let a repetition see the model that the job has had here, unless the journal stands for it.
-
-        Args:
-            reads: whether the script copies or saves the weights, instead of computing with them.
-        """
-        steps, journal, position = self._steps, self._journal, self._ranks.own.position
-        steps.present.is_in_step = False
-        if self._shown in ((position, reads), (position, True)):
-            return
-        self._shown = position, reads
-        if steps.trains:
-            self._server.keep(is_needed=reads)
-        elif not journal.repeats or self.repetition.recorder.is_before_last_step or journal.is_incomplete:
-            self._load_present_weights(is_needed=reads or journal.is_incomplete)
-        elif reads and (kept := self._run.read_evaluated(position) or self.catch_up.kept_state()) is not None:
-            self.repetition.load(
-                {name: kept.state[name] for name in kept.state.keys() & _SEEN}, False, is_present=False
-            )
-            if steps.is_member:
-                self._server.keep(is_needed=True)
-        if reads or journal.is_incomplete:
-            self.repetition.follow_saved_buffers()
-
-    def _load_present_weights(self, is_needed: bool) -> None:
-        checkpoints, repetition = self.checkpoints, self.repetition
-        if not self._steps.is_member:
-            for snapshot in self.catch_up.states_for_use(
-                warns=not self._journal.repeats or self._journal.is_incomplete
-            ):
-                repetition.load(snapshot.state, with_schedules=False)
-        elif checkpoints.is_ahead and checkpoints.distance <= 0:
-            if repetition.recorder.has_stale_weights:
-                checkpoints.load(with_schedules=False)
-        elif checkpoints.is_ahead and (earlier := self._run.read_evaluated(self._ranks.own.position)) is not None:
-            repetition.load(earlier.state, with_schedules=False, is_present=False)
-        elif checkpoints.is_ahead:
-            if not self._journal.repeats or self._journal.is_incomplete:
-                line = "the resumed script repeats earlier evaluations with newer weights, so its best one may be wrong"
-                self._run.say(line, logging.WARNING, key="newer-weights")
-            return
-        if self._steps.is_member:
-            self._server.keep(is_needed or not self._journal.repeats)
-
-    def before_new_file(self) -> None:
-        """Warn if the script is about to save weights that are not those of its step, and give it trained ones."""
-        steps, rank, recorder = self._steps, self._ranks.rank, self.repetition.recorder
-        if steps.trains or self._shown != (self._ranks.own.position, True):
-            return
-        if recorder.has_stale_weights and not steps.is_member:
-            self._load_present_weights(is_needed=True)
-        if recorder.has_stale_weights or (self.catch_up.has_newer_state and not steps.is_member):
-            self.repetition.note_stale_weights()
-            line = f"the restarted rank {rank} saves its file of step {steps.count} with later weights"
-            self._run.say(line, logging.WARNING, key=f"later-weights-{rank}-{steps.count}")
-
-    def _keep_for_evaluation(self) -> None:
-        """Take note that the journal has no room for a value of an evaluation."""
-        if self._steps.trains and not self._steps.is_in_step:
-            self._journal.mark_incomplete()
-            with self.repetition.unwatched:
-                self.show_model(reads=True)
 
     # ---- what the group asks; see `StepGroup`
 

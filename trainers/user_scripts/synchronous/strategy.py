@@ -226,7 +226,7 @@ class Synchronous(Strategy):
             return
         member.clock.is_timed = False
         with self._unwatched:
-            member.show_model()
+            member.weights.show()
 
     def before_save(self, saved: Any) -> None:
         recorder = self._repetition.recorder
@@ -238,7 +238,7 @@ class Synchronous(Strategy):
         """Take note that a script whose files are protected saves tensors to a new one."""
         if self._steps.is_followed:
             with self._unwatched:
-                self._member.before_new_file()
+                self._member.weights.before_new_file()
 
     # ---- one step
 
@@ -337,7 +337,7 @@ class Synchronous(Strategy):
         current = self._repetition.batches.current
         if self._steps.is_followed and loader_pass is current and not current.waiting:
             with self._unwatched:
-                self._member.show_model()
+                self._member.weights.show()
 
     # ---- collective operations
 
