@@ -109,7 +109,7 @@ class Logs:
     def add(self, name: str, value: float) -> None:
         self.table.write(f"{name},{count},{value!r}\n")
         self.board.add_scalar(name, value, count)  # type: ignore[no-untyped-call, unused-ignore]
-        logging.warning("%s %d %r", name, count, value)
+        logging.warning("number: %s %d %r", name, count, value)
         with Path(f"lines-{RANK}.jsonl").open("a") as file:
             file.write(json.dumps([name, count, value]) + "\n")
         if RANK == 0:

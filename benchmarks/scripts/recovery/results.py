@@ -45,7 +45,7 @@ def read(folder: Path, output: str) -> dict[str, Any]:
         elif path.suffix in (".csv", ".jsonl"):
             found[name] = path.read_text().splitlines()
         elif path.suffix == ".log":
-            found[name] = [line.split(maxsplit=2)[2] for line in path.read_text().splitlines()]
+            found[name] = re.findall(r"number: .*", path.read_text())
         elif path.name == "trainer_state.json":
             found[name] = [_without_times(entry) for entry in json.loads(path.read_text())["log_history"]]
         elif "tfevents" in path.name:
