@@ -137,6 +137,14 @@ def test_a_job_that_is_stopped_while_it_waits_loses_no_sample(run, with_torchrun
 
 
 @pytest.mark.slow
+def test_a_job_that_is_stopped_at_the_end_of_its_repetition_makes_no_sum_without_a_rank(run):
+    options = ["--run-dir", str(run.folder / "run-0"), "--resume", "auto", "--steps", "equal"]
+    train(run, "loss=all_tokens stop=0:14,1:14", options)
+    train(run, "loss=all_tokens behind=15", options)
+    assert run.output.count("continue with --resume auto") == 2 and "lacks" not in run.output, run.output
+
+
+@pytest.mark.slow
 def test_rank_0_saves_the_final_model_although_it_has_missed_the_end(run):
     train(run, "die=0:5", ["--restarts", "0"])
     with run.output_on_failure():

@@ -55,6 +55,8 @@ class Net(nn.Module):
     def forward(self, x, step=0):
         if self.training:
             note("forward", step=step, size=len(x))
+            if (rank, str(step)) == (0, traits.get("behind")):
+                (notes / "has-begun").touch()
             time.sleep(len(x) * float(traits.get("slow", 0)) / (1 if rank == 1 else 5))
             fail_if_asked(step, "forward")
             if len(x) > int(traits.get("memory", "1000,1000").split(",")[rank % 2]):
@@ -106,6 +108,15 @@ def fail_if_asked(step, moment):
                 os.kill(os.getpid(), number)
 
 
+def stop_behind_rank_0(step):
+    """Stop the job from rank 1 before a step, when rank 0 has begun it."""
+    if (rank, str(step)) == (1, traits.get("behind")):
+        while not (notes / "has-begun").exists():
+            time.sleep(0.05)
+        os.kill(int((notes / "pid-0").read_text()), signal.SIGTERM)
+        os.kill(os.getpid(), signal.SIGTERM)
+
+
 def wait_for_others(step):
     """Leave time for a restart, however slow the machine is. The sizes of its batches tell a rank who is there."""
     deadline = time.monotonic() + 1.5
@@ -155,6 +166,7 @@ with model.join() if "join" in traits else contextlib.nullcontext():
         sampler.set_epoch(epoch)
         for x, y in batches():
             fail_if_asked(step, "")
+            stop_behind_rank_0(step)
             wait_for_others(step)
             updates = (step + 1) % ACCUMULATION == 0
             with contextlib.ExitStack() as contexts:

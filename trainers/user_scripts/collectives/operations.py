@@ -288,6 +288,7 @@ class Operation(ScriptWork):
         is_whole = len(present) == len(group.members)
         call.scale(values, len(group.members) / len(present))
         if not is_whole:
+            self._ranks.before_missing_part()
             self._warn_of_missing(present)
         call.deliver(values)
         common = Result(f"result-{self._name}", self._position, call.name, values if call.is_common else None)

@@ -64,6 +64,7 @@ class Ranks:
         visible_rank: the rank that the script sees. A guest sees one of the last worker, as libraries check its range.
         while_waiting: is called often during every `wait`.
         waiting: returns a context for the time in which this process waits for a collective operation.
+        before_missing_part: is called before the script gets a result that lacks the part of a rank.
         behind_until: a position before which its steps have no effect, although no earlier process has made them.
         on_announcement: is called after every `announce`.
     """
@@ -82,6 +83,7 @@ class Ranks:
         self.board = Board(directory.path / "board-of-script", spill)
         self.while_waiting: Callable[[], None] = lambda: None
         self.waiting: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
+        self.before_missing_part: Callable[[], None] = lambda: None
         self.behind_until = START
         self.on_announcement: Callable[[], None] = lambda: None
         self._directory = directory

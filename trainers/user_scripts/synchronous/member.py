@@ -96,7 +96,7 @@ class Member:
         self._shadowed_steps = -1
         self._lacking: set[int] = set()
         self.stop_is_asked = False
-        ranks.waiting = self.clock.paused
+        ranks.waiting, ranks.before_missing_part = self.clock.paused, self._stop_if_asked
         self.is_behind = ranks.own.earlier > START or ranks.is_guest
         if self.is_behind:
             ranks.behind_until = NEVER
@@ -464,7 +464,11 @@ class Member:
         if self._run.has_stopped:
             self._run.stop(has_saved=True)
         is_missing = any(ranks.is_returning(rank, status) for rank, status in ranks.others().items())
-        if is_missing and self._steps.present.can_be_repeated:
+        if is_missing:
+            self._stop_if_asked()
+
+    def _stop_if_asked(self) -> None:
+        if self.stop_is_asked and self._steps.present.can_be_repeated:
             self._stop(is_at_step=not self._steps.present.has_updated)
 
     def _look(self, is_waiting: bool) -> None:
