@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import functools
 import re
 import sysconfig
 import traceback
+from enum import Enum, auto
 from pathlib import Path
 
 from gosgd.configs.support.errors import UserError
@@ -16,6 +18,28 @@ _INSTALLED = {"site-packages", "dist-packages"}
 _FROM_LOADER = "\nOriginal Traceback (most recent call last):\n"
 """Start of the traceback in the message of an error that torch transfers from a loader process."""
 _FRAME = re.compile(r'^  File "(.+)", line (\d+), in ', re.MULTILINE)
+
+
+class Origin(Enum):
+    """Whose code a file has."""
+
+    USER = auto()
+    LIBRARY = auto()
+    PYTHON = auto()
+    GOSGD = auto()
+
+
+@functools.cache
+def origin_of(filename: str) -> Origin:
+    """Return whose code a frame with this file name runs."""
+    if filename.startswith("<"):  # the import system, or generated code
+        return Origin.PYTHON
+    file = Path(filename).resolve()
+    if _OURS & {*file.parents}:
+        return Origin.GOSGD
+    if _INSTALLED & {*file.parts}:
+        return Origin.LIBRARY
+    return Origin.PYTHON if _PYTHON & {*file.parents} else Origin.USER
 
 
 def is_mistake(error: BaseException) -> bool:
@@ -47,11 +71,8 @@ def _location(error: BaseException) -> str:
     if _FROM_LOADER in str(error):
         frames += _FRAME.findall(str(error))
     for name, line in reversed(frames):
-        if name.startswith("<"):  # the import system
-            continue
-        file = Path(name).resolve()
-        if _OURS & {*file.parents}:
+        if origin_of(name) is Origin.GOSGD:
             return ""
-        if not (_PYTHON & {*file.parents} or _INSTALLED & {*file.parts}):
+        if origin_of(name) is Origin.USER:
             return f" ({name}, line {line})"
     return ""
