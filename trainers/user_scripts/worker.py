@@ -170,6 +170,7 @@ class ScriptWorker(ScriptProcess):
 
     def complete(self) -> None:
         """Complete the job after the script has ended without an error."""
+        self.ranks.own.all_begun = self.ranks.waits.begun
         with self.strategy.unwatched():
             self.strategy.complete()
         ranks, records = self.ranks, self._files.records
@@ -191,6 +192,12 @@ class ScriptWorker(ScriptProcess):
         self.strategy.save_after_error()
         path = self._files.checkpoint.path
         return f"the model is saved in {path}" if path.exists() else "no model has been saved"
+
+    def save_after_deadlock(self) -> str:
+        """Save the model from within a wait that will not end. Return its file, or an empty text if there is none."""
+        self.strategy.save_after_error()
+        path = self._files.checkpoint.path
+        return str(path) if path.exists() else ""
 
     def start_all_again(self, error: BaseException) -> bool:
         """Ask for a new start of all workers if that helps against an error, and return whether it does."""

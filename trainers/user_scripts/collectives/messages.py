@@ -46,6 +46,7 @@ class Message(ScriptWork):
         name = f"message-{group.name}-{own.position}-{self._ranks.visible_rank}-{kind}-{group.counts[kind]}"
         group.counts[kind] += 1
         self._result = Result(name, own.position, None, None)
+        self._waiting = self._ranks.waits.begin_message(call.name, self._ranks.rank, self._peer, own.position)
         if not self._repeat():
             group.results.write(self._result._replace(name=f"{name}-begun"), self._is_in_step)
             self._start()
@@ -132,8 +133,9 @@ class Message(ScriptWork):
     def wait(self, timeout: timedelta | None = None) -> bool:
         while self._running is not None:
             team, work, values = self._running
-            while not work.ended.wait(0.02) and (self._peer is None or not self._is_replaced(team)):
-                self._ranks.while_waiting()
+            with self._waiting:
+                while not work.ended.wait(0.02) and (self._peer is None or not self._is_replaced(team)):
+                    self._ranks.while_waiting()
             self._running = None
             if not work.ended.is_set() or work.error is not None:
                 self._check_failure(team, work.error or GroupBrokenError("the other rank has died"))

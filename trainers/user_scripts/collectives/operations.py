@@ -166,6 +166,7 @@ class Operation(ScriptWork):
         self._ranks = group.ranks
         self._position = position = group.ranks.own.position
         self._name = group.next_name()
+        self._waiting = group.ranks.waits.begin(call.name, group.members, group.name, position)
         self._began_at = time.monotonic()
         self._device = call.device if group.uses_gpus else CPU
         self._attempts: Iterator[Team] | None = None
@@ -175,7 +176,7 @@ class Operation(ScriptWork):
         if team is None or team.is_closed or training != position.training or not self._start(team, call):
             while group.pending:  # all ranks make their roll calls in the same order
                 group.pending[0].wait()
-            with self._ranks.waiting():
+            with self._ranks.waiting(), self._waiting:
                 self._start_after_roll_call()
         if self._running is not None:
             group.pending.append(self)
@@ -191,7 +192,7 @@ class Operation(ScriptWork):
                 pending[0].wait()
                 continue
             try:
-                with self._ranks.waiting():
+                with self._ranks.waiting(), self._waiting:
                     self._complete()
             finally:
                 if self._running is None:
@@ -327,6 +328,8 @@ class Operation(ScriptWork):
         for team in self._attempts:
             self._enter(team)
             is_whole = team.ranks == group.members
+            if not is_whole:
+                self._check_ended_ranks()
             if len(team.ranks) == 1 or (call.needs is Needs.ALL and not is_whole):  # the latter is for a log
                 values = [value.to(CPU, copy=True) for value in call.alone(1)]
                 self._deliver(call.among([0]) if call.name == "reduce" else call, values, [ranks.rank])
@@ -334,7 +337,17 @@ class Operation(ScriptWork):
             if self._start(team, call if is_whole else call.among([group.members.index(one) for one in team.ranks])):
                 return
         ranks.wait(self._is_done)
+        self._check_ended_ranks()
         self._repeat()
+
+    def _check_ended_ranks(self) -> None:
+        """With synchronous steps, a rank that never calls the operation is a mistake of the script, and no fault."""
+        is_strict = self._situation.waits_for_restart and self._situation.is_lockstep and not self._ranks.is_guest
+        if is_strict and (rank := self._ranks.ended_without(self._waiting.wait)) is not None:
+            raise LostRankError(
+                f"torch.distributed.{self.call.name} has no right result without rank {rank}, whose script has ended;"
+                " all ranks must call the same collective operations in the same order"
+            )
 
     def _enter(self, team: Team) -> None:
         """Check what the members have told each other, and see whether the next operation needs a roll call."""

@@ -46,4 +46,7 @@ def plain_group(
         whole._register_backend(torch.device("cuda"), kinds.NCCL, nccl(PrefixStore("nccl", store), rank, size, of_nccl))
     else:
         whole._register_backend(torch.device("cuda"), kinds.GLOO, backend)
+    # launch/diagnosis reads the name and the members from the flight recorder.
+    whole._set_group_name(name)  # type: ignore[arg-type, unused-ignore]
+    whole._set_group_desc(str(list(members)))
     return whole

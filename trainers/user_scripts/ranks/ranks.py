@@ -19,6 +19,7 @@ from gosgd.trainers.user_scripts.ranks.board import Board
 from gosgd.trainers.user_scripts.ranks.board_link import BoardLink
 from gosgd.trainers.user_scripts.ranks.signs_of_life import RankProcess, SignsOnBoard
 from gosgd.trainers.user_scripts.ranks.status import START, Position, Status
+from gosgd.trainers.user_scripts.ranks.waits import Wait, Waits
 from gosgd.trainers.user_scripts.ranks.worker_group import WorkerGroup
 
 RESTART_S = 30.0
@@ -65,6 +66,7 @@ class Ranks:
         while_waiting: is called often during every `wait`.
         waiting: returns a context for the time in which this process waits for a collective operation.
         before_missing_part: is called before the script gets a result that lacks the part of a rank.
+        waits: counts these operations.
         behind_until: a position before which its steps have no effect, although no earlier process has made them.
         on_announcement: is called after every `announce`.
     """
@@ -84,6 +86,7 @@ class Ranks:
         self.while_waiting: Callable[[], None] = lambda: None
         self.waiting: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
         self.before_missing_part: Callable[[], None] = lambda: None
+        self.waits = Waits()
         self.behind_until = START
         self.on_announcement: Callable[[], None] = lambda: None
         self._directory = directory
@@ -130,6 +133,7 @@ class Ranks:
 
     def announce(self) -> None:
         """Let the others see `own`."""
+        self.own.waits_in = self.waits.present
         self.board.replace(f"rank-{self.rank}", pickle.dumps(self.own))
         self.on_announcement()
 
@@ -207,6 +211,17 @@ class Ranks:
         if status is not None and (status.ended or self.is_running(rank, status)):
             return status.ended
         return self._directory.given_up(rank // self.group.size)
+
+    def is_awaited_by(self, rank: int) -> bool:
+        """Return whether a rank waits for this process, in an operation that this one has not begun."""
+        wait = status.waits_in if (status := self.status(rank)) else None
+        return wait is not None and self.rank in wait.needs and not wait.is_among(self.waits.begun)
+
+    def ended_without(self, wait: Wait) -> int | None:
+        """Return a rank whose script has run to its end without an operation that needs it."""
+        statuses = {rank: self.status(rank) for rank in wait.needs}
+        ended = {rank: one.all_begun for rank, one in statuses.items() if one and one.all_begun is not None}
+        return next((rank for rank, begun in ended.items() if not wait.is_among(begun)), None)
 
     def is_running(self, rank: int, status: Status) -> bool:
         """Return False if the process with a status is proven to be dead. On other hosts only its silence shows it."""

@@ -6,6 +6,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from gosgd.trainers.user_scripts.ranks.waits import Counts, Wait
+
 END = 2**62
 """Stands for the end of an epoch or of a training in a `Position`."""
 
@@ -43,6 +45,8 @@ class Status:
         holds_results: whether it has results of collective operations that are not on the board.
         operations: for each team, by its name, how many collective operations of the script this rank has begun.
         ended: whether its script has ended.
+        all_begun: if it has run to its end, all operations that it has begun; see `Waits`.
+        waits_in: the operation in which it was waiting at this announcement.
         wants: the position whose consensus it is waiting for. With `balanced_sync`: at which it asks to be admitted.
         met: the last position at which it has got the consensus. With `balanced_sync`: has begun a step as a member.
         needs: the position for which it needs the state of the members of `balanced_sync`.
@@ -64,6 +68,8 @@ class Status:
     holds_results: bool = False
     operations: dict[str, int] = field(default_factory=dict)
     ended: bool = False
+    all_begun: Counts | None = None
+    waits_in: Wait | None = None
     wants: Position | None = None
     met: Position = START
     needs: Position | None = None

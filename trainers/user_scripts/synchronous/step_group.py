@@ -33,6 +33,7 @@ from gosgd.trainers.user_scripts.collectives.operations import ScriptWork
 from gosgd.trainers.user_scripts.collectives.roll_call import Invitation, LostRankError, RollCalls, Team
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.ranks.status import START, Status
+from gosgd.trainers.user_scripts.ranks.waits import GRADIENTS
 
 _CONNECTED = "founders-connected"
 
@@ -195,6 +196,8 @@ class StepGroup:
         if not self.members:
             work.complete()
             return work
+        if not self._pending:
+            self._waiting = self._ranks.waits.begin_sum(list(self.members), self._commits.standing.sums)
         self._pending.append(work)
         if self._team is not None:
             self._start(work, self._team)
@@ -247,7 +250,7 @@ class StepGroup:
             return
         self.is_waiting = True
         try:
-            with self._ranks.waiting():
+            with self._ranks.waiting(), self._waiting:
                 if self._team is None or not self._try_to_commit(self._team):
                     self._finish_in_new_team()
         finally:
@@ -319,7 +322,7 @@ class StepGroup:
 
     def _finish_in_new_team(self) -> None:
         self._began_at = time.monotonic()
-        name, subject = f"steps-{_short(self.standing.committed)}", "the all-reduce of the gradients"
+        name, subject = f"steps-{_short(self.standing.committed)}", GRADIENTS
         invitation = Invitation(
             name,
             subject,

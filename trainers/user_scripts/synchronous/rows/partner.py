@@ -113,6 +113,8 @@ class Partner:
                 self._ranks.while_waiting()
                 if link.is_closed or not self.is_alive() or time.monotonic() > deadline:
                     return None
+                if self._ranks.is_awaited_by(self.rank):  # before its step, so that it has not told of the operation
+                    return None
                 continue
             if message is None or message.step > self._step:
                 link.ahead = message
