@@ -11,7 +11,7 @@ import os
 import pickle
 import sys
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from types import FrameType
 from typing import Any
@@ -64,6 +64,7 @@ class ScriptProcess:
         captured: receives the passes over loaders that a library begins, while it is not None.
         own_checkpoint: the position at which the file was written that the script has loaded before its training.
         has_captured_graph: whether the script has recorded a CUDA graph.
+        on_backward: is called after each backward pass of the script, with its roots.
     """
 
     def __init__(self, job: Job, ranks: Ranks) -> None:
@@ -76,6 +77,7 @@ class ScriptProcess:
         self.captured: list[WatchedPass] | None = None
         self.own_checkpoint: Position | None = None
         self.has_captured_graph = False
+        self.on_backward: Callable[[Any], None] = lambda roots: None
         ranks.while_waiting = lambda: self.strategy.while_waiting()
         _current = self
         os.register_at_fork(after_in_child=_forget_process)

@@ -6,7 +6,7 @@ There are two: synchronous/strategy.py and local_steps/strategy.py. The methods 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
 from types import FrameType
 from typing import Any, NamedTuple
@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 
 from gosgd.trainers.user_scripts.collectives.call import Call
 from gosgd.trainers.user_scripts.collectives.operations import GroupState, Situation
+from gosgd.trainers.user_scripts.health.findings import Finding
 from gosgd.trainers.user_scripts.watched_pass import Batch, WatchedPass
 
 Function = Callable[..., Any]
@@ -39,6 +40,9 @@ class Strategy:
     """Follows the training of one process."""
 
     # ---- facts
+
+    epochs = 0
+    """The passes over the loader of a synchronous training that have reached their end."""
 
     @property
     def is_in_backward(self) -> bool:
@@ -69,6 +73,15 @@ class Strategy:
     def repeats_earlier_job(self) -> bool:
         """Whether this rank has done all that the script does here, in the job that this one resumes."""
         return False
+
+    @property
+    def findings(self) -> Sequence[Finding]:
+        """Damage to the weights that the strategy has noticed."""
+        return ()
+
+    def step_of_loss(self, updates: int) -> int | None:
+        """Return the step of a backward pass after some steps of optimizers, or None if its loss has no meaning."""
+        return updates
 
     @property
     def repeats_journal(self) -> bool:
@@ -127,6 +140,9 @@ class Strategy:
     def new_pass(self, sampler: Iterable[Batch], samples: int | None, loader: Any, frame: FrameType) -> WatchedPass:
         """Return the iterator over the batch sampler of a loader, which is None if a library hides it."""
         return WatchedPass(sampler, samples)
+
+    def note_loading(self, seconds: float) -> None:
+        """Take note of the time for which the script has waited for a batch of a `DataLoader`."""
 
     def hand_over(self, loader_pass: WatchedPass, frame: FrameType) -> None:
         """Take note that a loop gets a batch."""

@@ -10,6 +10,7 @@ import functools
 import inspect
 import os
 import sys
+import time
 import weakref
 from collections.abc import Iterator
 from pathlib import Path
@@ -108,8 +109,10 @@ def patch_loaders() -> None:
                 batch = original(iterator)
             return batch
 
+        began_at = time.perf_counter()
         try:
             batch = loader_pass.next_batch(load)
+            current_strategy().note_loading(time.perf_counter() - began_at)
         except StopIteration:
             loader_pass.is_exhausted = True
             if process is not None:
@@ -285,6 +288,8 @@ def _patch_autograd() -> None:
         given = dict(zip(("grad_tensors", "retain_graph", "create_graph"), arguments, strict=False)) | options
         is_usual = not given.get("create_graph") and given.get("inputs") is None
         strategy.backward(run, tensors, is_usual, sys._getframe())
+        if process := in_main_thread():
+            process.on_backward(tensors)
 
     @_wrap(torch.autograd, "grad")
     def differentiate(original: Function, *arguments: Any, **options: Any) -> Any:

@@ -11,6 +11,10 @@ from gosgd.trainers.user_scripts.synchronous.reports import Report
 _COMPARED_STEPS = 3
 _LINK_STEPS, _LINK_S = 20, 10.0
 """The steps and the seconds after which the time of the all-reduce is judged."""
+_SLOW, _LOST_S = 1.2, 0.3
+"""A rank is slow if its own batch takes this many times as long as the fastest one's, and it has lost this time."""
+_JUDGED_STEPS = 10
+_MOST_SLOW_RANKS = 3
 
 
 class _UsualTime:
@@ -48,18 +52,20 @@ class Account:
         self.parts: dict[int, int] = {}
         self._work_s: dict[int, float] = defaultdict(float)
         self._waited_s: dict[int, float] = defaultdict(float)
+        self._data_s: dict[int, float] = defaultdict(float)
+        self._computation_s: dict[int, float] = defaultdict(float)
         self._samples: Counter[int] = Counter()
         self._rank_steps: Counter[int] = Counter()
         self._left_out: Counter[int] = Counter()
         self._lacking_steps: Counter[int] = Counter()
         self._usual: dict[int, _UsualTime] = defaultdict(_UsualTime)
-        self._steps = 0
+        self._steps = self._founders = 0
         self._seconds = self._link_s = self._torchrun_s = 0.0
 
     def add(self, reports: Mapping[int, Report], batches: Mapping[int, float], founders: int) -> None:
         """Count a step in which each member has computed some multiple of a rank's own work."""
         own = [one.samples for rank, one in reports.items() if rank < founders]
-        usual = sum(own) / len(own)
+        usual, self._founders = sum(own) / len(own), founders
         self.parts = parts = {rank: round(usual * batches[rank]) for rank in reports}
         for rank in set(range(founders)) - reports.keys():
             self._left_out[rank] += round(usual)
@@ -73,6 +79,8 @@ class Account:
             self._samples[rank] += parts[rank]
             self._rank_steps[rank] += 1
             self._usual[rank].add(one.seconds, batches[rank] or 1.0)
+            self._data_s[rank] += one.data_s
+            self._computation_s[rank] += max(0.0, self._usual[rank].seconds - one.data_s)
         link_s = max(0.0, step_s - max(one.seconds for one in reports.values()))
         self._steps += 1
         self._seconds += step_s
@@ -89,6 +97,24 @@ class Account:
         speed = self._samples[rank] / self._work_s[rank] if self._samples[rank] else None
         return {"part": self.parts.get(rank), "speed": speed, "waited_s": self._waited_s[rank]}
 
+    def _slow_ranks(self) -> list[str]:
+        """Tell whether data or computation makes the slowest ranks slow, by their times for a batch of their own."""
+        steps = {rank: count for rank, count in self._rank_steps.items() if count >= _JUDGED_STEPS}
+        times = {rank: (self._data_s[rank] / count, self._computation_s[rank] / count) for rank, count in steps.items()}
+        order = sorted((rank for rank in times if rank < self._founders), key=lambda rank: sum(times[rank]))
+        lines = []
+        for rank in order[:0:-1][:_MOST_SLOW_RANKS]:
+            (data_s, computation_s), (least_data_s, least_computation_s) = times[rank], times[order[0]]
+            least_s = least_data_s + least_computation_s
+            if data_s + computation_s > max(_SLOW * least_s, least_s + _LOST_S / steps[rank]):
+                cause = "data" if data_s - least_data_s > computation_s - least_computation_s else "computation"
+                lines.append(
+                    f"rank {rank} is slow in its {cause}: a step needs {1000 * data_s:,.0f} ms for data and"
+                    f" {1000 * computation_s:,.0f} ms for computation, where rank {order[0]} needs"
+                    f" {1000 * least_data_s:,.0f} and {1000 * least_computation_s:,.0f} ms"
+                )
+        return lines
+
     def lines(self) -> list[str]:
         """Describe the job for the terminal."""
         lines = []
@@ -102,6 +128,7 @@ class Account:
             deaths = self.deaths[rank]
             facts.append(f"{deaths} death{'s' * (deaths > 1)}" if deaths else "no death")
             lines.append(f"rank {rank}: {', '.join(facts)}")
+        lines += self._slow_ranks()
         for rank, steps in sorted(self._lacking_steps.items()):
             what = f"{self._left_out[rank]:,} samples" if self._left_out[rank] else "the samples"
             lines.append(f"the job has left out {what} of rank {rank}, in {steps:,} step{'s' * (steps > 1)}")

@@ -14,6 +14,7 @@ from gosgd.gossip.membership.member import Finish
 from gosgd.gossip.synchronous.commits import Standing
 from gosgd.trainers.user_scripts.collectives.roll_call import LostRankError
 from gosgd.trainers.user_scripts.files.job_marks import Stopped
+from gosgd.trainers.user_scripts.health.replicas import ReplicaWatch
 from gosgd.trainers.user_scripts.process import ScriptProcess
 from gosgd.trainers.user_scripts.ranks.status import START, Position
 from gosgd.trainers.user_scripts.recovery.catch_up import NEVER, CatchUp
@@ -84,6 +85,7 @@ class Member:
         self.group = StepGroup(ranks, self)
         self.ledger = Ledger(ranks, self.group)
         self.clock = StepClock()
+        self.replicas = ReplicaWatch(ranks, lambda: [(one.module, one.synchronized) for one in models])
         self.repetition = repetition = Repetition(ranks, steps, models, run.say, self._is_near)
         self._journal = repetition.journal
         self.catch_up = CatchUp(ranks, run.read_snapshot)
@@ -288,6 +290,7 @@ class Member:
                 advice = "on a slow link, --exchange method=async_diloco needs far fewer bytes"
                 self._run.say(f"the all-reduce takes {account.link_fraction:.0%} of a step; {advice}", key="link")
         self._run.count_step(self._steps.count, account)
+        self.replicas.begin_step(self._steps.count)
         if due.stops and self.stop_is_asked:
             self._stop(is_at_step=True, saves=self._is_lowest_of_host(self._stopping))
         if self._run.is_checkpoint_due(lambda: self._is_lowest_of_host(self.group.members)):
@@ -364,6 +367,7 @@ class Member:
         return (
             self._division.report()
             ._replace(seconds=seconds, whole_s=whole_s, position=self._ranks.own.position.step, **own)
+            ._replace(data_s=self.clock.data.seconds)
             .encode()
         )
 

@@ -21,6 +21,7 @@ class Report(NamedTuple):
         position: its `Position.step`. Ranks may accumulate different numbers of batches.
         applicant, generation: a process that has caught up; the rank is -1 if there is none.
         stops: whether it has got a stop signal.
+        data_s: the part of `seconds` that it has spent on data.
     """
 
     seconds: float = 0.0
@@ -35,6 +36,7 @@ class Report(NamedTuple):
     applicant: float = -1.0
     generation: float = 0.0
     stops: float = 0.0
+    data_s: float = 0.0
 
     def encode(self) -> bytes:
         return _LAYOUT.pack(*self)
@@ -48,6 +50,7 @@ class Report(NamedTuple):
         return later._replace(
             seconds=self.seconds and later.seconds and self.seconds + later.seconds,
             whole_s=self.whole_s + later.whole_s,
+            data_s=self.data_s + later.data_s,
             samples=self.samples + later.samples,
             rows=max(self.rows, later.rows),
             has_moved=max(self.has_moved, later.has_moved),

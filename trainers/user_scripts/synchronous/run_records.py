@@ -33,6 +33,7 @@ from gosgd.trainers.run_files.run_summary import RunSummary, empty_summary
 from gosgd.trainers.user_scripts.config import BALANCED
 from gosgd.trainers.user_scripts.files.job_marks import Stopped
 from gosgd.trainers.user_scripts.files.run_files import RunFiles
+from gosgd.trainers.user_scripts.health.losses import check_finite
 from gosgd.trainers.user_scripts.journal.store import Archive
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.ranks.status import Position
@@ -177,6 +178,7 @@ class RunRecords:
         self.wait_for_checkpoint()
         try:
             saved = read()
+            check_finite(saved.snapshot.state["weights"].values())
             tensors = [one for one in tree_leaves(saved.snapshot.state) if isinstance(one, Tensor)]
             in_background = in_background and 2 * sum(one.nbytes for one in tensors) < free_memory()
             file = self._file_of(saved, copies=in_background)

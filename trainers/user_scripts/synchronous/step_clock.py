@@ -10,6 +10,7 @@ import torch
 
 from gosgd.gossip.synchronous.work_timer import WorkTimer
 from gosgd.trainers.user_scripts.collectives.call import CPU
+from gosgd.trainers.user_scripts.health.data_time import DataTime
 
 
 class StepClock:
@@ -17,10 +18,12 @@ class StepClock:
 
     Attributes:
         is_timed: False if the time since the last sum has more in it than a step.
+        data: the part of the work that is for data.
     """
 
     def __init__(self) -> None:
         self._pauses = 0
+        self.data = DataTime()
         self.measure_on(CPU)
 
     def measure_on(self, device: torch.device) -> None:
@@ -51,5 +54,6 @@ class StepClock:
     def restart(self, is_timed: bool = True) -> None:
         """Begin anew."""
         self._began_at, self.is_timed = time.perf_counter(), is_timed
+        self.data.restart()
         self._timer.reset()
         self._timer.start()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from datetime import timedelta
 from types import FrameType
@@ -25,6 +25,7 @@ from gosgd.trainers.user_scripts.collectives.operations import GroupState, Scrip
 from gosgd.trainers.user_scripts.collectives.roll_call import LostRankError
 from gosgd.trainers.user_scripts.ddp_setup import is_data_parallel, take_weights_of_rank_0
 from gosgd.trainers.user_scripts.files.run_files import RunFiles
+from gosgd.trainers.user_scripts.health.findings import Finding
 from gosgd.trainers.user_scripts.journal.batches import SkippingPass
 from gosgd.trainers.user_scripts.process import ScriptProcess
 from gosgd.trainers.user_scripts.ranks.status import START
@@ -95,6 +96,16 @@ class Synchronous(Strategy):
     def is_outside_steps(self) -> bool:
         steps = self._steps
         return steps.role is Role.TRAINS and steps.count > 0 and not steps.present.is_in_step
+
+    @property
+    def findings(self) -> Sequence[Finding]:
+        return self._member.replicas.findings
+
+    def step_of_loss(self, updates: int) -> int | None:
+        if not self._steps.is_followed:
+            return updates
+        is_of_script = self._steps.role is Role.TRAINS and not self._passes.rows.guard.is_in_part
+        return self._steps.count if is_of_script else None
 
     # ---- scripts that gosgd cannot follow
 
@@ -255,6 +266,9 @@ class Synchronous(Strategy):
             return WatchedPass(sampler, samples)
         return self._repetition.batches.new_pass(sampler, samples, loader, frame)
 
+    def note_loading(self, seconds: float) -> None:
+        self._member.clock.data.note_loading(seconds)
+
     def hand_over(self, loader_pass: WatchedPass, frame: FrameType) -> None:
         if isinstance(loader_pass, SkippingPass):
             self._repetition.batches.hand_over(loader_pass, may_train=torch.is_grad_enabled())
@@ -266,6 +280,7 @@ class Synchronous(Strategy):
         self._updating.close()  # the last update may have raised an error
         with self._unwatched:
             if torch.is_grad_enabled():
+                self._member.clock.data.begin_forward()
                 return self._passes.forward(model, ddp, inputs, frame)
             self.before_use(model.module, frame)
             return self._passes.evaluate(model, inputs) if self._steps.is_followed else Forward()
@@ -274,6 +289,7 @@ class Synchronous(Strategy):
         with self._unwatched:
             if self._steps.is_followed and not self._passes.rows.guard.is_in_part:
                 self._passes.backward(run, roots, is_usual)
+                self._member.clock.data.end_computation()
             else:
                 run()
 
@@ -319,6 +335,7 @@ class Synchronous(Strategy):
             if self._steps.count < 2 and not can_be_sent(optimizer):
                 self._become_plain(f"the state of {type(optimizer).__name__} cannot be sent to a restarted worker")
             self._member.count_update()
+            self._member.clock.data.end_computation()
         self._updating.close()
 
     def after_scaler(self, scaler: Any, frame: FrameType) -> None:
@@ -338,6 +355,10 @@ class Synchronous(Strategy):
         if self._steps.is_followed and loader_pass is current and not current.waiting:
             with self._unwatched:
                 self._member.weights.show()
+        self.epochs += loader_pass is current
+        if self._steps.role is Role.TRAINS and loader_pass is current:
+            with self._unwatched:
+                self._member.replicas.end_epoch(self._steps.count)
 
     # ---- collective operations
 
@@ -388,6 +409,7 @@ class Synchronous(Strategy):
     def complete(self) -> None:
         if self.has_updated_without_ddp:
             self.note_training_without_ddp()
+        self._member.replicas.finish()
         self._member.complete()
 
     def save_for_restart(self, error: BaseException) -> bool:

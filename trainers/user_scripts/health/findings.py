@@ -1,0 +1,18 @@
+"""Damage that a process of a script has noticed. The supervisor shows the earliest finding of each kind."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+
+class Finding(NamedTuple):
+    """One observation.
+
+    Attributes:
+        text: a warning, in which `{ranks}` stands for all ranks with a finding of this kind at this step.
+    """
+
+    kind: str
+    step: int
+    rank: int
+    text: str
