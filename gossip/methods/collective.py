@@ -11,7 +11,6 @@ import torch.distributed as dist
 
 from gosgd.configs.support.errors import UserError
 from gosgd.gossip.consensus.consensus_error import Consensus, consensus_error
-from gosgd.gossip.health.collective_count import CollectiveCount
 from gosgd.gossip.kinds.lockstep import Lockstep
 from gosgd.gossip.membership.published_weights import Published
 from gosgd.gossip.methods.base import Exchange
@@ -27,7 +26,6 @@ class Collective(Exchange):
     _joined_group = False
     _collective_moves = 0
     _mean: Consensus | None = None
-    _count: CollectiveCount | None = None
     group: dist.ProcessGroup | None = None
     """The workers; None for the default group. Of sharded replicas, the ranks with the same shard as this one."""
 
@@ -63,10 +61,6 @@ class Collective(Exchange):
         self.join_group()
         self.flat.synchronize()
         if self.job.workers > 1:
-            if self.job.supervised and self._count is None:
-                # DDP uses the default group also if the exchange has one of its own.
-                groups = {dist.distributed_c10d._get_default_group(), *filter(None, [self.group])}
-                self._count = CollectiveCount(self.job.directory, self.job.rank, groups, lambda: self.steps)
             if steps == 0:
                 dist.broadcast(self.flat.vector, group=self.group, group_src=0)
                 self.flat.write_back()
@@ -146,8 +140,6 @@ class Collective(Exchange):
 
     def _is_last_user(self) -> bool:
         """Leave the users of the process group; returns whether none is left in a group that must be destroyed."""
-        if self._count is not None:
-            self._count.close()
         if self not in self._group_users:
             return False
         self._group_users.discard(self)

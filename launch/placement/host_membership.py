@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.store.relayed_store import HostFile
+from gosgd.launch.diagnosis.rank_state import HostDiagnosis
 from gosgd.launch.errors import RunFailedError
 from gosgd.launch.placement.relay import Relay
 from gosgd.launch.supervisor.job_membership import JobMembership
@@ -49,6 +50,10 @@ class HostMembership(JobMembership):
             raise RanksLostError("this host was out of reach, and the job has given its ranks to another one")
         news = self._relay.news
         return [news.popleft() for _ in range(len(news))]
+
+    def other_hosts(self) -> list[HostDiagnosis]:
+        """Return what is known about the ranks of the other hosts."""
+        return [] if self._relay is None else self._relay.diagnoses()
 
     def leave(self) -> list[int]:
         """Leave the job. Return the ranks of the workers that continue, on this host or on others."""

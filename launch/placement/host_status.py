@@ -11,6 +11,7 @@ from gosgd.gossip.membership.job_view import JobView
 from gosgd.gossip.membership.lanes import sent_messages
 from gosgd.gossip.membership.member import Member, State
 from gosgd.gossip.queue.mass import TOTAL
+from gosgd.launch.diagnosis.rank_state import HostDiagnosis
 
 
 class WorkerStatus(BaseModel):
@@ -52,6 +53,7 @@ class HostStatus(BaseModel):
         training_s: seconds since the job began to train, or 0 before. Unlike a time, it needs no common clock.
         given_up: ranks of founders of this host that will not start.
         ending: whether a worker of this host has made all its steps.
+        diagnosis: where its ranks are.
     """
 
     beat: int
@@ -64,6 +66,7 @@ class HostStatus(BaseModel):
     given_up: list[int]
     ending: bool
     workers: list[WorkerStatus]
+    diagnosis: HostDiagnosis = HostDiagnosis()
 
 
 class WorkerWatch:

@@ -23,6 +23,7 @@ from gosgd.gossip.membership.job_history import JobHistory
 from gosgd.gossip.membership.job_view import JobView
 from gosgd.gossip.store.relayed_store import RelayedStore
 from gosgd.gossip.store.signed_records import Records
+from gosgd.launch.diagnosis.rank_state import DiagnosisFiles, HostDiagnosis
 from gosgd.launch.placement.host_status import HostStatus, WorkerWatch
 from gosgd.launch.placement.roster import Roster
 from gosgd.launch.placement.tcp_store import StoreClient, StoreLostError
@@ -37,6 +38,8 @@ _PERIOD_S = 0.5
 _PERIOD_PER_HOST_S = 0.03
 """Every host reads the status of every other, so a large job has a longer period."""
 _FAREWELL_S = 3.0
+_SILENT_S = 8.0
+"""Time without a new status after which the places of a host's ranks count as unknown."""
 
 
 def status_record(host: str) -> str:
@@ -54,11 +57,13 @@ class _OtherHost:
 
     Attributes:
         heard_at: time of the last change of its status, on the monotonic clock.
+        read_at: the same, but it stays behind while the store is lost.
         edition: of `records`, which its workers have written.
     """
 
     description: str
     heard_at: float
+    read_at: float = 0.0
     status: HostStatus | None = None
     edition: int = -1
     records: dict[str, str] = field(default_factory=dict)
@@ -134,6 +139,15 @@ class Relay:
         if roster.finished:
             return []
         return sorted(rank for host in roster.hosts if host != self.host for rank in roster.ranks_of(host))
+
+    def diagnoses(self) -> list[HostDiagnosis]:
+        """Return where the ranks of each other host are."""
+        now = time.monotonic()
+        return [
+            other.status.diagnosis if now - other.read_at < _SILENT_S else other.status.diagnosis.fallen_silent()
+            for other in [*self._others.values()]
+            if other.status is not None
+        ]
 
     def leave(self, finished: bool) -> None:
         """Give the ranks of this host back. This takes some seconds at most, also without the store.
@@ -211,6 +225,7 @@ class Relay:
             given_up=[rank for rank in self._ranks if self._directory.given_up(rank)],
             ending=self._view.is_ending(),
             workers=self._watch.statuses(),
+            diagnosis=DiagnosisFiles(self._directory).diagnoses().get(min(self._ranks), HostDiagnosis()),
         )
 
     def _exchange(self, records: Records, status: HostStatus) -> None:
@@ -267,7 +282,7 @@ class Relay:
         status = HostStatus.model_validate(stored)
         if other.status is None or status.beat > other.status.beat:
             other.status = status
-            other.heard_at = time.monotonic()
+            other.heard_at = other.read_at = time.monotonic()
         if status.edition > other.edition and (relayed := records.read(_relayed_record(host))):
             other.edition = relayed["edition"]
             other.records = relayed["records"]

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from gosgd.launch.errors import INVALID_INPUT, RunFailedError
+from gosgd.launch.supervisor.exit_message import describe_ranks
 from gosgd.launch.supervisor.script_output import FAILURE, ScriptOutput
 from gosgd.launch.supervisor.supervised_process import WorkerProcess
 from gosgd.launch.supervisor.supervisor import Exit, Supervisor
@@ -93,12 +94,15 @@ class ScriptSupervisor(Supervisor):
         # A script that asks for a new start ends with an error, which is no death.
         self._deaths.update(one.process.rank or 0 for one in failures if one.code < 0 or is_planned is None)
         if is_planned is not None:
+            for failure in failures:
+                if failure.code < 0:  # the others may have reacted to it before this poll
+                    self._progress.say(str(failure))
             self._start_all_again(failures[0], is_planned)
             return
         if self._marks.is_plain() and all(failure.code != INVALID_INPUT for failure in failures):
             first = min(failures, key=lambda failure: failure.code > 0)
             self._log_event("failure", first.process, **{"signal" if first.code < 0 else "exit_code": abs(first.code)})
-            raise self._run_failed(first, "the script runs as under torchrun, where that ends the job")
+            raise self._run_failed(first, self._why_plain_job_ends(first))
         self._killed |= {failure.process for failure in failures if failure.code < 0}
         raised = [failure for failure in failures if failure.code > 0]
         late = [one for one in raised if self._marks.has_failed_after_training(one.process.rank or 0)]
@@ -112,6 +116,14 @@ class ScriptSupervisor(Supervisor):
         self._raised |= {failure.process: failure for failure in raised if failure not in late}
         if others := [failure for failure in failures if failure not in late]:
             super()._handle_failures(others)
+
+    def _why_plain_job_ends(self, failure: Exit) -> str:
+        """torch's own groups report a rank whose script has ended only as a closed connection."""
+        ended = [rank for rank in self._ranks() if self._marks.has_completed(rank)]
+        if ended and any("gloo/transport" in line for line in failure.process.output()[-3:]):
+            rule = "all ranks must make the same steps and call the same collective operations"
+            return f"it has waited for {describe_ranks(ended)}, whose script has ended; {rule}"
+        return "the script runs as under torchrun, where that ends the job"
 
     def _start_all_again(self, failure: Exit, is_planned: bool) -> None:
         """Start a new job from the checkpoint, because no worker has a state with which the training can go on."""
@@ -154,7 +166,9 @@ class ScriptSupervisor(Supervisor):
         super()._give_up(failure)
 
     def _show_traceback(self, failure: Exit) -> bool:
-        """Show the traceback with which a script has ended, unless it repeats one. Return whether there is one."""
+        """Show the traceback with which a script has ended, unless it repeats one. Return whether it is explained."""
+        if failure.process.cause:  # torch's error about a dead loader process adds nothing to it
+            return True
         log: Sequence[str] = failure.process.output()
         if FAILURE not in log:
             return False

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from gosgd.configs.support.errors import UserError
 from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.launch.diagnosis.rank_state import HostDiagnosis
 from gosgd.launch.supervisor.job_spec import JobSpec
 
 
@@ -85,6 +86,10 @@ class JobMembership:
 
     def news(self) -> list[str]:
         """Return lines for the user about the rest of the job. This is called about twenty times a second."""
+        return []
+
+    def other_hosts(self) -> list[HostDiagnosis]:
+        """Return what is known about the ranks of the other hosts."""
         return []
 
     def leave(self) -> list[int]:

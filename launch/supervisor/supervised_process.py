@@ -78,6 +78,7 @@ class WorkerProcess:
         began: time of the last start, on the clock of `time.time`.
         pid: id of the running process. It is None after `poll` has returned the exit code.
         fallback: the change of the command since an earlier failure, if any.
+        cause: of its last failure, as words that continue the message about it. It is empty if it is not known.
     """
 
     def __init__(
@@ -102,6 +103,7 @@ class WorkerProcess:
         self.logs: Logs | None = None
         self.pid: int | None = None
         self.fallback: Fallback | None = None
+        self.cause = ""
 
     @property
     def running(self) -> bool:

@@ -11,9 +11,10 @@ import gc
 import json
 import os
 import signal
+import sys
 import time
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 import torch
 
@@ -25,6 +26,10 @@ from gosgd.gossip.lifecycle.shared_memory_space import make_room
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.membership.job_view import JobView
 from gosgd.gossip.membership.member import Member
+from gosgd.launch.diagnosis.crashes import Crashes
+from gosgd.launch.diagnosis.hang_watch import HangWatch
+from gosgd.launch.diagnosis.local_ranks import StackFiles
+from gosgd.launch.diagnosis.patience import Patience
 from gosgd.launch.errors import DONE, INVALID_INPUT, UNSAVED, RunFailedError, last_message
 from gosgd.launch.process_setup import reap_orphans
 from gosgd.launch.supervisor.exit_message import describe_exit, report_end, report_interrupted_start
@@ -33,7 +38,6 @@ from gosgd.launch.supervisor.interruption import Interruption
 from gosgd.launch.supervisor.job_membership import JobMembership
 from gosgd.launch.supervisor.job_spec import JobSpec
 from gosgd.launch.supervisor.progress import ProgressBar
-from gosgd.launch.supervisor.stalls import Stalls
 from gosgd.launch.supervisor.supervised_process import WorkerProcess
 
 _POLL_S = 0.05
@@ -42,7 +46,7 @@ _STOP_MESSAGE_S = 5.0
 _STOP_S = 10.0
 """Time that processes have to end after an error of the job."""
 _SNAPSHOT_S = 600.0
-"""Time in which the server can write the central variable after the last worker has left."""
+"""Time in which the server can write the central variable after the last worker has left, or a script its model."""
 _SHOWN_LOG_LINES = 12
 _OTHER_FILES = 2**20
 """Bytes that a run without checkpoints writes in addition to the final model."""
@@ -57,7 +61,7 @@ class Exit(NamedTuple):
     code: int
 
     def __str__(self) -> str:
-        return f"{self.process.name} {describe_exit(self.code)}"
+        return f"{self.process.name} {describe_exit(self.code)}{self.process.cause}"
 
 
 class SupervisorCallback:
@@ -101,6 +105,10 @@ class Supervisor:
         self._failed_members: set[Member] = set()
         self._unsaved: list[str] = []
         self._refused = False
+        self._patience = Patience.from_environment()
+        self._stacks = StackFiles(plan.directory.path)
+        self._crashes = Crashes(self._stacks)
+        self._warnings: list[str] = []
 
     @property
     def interrupted(self) -> int:
@@ -130,7 +138,11 @@ class Supervisor:
                 if self._refused:
                     self.plan.directory.discard()
                 self.plan.directory.release()
-        return report_end(self.plan, step, others, self.interrupted, self._unsaved)
+        code = report_end(self.plan, step, others, self.interrupted, self._unsaved)
+        sys.stdout.flush()  # the summary comes first, also in a file that gets both streams
+        for warning in self._warnings:
+            self._progress.say(warning)
+        return code
 
     def _wait_for_fork_server(self) -> None:
         """Wait until workers can start. If this process is killed, only they remove the job's files."""
@@ -148,7 +160,7 @@ class Supervisor:
         if self.plan.shared_memory:  # the check of the job has warned if this is the temporary directory
             make_room(self.plan.shared_memory, self._job)
         self._view = JobView.open(self._job)
-        self._stalls = Stalls(self._job)
+        self._hangs = HangWatch(self._job, self._stacks, self._patience)
 
     def _run_processes(self) -> int:
         """Create or join the job, and run its processes until all have ended. Return the step of the job."""
@@ -163,10 +175,13 @@ class Supervisor:
                 self._watch()
             except Exception:
                 self._stop(_STOP_S)
+                for warning in self._hangs.warnings():  # they may be the cause
+                    self._progress.say(warning)
                 raise
             finally:
                 self._callback.finish()
                 self._stop(0.0)
+            self._warnings = self._hangs.warnings()
             return self._progress.step()
 
     def _process(self, rank: int | None) -> WorkerProcess:
@@ -187,11 +202,30 @@ class Supervisor:
             if failures:
                 self._handle_failures(failures)
             self._progress.update()
-            if stall := self._stalls.poll(self._workers):
-                self._progress.say(stall)
+            self._look_for_hangs()
+            if self._hangs.deadlock:
+                self._end_deadlock()
             self._callback.poll(self._workers)
             time.sleep(_POLL_S)
         self._stop(_SNAPSHOT_S)  # the server ends by itself when all workers have left
+
+    def _look_for_hangs(self) -> None:
+        pids = {worker.rank: worker.pid for worker in self._workers if worker.rank is not None}
+        for line in self._hangs.poll(pids, self._membership.other_hosts()):
+            self._progress.say(line)
+
+    def _end_deadlock(self) -> NoReturn:
+        """Kill the workers when they have saved the model. They would not react to a stop signal."""
+        self._log_event("deadlock", self._workers[0])
+        deadline = time.monotonic() + _SNAPSHOT_S
+        while not (self._hangs.may_end or self.interrupted) and time.monotonic() < deadline:
+            time.sleep(_POLL_S)
+            for worker in self._workers:
+                worker.poll()
+            self._look_for_hangs()
+        self._stop(0.0)
+        saved = f"the model is saved in {self._hangs.saved}" if self._hangs.saved else "no model has been saved"
+        raise RunFailedError(f"the job has ended in a deadlock; {saved}")
 
     def _start_due_processes(self) -> None:
         for process in self._processes:
@@ -212,6 +246,9 @@ class Supervisor:
                 self._progress.say(f"{process.name} could not save its last steps, see its log")
             if process.done and process.rank is not None:
                 self._check_departure(process, process.rank)
+            elif process.rank is not None:
+                step = self._progress.step()
+                process.cause = self._crashes.explain(self._job, process.rank, code, step, process.output())
         return [one for one in exits if not one.process.done]
 
     def _check_departure(self, worker: WorkerProcess, rank: int) -> None:
@@ -253,6 +290,9 @@ class Supervisor:
         self._check_refusals(failures)
         if divergence := reported_divergence(self._job):  # a restart would diverge again
             raise RunFailedError(divergence)
+        for failure in failures:
+            if failure.process.rank is not None and self._crashes.has_returned(failure.process.rank):
+                raise self._run_failed(failure, "the same error has returned at the same step, so no restart can help")
         first = min(failures, key=_order_of_causes)
         servers = [one for one in failures if one.process.rank is None]
         situation = Failure(

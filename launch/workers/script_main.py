@@ -23,12 +23,14 @@ from gosgd.configs.support.errors import UserError
 from gosgd.gossip.job import Job
 from gosgd.gossip.queue.joining_and_leaving import JobOverError
 from gosgd.gossip.transports.cuda_ipc import use_host_memory
+from gosgd.launch.diagnosis.tracebacks import format_for_user, format_lines_of_user
 from gosgd.launch.errors import DONE, FAILED, INVALID_INPUT, exit_code, say
 from gosgd.launch.process_setup import exit_on_signals
 from gosgd.launch.supervisor.job_spec import Command
 from gosgd.launch.supervisor.script_output import FAILURE, REMARK, WARNING
 from gosgd.launch.supervisor.supervised_process import ATTEMPT
 from gosgd.launch.workers.group_processes import group_processes, run_in_group
+from gosgd.launch.workers.script_reporter import ScriptReporter
 from gosgd.launch.workers.worker_main import run_as_worker
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.user_scripts.collectives.roll_call import LostRankError
@@ -73,11 +75,14 @@ def _work_with_group(directory: RunDirectory) -> int:
 def _work(directory: RunDirectory, job: Job) -> int:
     run = load(directory.resolved, [], ScriptRun).config
     worker = ScriptWorker(run, directory, job)
+    reporter = ScriptReporter(job, worker)
+    reporter.start()
     _prepare_process(worker, run.run)
     worker.install()
     patch_transformers()
     patch_lightning()
-    code = _run_script(run.script, worker)
+    code = _run_script(run.script, worker, reporter)
+    reporter.close(has_failed=code != DONE)
     worker.leave(has_failed=code != DONE)
     return code
 
@@ -140,7 +145,7 @@ class _ForLauncher(logging.Formatter):
         return f"\n{REMARK if record.levelno == NOTE else WARNING}{record.getMessage()}"
 
 
-def _run_script(script: Script, worker: ScriptWorker) -> int:
+def _run_script(script: Script, worker: ScriptWorker, reporter: ScriptReporter) -> int:
     """Run the script, report how it has failed, and return the exit code."""
     updates = _UpdatesWithoutExchange(script, worker)
     try:
@@ -152,23 +157,25 @@ def _run_script(script: Script, worker: ScriptWorker) -> int:
         finally:
             worker.logs.release()
         updates.check_end()
+        reporter.note_end()
         worker.complete()
     except JobOverError:  # this worker was restarted too late
         return DONE
     except Stopped as end:
         return exit_code(end)
     except UserError as error:
-        _print_traceback(error)
+        _print_failure(format_lines_of_user(error))
         say(f"{error}{_place_in(script, error)}")
         return INVALID_INPUT
     except LostRankError as error:
         saved = worker.end_without_rank()
-        _print_traceback(error)
+        _print_failure(format_lines_of_user(error))
         say(f"{error}{_place_in(script, error)}; {saved}")
         return FAILED
     except Exception as error:
         if not worker.start_all_again(error):
-            _print_traceback(error)
+            reporter.note_failure(error)
+            _print_failure(format_for_user(error))
         elif not isinstance(error, MovedWorkError | NoMemberLeftError):  # a line has given its reason
             traceback.print_exception(error)
         return FAILED
@@ -224,9 +231,8 @@ def _frames_of_script(error: BaseException) -> TracebackType | None:
     return frames
 
 
-def _print_traceback(error: BaseException) -> None:
-    print(f"\n{FAILURE}", file=sys.stderr)
-    traceback.print_exception(type(error), error, _frames_of_script(error))
+def _print_failure(text: str) -> None:
+    print(f"\n{FAILURE}\n{text}", end="", file=sys.stderr)
 
 
 def _place_in(script: Script, error: BaseException) -> str:

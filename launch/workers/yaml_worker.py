@@ -11,11 +11,12 @@ from pathlib import Path
 
 from gosgd.configs import load
 from gosgd.configs.support.errors import UserError
-from gosgd.configs.user_code_location import is_mistake, message
+from gosgd.configs.user_code_location import in_users_code, is_mistake, message
 from gosgd.gossip.health.recovery import DivergedError
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_view import JobView
 from gosgd.gossip.queue.joining_and_leaving import JobOverError
+from gosgd.launch.diagnosis.reporter import Reporter
 from gosgd.launch.errors import DONE, FAILED, INVALID_INPUT, UNSAVED, convert_path_errors, report, say
 from gosgd.launch.process_setup import exit_on_signals, log_to_stderr
 from gosgd.launch.supervisor.job_spec import Command, JobSpec
@@ -65,15 +66,26 @@ def train_under_torchrun(run: Run, directory: RunDirectory, job: Job, resume: bo
     return DONE
 
 
+def start_reporter(job: Job) -> Reporter | None:
+    """Tell the supervisor where this process is from now on, if the job has one."""
+    if not job.supervised:
+        return None
+    reporter = Reporter(job)
+    reporter.start()
+    return reporter
+
+
 def _train(
     run: Run, directory: RunDirectory, job: Job, resume: bool, overrides: Sequence[str] = ()
 ) -> tuple[int, bool]:
     """Train. Returns the exit code, and whether training was completed."""
     worker: Worker | None = None
+    reporter: Reporter | None = None
     completed = True
     others = Command("gosgd.launch.workers.yaml_group_main", [str(directory.resolved), str(int(resume)), *overrides])
     try:
         with group_processes(run.train.processes, job, others) as job:
+            reporter = start_reporter(job)
             worker = Worker(run, directory, job, resume)
             completed = worker.work()
     except JobOverError as error:
@@ -83,6 +95,8 @@ def _train(
         return FAILED, False
     except Exception as error:
         trained = worker is not None and worker.exchange.status.steps_made > 0
+        if reporter is not None and worker is not None and trained and in_users_code(error):
+            reporter.note_error(error, worker.exchange.steps)
         if trained or not is_mistake(error):
             raise
         if job.supervised:

@@ -1,0 +1,156 @@
+"""The states of the ranks of this host: their own reports, and what can be seen of a process from outside."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from collections.abc import Mapping
+from datetime import datetime
+from pathlib import Path
+
+from gosgd.launch.diagnosis.patience import Patience
+from gosgd.launch.diagnosis.rank_state import DUMP_SIGNAL, Activity, DiagnosisFiles, RankState, Report
+from gosgd.launch.diagnosis.stacks import Place, Stack, dumped_stacks, format_stack, in_loader_process, place_in
+
+_DUMP_S = 0.5
+"""Time in which `faulthandler` answers, unless the process is stuck in the kernel."""
+_POLL_S = 0.02
+
+
+class StackFiles:
+    """The folder `stacks` of the run directory, which has a file for each rank."""
+
+    def __init__(self, run_directory: Path) -> None:
+        self.folder = run_directory / "stacks"
+
+    def add(self, rank: int, title: str, text: str) -> None:
+        """Append stacks to the file of a rank."""
+        with contextlib.suppress(OSError):  # the job continues on a full disk
+            self.folder.mkdir(exist_ok=True)
+            with (self.folder / f"rank-{rank}.txt").open("a") as file:
+                file.write(f"==== {datetime.now():%Y-%m-%d %H:%M:%S}, {title}\n{text}\n")
+
+
+class LocalRanks:
+    """Follows the processes that one supervisor has started."""
+
+    def __init__(self, files: DiagnosisFiles, patience: Patience) -> None:
+        self._files = files
+        self._patience = patience
+        self._folder = Path.cwd()
+        self._dumped: dict[int, tuple[object, Place | None, str]] = {}
+        self._stacks: dict[int, str] = {}
+
+    def states(self, workers: Mapping[int, int | None]) -> list[RankState]:
+        """Return the states of the ranks that run, or whose script has ended.
+
+        Args:
+            workers: the process id of each worker of this supervisor; None if it does not run.
+        """
+        states = {}
+        reports = self._files.reports()
+        for report in reports:
+            state = report.state
+            status = _status(state.pid)
+            if workers.get(report.worker) in (state.pid, status.parent):
+                self._complete(report, status.is_stopped)
+                states[state.rank] = state
+            elif state.activity is Activity.ENDED and report.worker in workers and workers[report.worker] is None:
+                state.pid = 0
+                states[state.rank] = state
+        size = reports[0].group_size if reports else 1
+        for worker, pid in workers.items():
+            for rank in range(worker * size, (worker + 1) * size):
+                if pid is not None and rank not in states:  # it still imports torch
+                    activity = Activity.STOPPED if _status(pid).is_stopped else Activity.STARTS
+                    states[rank] = RankState(rank=rank, pid=pid, activity=activity)
+        return list(states.values())
+
+    def _complete(self, report: Report, is_stopped: bool) -> None:
+        """Add what the process cannot tell by itself."""
+        state = report.state
+        self._stacks[state.rank] = report.stacks
+        if is_stopped:
+            state.activity, state.wait = Activity.STOPPED, None
+        elif time.monotonic() - state.time > self._patience.still_s:
+            state.activity, state.wait = Activity.HOLDS_LOCK, None
+            state.place = self._dump_once(report, state.time)
+        elif state.activity is Activity.WAITS_FOR_LOADER:
+            if stopped := [pid for pid in children_of(state.pid) if _status(pid).is_stopped]:
+                state.activity, state.pid = Activity.STOPPED, stopped[0]
+            else:
+                state.loader = self._dump_once(report, (state.pid, state.progress, state.place))
+        else:
+            self._dumped.pop(state.rank, None)
+
+    def _dump_once(self, report: Report, occasion: object) -> Place | None:
+        """Return the line of a process that holds the lock, or of its loader process. Each gets one signal."""
+        rank = report.state.rank
+        if rank not in self._dumped or self._dumped[rank][0] != occasion:
+            dump = self._dump_worker if report.state.activity is Activity.HOLDS_LOCK else self._dump_loaders
+            self._dumped[rank] = occasion, *dump(report)
+        _, place, self._stacks[rank] = self._dumped[rank]
+        return place
+
+    def _dump_worker(self, report: Report) -> tuple[Place | None, str]:
+        # Linux gives the signal to the thread that is named. In the main thread it could end a system call early.
+        stacks = self._dump(report.state.rank, report.thread)
+        text = "".join(f"{title}\n{format_stack(stack, self._folder)}" for title, stack in stacks.items())
+        return place_in([*stacks.values()][-1], self._folder) if stacks else None, text
+
+    def _dump_loaders(self, report: Report) -> tuple[Place | None, str]:
+        """Look for the first loader process that is in the user's code. The others have done their work."""
+        place, text = None, report.stacks
+        for pid in children_of(report.state.pid):
+            for stack in self._dump(report.state.rank, pid).values() if _status(pid).handles_dumps else ():
+                text += f"Process {pid}:\n{format_stack(stack, self._folder)}"
+                if (own := in_loader_process(stack)) != stack and (place := place_in(own, self._folder)):
+                    return place, text
+        return place, text
+
+    def _dump(self, rank: int, target: int) -> dict[str, Stack]:
+        """Let `faulthandler` write stacks, and read them when the file has stopped growing."""
+        text = ""
+        with contextlib.suppress(OSError), self._files.dump(rank).open(errors="replace") as file:  # it has just ended
+            file.seek(0, os.SEEK_END)
+            os.kill(target, DUMP_SIGNAL)
+            deadline = time.monotonic() + _DUMP_S
+            while time.monotonic() < deadline:
+                time.sleep(_POLL_S)
+                news = file.read()
+                if text and not news:
+                    break
+                text += news
+        return dumped_stacks(text)
+
+    def write_stacks(self, states: list[RankState], to: StackFiles, title: str) -> None:
+        """Write the whole stacks that belong to the last states."""
+        for state in states:
+            if text := self._stacks.get(state.rank):
+                to.add(state.rank, f"process {state.pid}, {title}", text)
+
+
+class _ProcessStatus:
+    """Some entries of /proc/PID/status, which are false for a process that has ended."""
+
+    def __init__(self, entries: Mapping[str, str]) -> None:
+        self.parent = int(entries.get("PPid", -1))
+        self.is_stopped = entries.get("State", "").startswith(("T", "t"))
+        self.handles_dumps = bool(int(entries.get("SigCgt", "0"), 16) >> (DUMP_SIGNAL - 1) & 1)
+
+
+def _status(pid: int) -> _ProcessStatus:
+    try:
+        lines = Path(f"/proc/{pid}/status").read_text(errors="replace").splitlines()
+    except OSError:
+        lines = []
+    return _ProcessStatus({name: value.strip() for name, _, value in (line.partition(":") for line in lines)})
+
+
+def children_of(pid: int) -> list[int]:
+    """Return the ids of the processes that a process has started."""
+    try:
+        return [int(one) for path in Path(f"/proc/{pid}/task").glob("*/children") for one in path.read_text().split()]
+    except OSError:  # it has just ended
+        return []

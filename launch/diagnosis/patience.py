@@ -1,0 +1,51 @@
+"""The time after which a job without a step is explained, and the shorter times that follow from it."""
+
+from __future__ import annotations
+
+import math
+import os
+from typing import NamedTuple
+
+from gosgd.configs.support.errors import UserError
+
+HANG_S = "GOSGD_HANG_S"
+"""Environment variable with the seconds of `Patience`."""
+_DEFAULT_S = 15.0
+_LONGEST_PERIOD_S = 0.5
+
+
+class Patience(NamedTuple):
+    """The seconds for which a job may make no step before the supervisor says where its ranks are."""
+
+    seconds: float
+
+    @classmethod
+    def from_environment(cls) -> Patience:
+        """Return the user's choice, or the default.
+
+        Raises:
+            UserError: the variable is not a time.
+        """
+        text = os.environ.get(HANG_S) or str(_DEFAULT_S)
+        try:
+            seconds = float(text)
+        except ValueError:
+            seconds = math.nan
+        if not 1 <= seconds < math.inf:
+            raise UserError(f"got {HANG_S}={text}, expected 1 or more seconds; remove it to get {_DEFAULT_S:.0f}")
+        return cls(seconds)
+
+    @property
+    def period_s(self) -> float:
+        """The time between two looks at a process."""
+        return min(self.seconds / 15, _LONGEST_PERIOD_S)
+
+    @property
+    def still_s(self) -> float:
+        """The time after which a thread that stays at one line stands still."""
+        return self.seconds * 2 / 3
+
+    @property
+    def proof_s(self) -> float:
+        """The time for which a deadlock has to last. Ranks leave some waits by themselves, as after a death."""
+        return 3.0

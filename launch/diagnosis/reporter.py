@@ -1,0 +1,203 @@
+"""The thread with which each process of a job tells its supervisor where it is.
+
+It looks at the main thread once or twice a second, not in each step. If native code holds the interpreter's lock, its
+reports end, and the supervisor asks `faulthandler` instead. That also writes the stack after a segmentation fault.
+"""
+
+from __future__ import annotations
+
+import faulthandler
+import os
+import re
+import signal
+import socket
+import sys
+import threading
+import time
+import traceback
+from collections import Counter, deque
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+import torch
+
+from gosgd.configs.support.stop_signals import STOP_SIGNALS
+from gosgd.configs.user_code_location import Origin, origin_of
+from gosgd.gossip.job import Job
+from gosgd.gossip.store.relayed_store import supervised_hosts
+from gosgd.gossip.store.rendezvous import listening_address
+from gosgd.launch.diagnosis.flight_recorder import FlightRecorder
+from gosgd.launch.diagnosis.patience import Patience
+from gosgd.launch.diagnosis.rank_state import DUMP_SIGNAL, Activity, DiagnosisFiles, RankState, Report
+from gosgd.launch.diagnosis.stacks import (
+    Stack,
+    format_stack,
+    in_loader_process,
+    place_in,
+    stack_of,
+    text_of,
+    usual_stack,
+)
+from gosgd.trainers.user_scripts.ranks.waits import Wait
+
+_STILL = 0.9
+"""The fraction of the samples in which a thread that stands still is at its line. It may be polling there."""
+_LONG_FUNCTIONS = re.compile(r"(^|_)(eval|evaluate|evaluation|validate|validation|save|compile|find_and_load)(_|$)")
+_LONG_FILES = ("/torch/_dynamo/convert_frame.py", "/torch/_inductor/compile_fx.py", "/torch/distributed/checkpoint/")
+_WAITS_FOR_GPU = re.compile(r"\.(item|cpu|tolist|synchronize)\(")
+_LOADER = "/torch/utils/data/dataloader.py"
+_COLLECTIVES = "/torch/distributed/distributed_c10d.py"
+
+
+class Reporter:
+    """Reports on a process of a YAML job. Scripts have a subclass, which knows more about their waits."""
+
+    def __init__(self, job: Job) -> None:
+        index, count = (0, 1) if job.shard is None else (job.shard.index, job.shard.count)
+        self._files = DiagnosisFiles(job.directory)
+        self._worker, self._group_size = job.rank, count
+        self._own = RankState(rank=job.rank * count + index, pid=os.getpid(), host=_describe_host(job))
+        self._patience = Patience.from_environment()
+        self._folder = Path.cwd()
+        self._main = threading.get_ident()
+        self._samples: deque[Stack] = deque(maxlen=round(self._patience.still_s / self._patience.period_s))
+        self._progress: tuple[int, ...] = ()
+        self._wait: tuple[Wait | None, float] = None, 0.0
+        self._recorder = FlightRecorder()
+        self._lock = threading.Lock()
+        self._thread = threading.Thread(target=self._run, name="gosgd-reporter", daemon=True)
+        # Not the standard error, which a script that repeats its steps has led elsewhere.
+        flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND
+        self._dump = os.open(self._files.dump(self._own.rank), flags, 0o600)
+
+    def start(self) -> None:
+        """Report until the process ends."""
+        faulthandler.enable(self._dump)
+        faulthandler.register(DUMP_SIGNAL, self._dump)
+        os.register_at_fork(after_in_child=self._enter_child)
+        # The thread inherits the mask. It must not take a signal that the main thread has blocked for a while.
+        before = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
+        self._thread.start()
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+        self._write(self._own.model_copy(update={"time": time.monotonic()}), stacks="")
+
+    def _enter_child(self) -> None:
+        """Prepare a fork, which has no reporter. Its own thread can be dumped safely, even while it runs."""
+        faulthandler.register(DUMP_SIGNAL, self._dump, all_threads=False)
+        stack = stack_of(sys._getframe())
+        is_from_loader = any(one.file.endswith(_LOADER) and one.function == "__init__" for one in stack)
+        if is_from_loader and in_loader_process(stack) == stack:  # and not a fork of a loader process
+            faulthandler.disable()
+            sys.setprofile(self._enable_after_torch)
+
+    def _enable_after_torch(self, frame: FrameType, event: str, function: Any) -> None:
+        """A loader process begins by installing torch's handler of segmentation faults, which shows no stack."""
+        if event == "c_return" and function.__name__ == "_set_worker_signal_handlers":
+            sys.setprofile(None)
+            faulthandler.enable(self._dump)
+
+    def note_error(self, error: BaseException, step: object) -> None:
+        """Tell the supervisor of the exception that ends this process, so that it notices if that returns."""
+        lines = [(one.filename, one.lineno) for one in traceback.extract_tb(error.__traceback__)]
+        of_user = [one for one in lines if origin_of(one[0]) is Origin.USER]
+        self._files.write_error(self._worker, f"{type(error).__name__} at {of_user} in step {step}")
+
+    def _run(self) -> None:
+        while True:
+            has_progressed = len(self._samples) == 1
+            time.sleep(self._patience.period_s * (2 if has_progressed else 1))
+            self.report()
+
+    def report(self) -> None:
+        """Look at the main thread, and write the report."""
+        with self._lock:
+            state = self._own.model_copy()
+            state.time = time.monotonic()
+            self._add_progress(state)
+            if state.progress != self._progress:
+                self._progress = state.progress
+                self._samples.clear()
+            self._samples.append(stack_of(sys._current_frames().get(self._watched_thread())))
+            self._add_activity(state)
+            if state.wait is None or state.wait != self._wait[0] or len(self._samples) == 1:
+                self._wait = state.wait, state.time
+            state.is_still |= state.time - self._wait[1] >= self._patience.still_s
+            self._write(state, self._all_stacks() if len(self._samples) > 2 else "")
+
+    def _write(self, state: RankState, stacks: str) -> None:
+        thread = self._thread.native_id or 0
+        report = Report(state=state, worker=self._worker, group_size=self._group_size, thread=thread, stacks=stacks)
+        self._files.write_report(report)
+
+    def _watched_thread(self) -> int:
+        """Return the main thread, or at its end one that keeps the process alive."""
+        if threading.main_thread().is_alive():
+            return self._main
+        alive = (one.ident for one in threading.enumerate() if not one.daemon and one.is_alive())
+        return next(alive, None) or self._main
+
+    def _add_progress(self, state: RankState) -> None:
+        """Add what the training has done. The supervisor reads the steps of a YAML job from the shared memory."""
+
+    def _add_activity(self, state: RankState) -> None:
+        stack = self._samples[-1]
+        self._add_wait(state, stack)
+        if state.wait is not None:
+            state.activity = Activity.WAITS
+        else:
+            stack, count = Counter(self._samples).most_common(1)[0]
+            state.is_still = count >= _STILL * (self._samples.maxlen or 0)
+            state.activity = self._activity_at(stack) if state.is_still else Activity.WORKS
+            stack = stack if state.is_still else usual_stack(self._samples)
+        state.place = place_in(stack, self._folder)
+
+    def _add_wait(self, state: RankState, stack: Stack) -> None:
+        self._add_wait_in_torch(state, stack)
+        if state.wait is None and all(map(_is_in_exchange, list(self._samples)[-3:])):
+            state.wait = Wait("")
+
+    def _add_wait_in_torch(self, state: RankState, stack: Stack) -> None:
+        if len(self._samples) < 2 or stack != self._samples[-2] or not stack:
+            return
+        is_in_call = stack[-1].file.endswith(_COLLECTIVES) and ".wait(" in text_of(stack[-1], self._folder)
+        # An operation may also run in the background, while the user's code does something else.
+        if "/torch/" in stack[-1].file or origin_of(stack[-1].file) is Origin.GOSGD or self._may_wait_for_gpu(stack):
+            state.wait, state.begun = self._recorder.unfinished(is_in_call)
+
+    def _activity_at(self, stack: Stack) -> Activity:
+        """Tell what a thread does that has not left its line."""
+        if any(one.file.endswith(_LOADER) and one.function == "_try_get_data" for one in stack):
+            return Activity.WAITS_FOR_LOADER
+        if self._is_long_work(stack):
+            return Activity.WORKS
+        if self._may_wait_for_gpu(stack):
+            return Activity.WAITS_FOR_GPU
+        # Without code of the user, it prepares the data of a YAML job, or waits for the worker that does.
+        return Activity.STANDS if any(origin_of(one.file) is Origin.USER for one in stack) else Activity.WORKS
+
+    def _is_long_work(self, stack: Stack) -> bool:
+        return any(_LONG_FUNCTIONS.search(one.function) or any(map(one.file.count, _LONG_FILES)) for one in stack)
+
+    def _may_wait_for_gpu(self, stack: Stack) -> bool:
+        """Judge by the line, because a question to the driver could block this thread too."""
+        if not torch.cuda.is_initialized():  # type: ignore[no-untyped-call, unused-ignore]
+            return False
+        place = place_in(stack, self._folder)
+        return stack[-1].function == "synchronize" or bool(place and _WAITS_FOR_GPU.search(place.text))
+
+    def _all_stacks(self) -> str:
+        stacks = {number: stack_of(frame) for number, frame in sys._current_frames().items()}
+        threads = (one for one in threading.enumerate() if one is not self._thread and one.ident in stacks)
+        return "".join(f"Thread {one.name}:\n{format_stack(stacks[one.ident or 0], self._folder)}" for one in threads)
+
+
+def _is_in_exchange(stack: Stack) -> bool:
+    """Return whether a thread runs the code of an exchange method, where all that takes long is a wait."""
+    frames = [one for one in stack if origin_of(one.file) is not Origin.PYTHON]
+    return bool(frames) and origin_of(frames[-1].file) is Origin.GOSGD and "/gossip/" in frames[-1].file
+
+
+def _describe_host(job: Job) -> str:
+    hosts = supervised_hosts(job.directory.of_all_shards(), job.rank, 0)
+    return "" if hosts is None else f"{socket.gethostname()} ({listening_address(hosts)})"
