@@ -154,6 +154,8 @@ class TorchrunOptions:
         from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
         from torch.distributed.elastic.rendezvous import RendezvousError
 
+        from gosgd.launch.placement.missing_nodes import naming_missing_nodes
+
         words = [f"--nproc-per-node={workers}"]
         for name, value in self._values.items():
             if name in (*_PASSED_ON, "max_restarts"):
@@ -162,7 +164,9 @@ class TorchrunOptions:
             os.environ.pop(f"PET_{name.upper()}", None)
         os.environ.setdefault("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", str(math.ceil(grace_s) + _LEAVE_S))
         try:
-            run.run(run.parse_args([*words, "-m", "gosgd", *command]))  # type: ignore[no-untyped-call]
+            options = run.parse_args([*words, "-m", "gosgd", *command])  # type: ignore[no-untyped-call]
+            with naming_missing_nodes(options):
+                run.run(options)  # type: ignore[no-untyped-call]
         except ChildFailedError as error:  # the child has said why
             return max(FAILED, *(failure.exitcode for failure in error.failures.values()))
         except SignalException as error:
