@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import Literal
 
-from pydantic import BaseModel, computed_field
+from pydantic import BaseModel, Field, computed_field
 
+from gosgd.launch.diagnosis.rank_state import RankState
 from gosgd.launch.placement.host_status import HostStatus, WorkerStatus
 
 JobState = Literal["waiting", "starting", "running", "ending", "silent", "finished", "stopped", "failed"]
@@ -33,6 +34,22 @@ class WorkerRow(BaseModel):
     part: int | None = None
 
 
+class RankRow(BaseModel):
+    """Where the main thread of a rank is. A worker may have several ranks.
+
+    Attributes:
+        activity: see docs/status.md.
+        operation: the one in which it waits.
+        place, text: `file:line` and the code of its innermost line of the user, or of its loader process.
+    """
+
+    rank: int
+    activity: str
+    operation: str | None = None
+    place: str | None = None
+    text: str | None = None
+
+
 class Host(BaseModel):
     """A host and its workers.
 
@@ -56,6 +73,7 @@ class JobStatus(BaseModel):
         steps: made by all workers together.
         total_steps: the value of `steps` at which the job ends.
         founders: number of workers with which the job began.
+        states: of the ranks that a supervisor watches, from which `ranks` follows.
     """
 
     job: str
@@ -65,6 +83,13 @@ class JobStatus(BaseModel):
     total_steps: int | None = None
     founders: int | None = None
     hosts: list[Host] = []
+    states: list[RankState] = Field(default=[], exclude=True)
+
+    @computed_field  # type: ignore[prop-decorator]
+    @property
+    def ranks(self) -> list[RankRow]:
+        """Where each rank is."""
+        return [_rank_row(state) for state in sorted(self.states, key=lambda state: state.rank)]
 
     @property
     def divides_batches(self) -> bool:
@@ -88,6 +113,15 @@ class JobStatus(BaseModel):
         if self.steps is None or self.total_steps is None or not self.steps_per_second:
             return None
         return max(0, self.total_steps - self.steps) / self.steps_per_second
+
+
+def _rank_row(state: RankState) -> RankRow:
+    row = RankRow(rank=state.rank, activity=state.activity.value)
+    if state.wait is not None:
+        row.operation = state.wait.operation or None
+    if (place := state.loader or state.place) is not None:
+        row.place, row.text = place.position, place.text
+    return row
 
 
 def clear_outdated_parts(status: JobStatus) -> None:

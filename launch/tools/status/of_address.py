@@ -57,6 +57,7 @@ def status_of_address(address: Address, over_s: float, secret: str | None = None
         name = roster.hosts[host]
         if _is_new(before.get(host), after.get(host)):
             status.hosts.append(running_host(name, before.get(host), after[host]))
+            status.states += after[host].diagnosis.states
         else:
             status.hosts.append(_silent_host(name, after.get(host)))
     clear_outdated_parts(status)

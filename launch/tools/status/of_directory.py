@@ -10,6 +10,7 @@ from gosgd.configs.support.errors import UserError
 from gosgd.gossip.membership.host_members import JobMembers
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.gossip.membership.job_view import JobView
+from gosgd.launch.diagnosis.rank_state import DiagnosisFiles
 from gosgd.launch.output import figure_format
 from gosgd.launch.placement.address import Address
 from gosgd.launch.placement.host_status import HostStatus, WorkerWatch
@@ -97,6 +98,7 @@ def _on_this_host(directory: RunDirectory, job: JobDirectory, over_s: float) -> 
     status = _job_status(directory, "running")
     status.steps = steps
     status.hosts = [here]
+    status.states = [state for one in DiagnosisFiles(job).diagnoses().values() for state in one.states]
     if recorded:  # other nodes of torchrun share the directory
         status.hosts.append(Host(name=None, state="unknown", workers=[one.worker for one in recorded.values()]))
         status.steps = max(steps, _recorded_steps(directory, recorded))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from datetime import timedelta
 
+from gosgd.launch.diagnosis.text import describe_places
 from gosgd.launch.output import number, table
 from gosgd.launch.tools.status.job_status import JobStatus, WorkerRow
 
@@ -22,6 +23,8 @@ def format_status(status: JobStatus) -> str:
         rows += [{"host": "-" if host.name is None else "", **_cells(worker)} for worker in host.workers]
     if rows:
         lines += ["", table([header, *([row.get(column, "") for column in header] for row in rows)], left=3)]
+    if status.states:
+        lines += ["", *describe_places(status.states, most=len(status.states))]
     return "\n".join(lines)
 
 
