@@ -43,6 +43,7 @@ LONGEST_FIRST = (
     "benchmarks",
     "scripts",
     "launch",
+    "diagnosis",
     "releases",
     "trainers",
     "contracts",

@@ -1,0 +1,117 @@
+"""Ranks that can never go on end the job, with the model and the likely mistake."""
+
+import pytest
+from safetensors.torch import load_file
+from troubled_jobs import line, troubled
+
+from gosgd.launch.diagnosis.deadlocks import is_deadlock
+from gosgd.launch.diagnosis.rank_state import Activity, RankState
+from gosgd.trainers.user_scripts.ranks.status import Position
+from gosgd.trainers.user_scripts.ranks.waits import Waits
+
+BOTH = (0, 1)
+STEP, LATER = Position(1, 0, 5), Position(1, 0, 7)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("troubles", "place", "cause"),
+    [
+        (
+            "lone_reduce=5",
+            f"rank 1 waits in all_reduce at {line('lone_reduce')}",
+            "all_reduce is called on rank 1 only",
+        ),
+        (
+            "fewer_batches",
+            f"rank 1 waits in barrier at {line('last_barrier')}",
+            "the epoch has had fewer steps on rank 1",
+        ),
+        ("both_receive=5", f"ranks 0-1 wait in recv at {line('both_receive')}", "let one send first"),
+        ("early_end=5", f"line {line('backward').split(':')[1]}", "the script has ended on rank 1 after 5 steps"),
+        ("last_reduce", f"line {line('last_reduce').split(':')[1]}", "without rank 1, whose script has ended"),
+    ],
+)
+def test_a_deadlock_ends_the_job_with_the_model(tmp_path, troubles, place, cause):
+    with troubled(tmp_path, troubles, GOSGD_HANG_S="15") as job:
+        job.ends(1)
+        for text in (place, cause, "the model is saved in"):
+            job.says(text)
+        assert "gosgd/" not in job.output and "--steps equal" not in job.output
+    assert load_file(job.run / "checkpoints/consensus.safetensors")["vector"].any()
+
+
+@pytest.mark.slow
+def test_a_rank_does_not_wait_for_the_rows_of_one_that_is_in_an_operation_of_its_own(tmp_path):
+    with troubled(tmp_path, "lone_reduce=5", "--exchange=split=[3,1]", GOSGD_HANG_S="60") as job:
+        job.says("are divided into 3 on rank 0, 1 on rank 1")
+        job.says(" waits ")
+        assert "may hang" not in job.output
+        job.ends(1)
+        job.says("all_reduce is called on rank 1 only")
+
+
+@pytest.mark.slow
+def test_the_flight_recorder_proves_a_deadlock_of_fsdp(tmp_path):
+    with troubled(tmp_path, "fsdp fsdp_save=3") as job:
+        job.ends(1)
+        job.says(f"rank 0 waits in all_gather at {line('fsdp_save')}")
+        job.says(f"rank 1 waits in barrier at {line('after_fsdp_save')}")
+        job.says("deadlock; no model has been saved")
+
+
+@pytest.mark.slow
+def test_a_closed_connection_of_fsdp_is_explained_by_the_rank_that_has_ended(tmp_path):
+    with troubled(tmp_path, "fsdp early_end=3") as job:
+        job.ends(1)
+        job.says("worker 1, whose script has ended")
+
+
+def states(*waits_and_operations, **facts):
+    """Return the states of ranks, each of which waits in one of its operations, or works."""
+    return [
+        RankState(
+            rank=rank,
+            ranks=len(waits_and_operations),
+            activity=Activity.WAITS if operation else Activity.WORKS,
+            wait=operation and operation.wait,
+            begun=waits.begun,
+            **facts,
+        )
+        for rank, (waits, operation) in enumerate(waits_and_operations)
+    ]
+
+
+def test_a_rank_that_still_receives_an_operation_which_the_other_has_left_is_no_deadlock():
+    slow, fast = Waits(), Waits()
+    receiving = slow.begin("broadcast", BOTH, "0", STEP)
+    fast.begin("broadcast", BOTH, "0", STEP)
+    assert not is_deadlock(states((slow, receiving), (fast, fast.begin_sum(BOTH, 2))))
+
+
+def test_operations_match_by_their_order_if_the_positions_differ_and_by_position_after_a_resume():
+    for earlier_operations, position in ((0, LATER), (3, STEP)):
+        slow, fast = Waits(), Waits()
+        for _ in range(earlier_operations):
+            slow.begin("barrier", BOTH, "0", Position())
+        receiving = slow.begin("broadcast", BOTH, "0", position)
+        fast.begin("broadcast", BOTH, "0", STEP)
+        assert not is_deadlock(states((slow, receiving), (fast, fast.begin_sum(BOTH, 2))))
+
+
+def test_a_message_that_is_received_from_any_source_is_no_deadlock():
+    sender, receiver = Waits(), Waits()
+    sending = sender.begin_message("send", 0, 1, STEP)
+    summing = receiver.begin_sum(BOTH, 2)
+    assert is_deadlock(states((sender, sending), (receiver, summing)))
+    receiver.begin_message("recv", 1, None, STEP)
+    assert not is_deadlock(states((sender, sending), (receiver, summing)))
+
+
+def test_there_is_no_deadlock_while_a_rank_works_catches_up_or_is_unknown():
+    first, second = Waits(), Waits()
+    blocked = (first, first.begin("barrier", BOTH, "0", STEP)), (second, second.begin_sum(BOTH, 2))
+    assert is_deadlock(states(*blocked))
+    assert not is_deadlock(states(*blocked, catches_up=True))
+    assert not is_deadlock(states(*blocked, (Waits(), None)))
+    assert not is_deadlock(states(*blocked)[:1])

@@ -1,0 +1,194 @@
+"""A job without progress says where its ranks are, and goes on when they do."""
+
+import json
+import os
+import re
+import signal
+import socket
+import tempfile
+import time
+from pathlib import Path
+
+import pytest
+from support.commands import Command, environment, gosgd
+from support.interpreters import Fork
+from support.ports import free_port
+from torch.distributed.elastic.multiprocessing.subprocess_handler import subprocess_handler
+from troubled_jobs import launched, line, troubled
+
+from gosgd.gossip.membership.job_directory import root
+from gosgd.launch.diagnosis.rank_state import Activity, RankState
+from gosgd.launch.diagnosis.stacks import Place
+from gosgd.launch.diagnosis.text import describe_places
+from gosgd.trainers.user_scripts.ranks.waits import Wait
+
+IN_BACKWARD = f"rank 0 waits in the all-reduce of the gradients at {line('backward')}: scaler.scale(loss).backward()"
+
+MODEL = """
+import os
+from torch import nn
+
+class Hanging(nn.Linear):
+    def __init__(self, shape, classes):
+        super().__init__(64, classes)
+        self.calls = 0
+
+    def forward(self, x):
+        self.calls += self.training
+        if self.calls == 5 and self.training and os.environ.get("RANK") == "1":
+            os.open("stuck", os.O_RDONLY)
+        return super().forward(x.flatten(1))
+"""
+
+
+def status(folder, *options):
+    with Command(folder, ["status", "run", "--over=0.1s", *options], environment()) as command:
+        return command.communicate()[0]
+
+
+@pytest.mark.slow
+def test_each_kind_of_hang_is_explained_and_the_job_goes_on_after_it(tmp_path):
+    with troubled(tmp_path, "stuck_start stuck=3 holds_gil=6 stuck_loader=12 stopped=16 stuck_thread") as job:
+        job.says(f"rank 1 (process *) stands still at {line('stuck_start')}: os.open(")
+        job.says(f"rank 0 waits in barrier at {line('init')}: dist.init_process_group(")
+        job.release("stuck_start")
+
+        job.says(f"the job may hang:\n  rank 1 * stands still at {line('stuck')}: *\n  {IN_BACKWARD}*\n  whole stacks")
+        assert f"line {line('stuck').split(':')[1]}, in <module>" in (job.run / "stacks/rank-1.txt").read_text()
+        assert f"stands still at {line('stuck')}" in status(tmp_path)
+        first, second = json.loads(status(tmp_path, "--json"))["ranks"]
+        assert (first["operation"], first["place"]) == ("the all-reduce of the gradients", line("backward"))
+        assert (second["activity"], second["place"]) == ("stands", line("stuck"))
+        job.release("stuck")
+        job.says("the job goes on after")
+
+        job.says(f"rank 1 * is in native code that holds the GIL at {line('holds_gil')}")
+        job.release("holds_gil")  # this would block if the dump had interrupted the rank's system call
+
+        job.says(f"rank 1 * waits for a batch from a loader process, which is at {line('stuck_loader')}")
+        job.release("stuck_loader")
+
+        job.says("rank 1 * is stopped by a signal or a debugger")
+        os.kill(int(re.search(r"process (\d+)\) is stopped", job.output)[1]), signal.SIGCONT)
+
+        job.says(f"rank 1 is working at {line('stuck_thread')}")
+        job.release("stuck_thread")
+        job.ends(0)
+        assert "deadlock" not in job.output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("parallelism", ["", "fsdp"])
+def test_a_long_evaluation_gets_one_calm_line_and_is_no_deadlock(tmp_path, parallelism):
+    with troubled(tmp_path, f"evaluation=3 stuck_after_loop {parallelism}") as job:
+        job.says(
+            f"no step for * s: rank 0 is working at {line('evaluation')} (called from {line('call_of_evaluation')})"
+        )
+        job.says(f"; rank 1 waits in * at {line('after_evaluation')}")
+        for step in (3, 5):
+            time.sleep(3.5)  # longer than the proof of a deadlock
+            (tmp_path / f"evaluation-{step}.go").touch()
+        job.says(f"at {line('stuck_after_loop')}")
+        job.release("stuck_after_loop")
+        job.ends(0)
+        assert job.output.count(line("call_of_evaluation")) == 1, job.output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("method", "wait"), [("fully_sync", "in all_reduce"), ("balanced_sync", ""), ("gosgd", "")])
+def test_a_worker_of_a_yaml_job_that_hangs_is_named_with_its_line(tmp_path, method, wait):
+    (tmp_path / "hanging.py").write_text(MODEL)
+    os.mkfifo(tmp_path / "stuck")
+    given = ["model={name: 'hanging:Hanging'}", f"exchange={{method: {method}}}", "train={steps: 30}", "run.dir=run"]
+    with launched(tmp_path, "train", "digits", *given, "run.tensorboard=false", "--workers=2") as job:
+        job.says('rank 1 (process *) stands still at hanging.py:13: os.open("stuck", os.O_RDONLY)')
+        job.says(f"rank 0 waits {wait}")
+        job.release("stuck")
+        job.ends(0)
+
+
+@pytest.fixture
+def node(tmp_path):
+    """Starts one of two nodes. Those on one machine have the same shared memory."""
+
+    def start(number, machine, *troubles):
+        (folder := tmp_path / str(number)).mkdir()
+        (room := Path(shared_memory, str(machine))).mkdir(exist_ok=True)
+        nodes = ["--nnodes=2", f"--node-rank={number}", "--master-addr=127.0.0.1", f"--master-port={port}"]
+        words = ["run", *nodes, "--run-dir=run", "--grace=1", "troubled.py", *troubles]
+        return launched(folder, *words, program=with_forks_of_torchrun, GOSGD_SHM_DIR=str(room))
+
+    with free_port() as port, tempfile.TemporaryDirectory(dir=root()) as shared_memory:
+        yield start
+
+
+@pytest.mark.slow
+def test_a_host_that_no_longer_answers_is_named_with_its_address(node):
+    with node(0, 0, "fsdp", "stuck=3") as first, node(1, 1, "fsdp", "stuck=3") as second:
+        first.says(f"stands still at {line('stuck')}")
+        worker = int(re.search(r"process (\d+)\) stands still", first.output)[1])
+        supervisor = int(Path(f"/proc/{worker}/stat").read_text().rpartition(")")[2].split()[1])
+        os.kill(supervisor, signal.SIGSTOP)
+        try:
+            first.says(f"rank 1 on {socket.gethostname()} (127.0.0.1) does not answer")
+        finally:
+            os.kill(supervisor, signal.SIGCONT)
+        second.release("stuck")
+        first.ends(0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("machines", [1, 2])
+def test_nodes_name_each_others_ranks_and_end_a_deadlock_together(node, machines):
+    troubles = "stuck=3", "lone_reduce=6"
+    with node(0, 0, *troubles) as first:
+        first.says("it waits for the node with --node-rank 1 to connect to 127.0.0.1:")
+        with node(1, machines - 1, *troubles) as second:
+            host = f" on {socket.gethostname()} (127.0.0.1)" if machines > 1 else ""
+            first.says(f"rank 1{host} (process *) stands still at {line('stuck')}")
+            second.release("stuck")
+            for job in (first, second):
+                job.ends(1)
+                job.says(f"rank 1 waits in all_reduce at {line('lone_reduce')}")
+            assert "deadlock; the model is saved in" in first.output + second.output
+
+
+def with_forks_of_torchrun(arguments):
+    subprocess_handler.Popen = Fork
+    return gosgd(arguments)
+
+
+@pytest.mark.slow
+@pytest.mark.gpu(devices=2, only="stand-in")
+def test_a_rank_that_waits_for_its_gpu_is_named_and_damage_is_found_without_a_wait(tmp_path):
+    with troubled(tmp_path, "gpu read_from_busy_gpu=3 busy_gpu=6 drift=7 nan=12") as job:
+        job.says(f"rank 1 * waits for its GPU at {line('read_from_busy_gpu')}")
+        job.says(f"rank 1 * waits for its GPU at {line('backward')}")
+        job.ends(0)
+        job.says("after 8 steps the weights of rank 1 differ")
+        job.says("the loss of step 12 was nan on rank 1")
+
+
+def waiting(rank, number=20):
+    place = Place(f"train.py:{number}", "loss.backward()")
+    return RankState(rank=rank, activity=Activity.WAITS, place=place, wait=Wait("all_reduce"))
+
+
+def test_ranks_at_the_same_place_share_a_line_and_the_odd_one_comes_first():
+    odd = RankState(rank=17, pid=5, activity=Activity.STANDS, place=Place("data.py:3", "read()"), host="b (10.0.0.2)")
+    assert describe_places([odd if rank == 17 else waiting(rank) for rank in range(64)]) == [
+        "rank 17 on b (10.0.0.2) (process 5) stands still at data.py:3: read()",
+        "ranks 0-16, 18-63 wait in all_reduce at train.py:20: loss.backward()",
+    ]
+
+
+def test_64_ranks_at_different_places_fit_on_one_screen():
+    lines = describe_places([waiting(rank, rank) for rank in range(64)])
+    assert (len(lines), lines[-1]) == (9, "56 more ranks are at other places")
+
+
+def test_a_patience_that_is_no_time_is_refused(tmp_path):
+    with troubled(tmp_path, "", GOSGD_HANG_S="soon") as job:
+        job.ends(2)
+        job.says("got GOSGD_HANG_S=soon, expected 1 or more seconds")
+    assert not job.run.exists()
