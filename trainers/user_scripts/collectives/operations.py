@@ -34,6 +34,7 @@ from gosgd.trainers.user_scripts.collectives.plain_groups import plain_group
 from gosgd.trainers.user_scripts.collectives.roll_call import Invitation, LostRankError, RollCalls, Team
 from gosgd.trainers.user_scripts.ranks.ranks import RESTART_S, Presence, Ranks
 from gosgd.trainers.user_scripts.ranks.status import START, Status
+from gosgd.trainers.user_scripts.ranks.waits import Waiting
 
 _log = logging.getLogger("gosgd")
 
@@ -104,15 +105,16 @@ class GroupState:
             self._position, self._counts = self.ranks.own.position, Counter()
         return self._counts
 
-    def next_name(self) -> str:
-        """Return the name of the next collective operation, which is the same on all ranks."""
+    def count_operation(self, call: Call) -> tuple[str, Waiting]:
+        """Return the name of the next collective operation, which is the same on all ranks, and its wait."""
         counts = self.counts
         counts["collective"] += 1
-        return f"{self.name}-{self._position}-{counts['collective'] - 1}"
+        waiting = self.ranks.waits.begin(call.name, self.members, self.name, self._position)
+        return f"{self.name}-{self._position}-{counts['collective'] - 1}", waiting
 
     def pass_operation(self, call: Call, values: Sequence[Tensor] | None) -> None:
         """Count an operation that the journal has answered. With its `values`, keep them for ranks that wait in it."""
-        name = self.next_name()
+        name, _ = self.count_operation(call)
         if values is not None:
             self.results.write(
                 Result(f"result-{name}", self._position, call.name, values), is_in_step=True, is_news=True
@@ -165,8 +167,7 @@ class Operation(ScriptWork):
         self._group, self._situation = group, situation
         self._ranks = group.ranks
         self._position = position = group.ranks.own.position
-        self._name = group.next_name()
-        self._waiting = group.ranks.waits.begin(call.name, group.members, group.name, position)
+        self._name, self._waiting = group.count_operation(call)
         self._began_at = time.monotonic()
         self._device = call.device if group.uses_gpus else CPU
         self._attempts: Iterator[Team] | None = None
