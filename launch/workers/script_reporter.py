@@ -17,6 +17,7 @@ from gosgd.launch.diagnosis.rank_state import Activity, RankState
 from gosgd.launch.diagnosis.reporter import Reporter
 from gosgd.launch.diagnosis.stacks import Stack
 from gosgd.trainers.user_scripts.health.losses import LossWatch
+from gosgd.trainers.user_scripts.process import current_strategy
 from gosgd.trainers.user_scripts.ranks.status import START
 from gosgd.trainers.user_scripts.ranks.waits import Wait
 from gosgd.trainers.user_scripts.worker import ScriptWorker
@@ -47,14 +48,16 @@ class ScriptReporter(Reporter):
     # ---- in the threads of the script
 
     def _note_backward(self, roots: Any) -> None:
-        step = self._script.strategy.step_of_loss(self._updates)
-        if step is not None:
-            self._losses.note_backward(roots, step)
+        strategy = self._script.strategy
+        if (step := strategy.step_of_loss(self._updates)) is not None:
+            with strategy.unwatched():
+                self._losses.note_backward(roots, step)
 
     def _note_update(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
         if not torch.compiler.is_compiling():
             self._updates += 1
-            self._losses.note_update(optimizer)
+            with current_strategy().unwatched():
+                self._losses.note_update(optimizer)
 
     def _while_waiting(self) -> None:
         is_training_thread = threading.get_ident() == self._main or self._script.strategy.is_in_backward
@@ -76,7 +79,8 @@ class ScriptReporter(Reporter):
 
     def note_end(self) -> None:
         """Take note that the script has returned."""
-        self._losses.finish()
+        with self._script.strategy.unwatched():
+            self._losses.finish()
         self._has_ended = True
 
     def note_failure(self, error: BaseException) -> None:
