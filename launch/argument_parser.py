@@ -87,7 +87,7 @@ def add_script_choices(parser: argparse._ActionsContainer) -> None:
     parser.add_argument(
         "--steps",
         choices=["auto", "equal", "by-speed"],
-        help="auto (default): fast workers do more where that is known to be safe; equal: all do the same; by-speed:"
+        help="auto (default): fast workers do more where the script allows it; equal: all do the same; by-speed:"
         " fast workers make more steps, with gossip",
     )
     parser.add_argument(

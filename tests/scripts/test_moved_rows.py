@@ -167,9 +167,11 @@ def test_a_hook_of_the_script_keeps_the_parts_equal(run, with_torchrun):
 def test_one_line_names_batch_normalization_and_dropout(run, with_torchrun):
     train(run, "batch_norm dropout", ["--exchange", "split=[7,1]"])
     assert run.output.count("the model has batch normalization and dropout, whose results depend on the parts") == 1
+    assert "fast workers may compute rows of slow ones, and" in run.output, "the first line does not call that safe"
     assert usual_size(run, 1) == 8, "a pass keeps 8 rows"
     ddp = with_torchrun("batch_norm dropout")
     assert result(run)["model"]["norm.num_batches_tracked"] == result(ddp)["model"]["norm.num_batches_tracked"]
+    assert distance(result(run), result(ddp)) > 1e-6, "more than rounding"
 
 
 # ---- speeds

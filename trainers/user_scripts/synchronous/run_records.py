@@ -100,8 +100,8 @@ class RunRecords:
             self._transport.appear()
         if not self._ranks.is_guest:
             self.say(
-                f"method: {BALANCED}; the script keeps its batches, fast workers compute rows of slow ones where"
-                " that is safe, and a worker that dies is restarted"
+                f"method: {BALANCED}; the script keeps its batches, fast workers may compute rows of slow ones,"
+                " and a worker that dies is restarted"
             )
 
     def earlier_deaths(self) -> dict[int, int]:
