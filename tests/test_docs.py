@@ -275,6 +275,20 @@ def test_links_point_to_existing_files_and_headings():
             assert not anchor or anchor in anchors(there), f"{page.name}: {target}"
 
 
+def test_each_guarantee_links_to_one_existing_test():
+    """The text of a link is a part of the test's name, as `pytest -k` takes it."""
+    section = (DOCS / "scripts.md").read_text().partition("\n## Guarantees\n")[2].partition("\n## ")[0]
+    _header, _rule, *rows = (line for line in section.splitlines() if line.startswith("|"))
+    assert rows
+    for row in rows:
+        _case, result, test = row.strip("| ").split(" | ")
+        assert result.startswith(("to the bit", "up to rounding", "differs")), row
+        link = re.fullmatch(r"\[`(\w+)`\]\((\.\./tests/\S+\.py)\)", test)
+        assert link, row
+        names = re.findall(r"^def (test_\w+)", (DOCS / link[2]).read_text(), re.M)
+        assert sum(link[1] in name for name in names) == 1, row
+
+
 def test_generated_parts_are_current():
     stale = [path.name for path, text in generate.current() if not path.exists() or path.read_text() != text]
     assert stale == [], "run python -m docs.generate"
