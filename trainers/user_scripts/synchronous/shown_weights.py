@@ -70,7 +70,7 @@ class ShownWeights:
 
     def _load_kept(self, kept: Snapshot | None) -> bool:
         if kept is not None:
-            state = {name: kept.state[name] for name in ("weights", "outside") if name in kept.state}
+            state = {name: part for name, part in kept.state.items() if name in ("weights", "outside")}
             self._repetition.load(state, with_schedules=False, is_present=False)
         return kept is not None
 
