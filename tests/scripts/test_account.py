@@ -25,3 +25,12 @@ def test_the_time_of_the_link_is_judged_only_after_a_while():
     assert account.link_fraction == 0
     add_steps(account, 45, {0: 32, 1: 32}, link_s=0.17)
     assert round(account.link_fraction, 6) == 0.5
+
+
+def test_no_gain_is_claimed_if_no_row_has_moved():
+    """The steps of two ranks do not begin together, so the work of one can be longer than the step of the other."""
+    account = Account()
+    early, late = Report(0.03, 0.03, samples=32), Report(0.02, 0.02, samples=32)
+    for _ in range(100):
+        account.add({0: early, 1: late}, {0: 1, 1: 1}, founders=2)
+    assert account.lines()[-1] == "100 timed steps took 2.0 s; torchrun would need about 2.0 s for them"

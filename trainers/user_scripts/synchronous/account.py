@@ -81,11 +81,11 @@ class Account:
             self._usual[rank].add(one.seconds, batches[rank] or 1.0)
             self._data_s[rank] += one.data_s
             self._computation_s[rank] += max(0.0, self._usual[rank].seconds - one.data_s)
-        link_s = max(0.0, step_s - max(one.seconds for one in reports.values()))
+        rest_s = step_s - max(one.seconds for one in reports.values())  # negative if that rank has begun earlier
         self._steps += 1
         self._seconds += step_s
-        self._link_s += link_s
-        self._torchrun_s += link_s + max(one.seconds for rank, one in self._usual.items() if rank < founders)
+        self._link_s += max(0.0, rest_s)
+        self._torchrun_s += rest_s + max(one.seconds for rank, one in self._usual.items() if rank < founders)
 
     @property
     def link_fraction(self) -> float:
