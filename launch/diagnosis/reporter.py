@@ -45,7 +45,7 @@ _STILL = 0.9
 """The fraction of the samples in which a thread that stands still is at its line. It may be polling there."""
 _LONG_FUNCTIONS = re.compile(r"(^|_)(eval|evaluate|evaluation|validate|validation|save|compile|find_and_load)(_|$)")
 _LONG_FILES = ("/torch/_dynamo/convert_frame.py", "/torch/_inductor/compile_fx.py", "/torch/distributed/checkpoint/")
-_WAITS_FOR_GPU = re.compile(r"\.(item|cpu|tolist|synchronize)\(")
+_WAITS_FOR_GPU = re.compile(r"""\.(item|cpu|tolist|synchronize)\(|\.to\(["']cpu""")
 _LOADER = "/torch/utils/data/dataloader.py"
 _COLLECTIVES = "/torch/distributed/distributed_c10d.py"
 
@@ -180,11 +180,12 @@ class Reporter:
         return any(_LONG_FUNCTIONS.search(one.function) or any(map(one.file.count, _LONG_FILES)) for one in stack)
 
     def _may_wait_for_gpu(self, stack: Stack) -> bool:
-        """Judge by the line, because a question to the driver could block this thread too."""
+        """Judge by the lines of the user and of the innermost call: the driver could block this thread too."""
         if not torch.cuda.is_initialized():  # type: ignore[no-untyped-call, unused-ignore]
             return False
         place = place_in(stack, self._folder)
-        return stack[-1].function == "synchronize" or bool(place and _WAITS_FOR_GPU.search(place.text))
+        lines = f"{place.text if place else ''}\n{text_of(stack[-1], self._folder)}"
+        return stack[-1].function == "synchronize" or bool(_WAITS_FOR_GPU.search(lines))
 
     def _all_stacks(self) -> str:
         stacks = {number: stack_of(frame) for number, frame in sys._current_frames().items()}

@@ -161,12 +161,20 @@ def with_forks_of_torchrun(arguments):
 @pytest.mark.slow
 @pytest.mark.gpu(devices=2, only="stand-in")
 def test_a_rank_that_waits_for_its_gpu_is_named_and_damage_is_found_without_a_wait(tmp_path):
-    with troubled(tmp_path, "gpu read_from_busy_gpu=3 busy_gpu=6 drift=7 nan=12") as job:
+    with troubled(tmp_path, "gpu read_from_busy_gpu=3 busy_gpu=6 drift=7 nan=12", "--steps=equal") as job:
         job.says(f"rank 1 * waits for its GPU at {line('read_from_busy_gpu')}")
         job.says(f"rank 1 * waits for its GPU at {line('backward')}")
         job.ends(0)
         job.says("after 8 steps the weights of rank 1 differ")
         job.says("the loss of step 12 was nan on rank 1")
+
+
+@pytest.mark.slow
+@pytest.mark.gpu(devices=2, only="stand-in")
+def test_a_rank_that_copies_rows_from_a_busy_gpu_waits_for_that_gpu(tmp_path):
+    with troubled(tmp_path, "gpu busy_gpu=6", "--exchange=split=[3,1]") as job:
+        job.says(f"rank 1 * waits for its GPU at {line('forward')}")
+        job.ends(0)
 
 
 def waiting(rank, number=20):
