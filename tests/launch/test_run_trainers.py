@@ -61,6 +61,15 @@ def test_a_trainer_completes_its_epochs_under_torchrun(job, launch, trainer):
     check_complete_training(job)
 
 
+@pytest.mark.parametrize("steps", ["total", "each"])
+def test_a_stopped_trainer_saves_and_loses_no_step(job, launch, steps):
+    launch("gosgd", "--grace=300", SCRIPT, "transformers", steps, "stop")
+    assert not results(job)
+    launch("gosgd", "--resume=auto", SCRIPT, "transformers", steps, "resume")
+    check_complete_training(job)
+    assert all(21 < one["first"] < 40 for one in results(job))
+
+
 @pytest.mark.parametrize("trainer", TRAINERS)
 def test_early_stopping_ends_all_workers_with_the_same_best_model(job, launch, trainer):
     launch("gosgd", SCRIPT, trainer, "early")

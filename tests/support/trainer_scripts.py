@@ -45,6 +45,18 @@ def before_step(exchange):
         time.sleep(0.005)
 
 
+def stop_the_job():
+    """Send the launcher a stop signal, and return when it has reached this process."""
+    handler = signal.signal(signal.SIGTERM, lambda *given: (found.update(stopped=True), handler(*given)))
+    Path(f"ready-{RANK}").touch()
+    while len(list(Path().glob("ready-*"))) < 2:
+        time.sleep(0.005)
+    if RANK == 0:
+        os.kill(int(os.environ["GOSGD_SUPERVISOR"]), signal.SIGTERM)
+    while "stopped" not in found:
+        time.sleep(0.005)
+
+
 def with_transformers():
     from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, TrainingArguments
 
@@ -53,9 +65,15 @@ def with_transformers():
     class Watch(TrainerCallback):
         def on_step_begin(self, args, state, control, **_):
             before_step(gossip.exchange)
+            if "stop" in FLAGS and found.get("evaluated") and "stopped" not in found:
+                stop_the_job()
 
         def on_evaluate(self, args, state, control, **_):
             record_evaluation(state.global_step)
+            found["evaluated"] = True
+
+        def on_train_begin(self, args, state, control, **_):
+            found["first"] = state.global_step
 
     stops = "early" in FLAGS
     arguments = TrainingArguments(
@@ -70,11 +88,11 @@ def with_transformers():
         use_cpu=True,
         report_to=[],
     )
-    gossip = GossipCallback(rho=0.5, stop="total")
+    gossip = GossipCallback(rho=0.5, stop="each" if "each" in FLAGS else "total")
     callbacks = [gossip, Watch(), *[EarlyStoppingCallback(2, 100.0)] * stops]
     model = Line()
     trainer = Trainer(model, arguments, train_dataset=samples, eval_dataset=samples[:16], callbacks=callbacks)
-    trainer.train()
+    trainer.train(resume_from_checkpoint="resume" in FLAGS)
     trainer.save_model("saved")
     found["step"], found["rate"] = trainer.state.global_step, trainer.optimizer.param_groups[0]["lr"]
     found["best"] = trainer.state.best_model_checkpoint

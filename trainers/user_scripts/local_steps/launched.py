@@ -26,6 +26,7 @@ from gosgd.trainers.user_scripts.files.job_marks import Stopped
 from gosgd.trainers.user_scripts.files.run_files import RunFiles
 from gosgd.trainers.user_scripts.local_steps.consensus_checkpoint import ConsensusCheckpoint
 from gosgd.trainers.user_scripts.local_steps.meeting import met_record
+from gosgd.trainers.user_scripts.local_steps.save_at_stop import SaveAtStop
 from gosgd.trainers.user_scripts.local_steps.strategy import LocalSteps
 from gosgd.trainers.user_scripts.local_steps.training import Phase, Progress
 from gosgd.trainers.user_scripts.local_steps.trainings import TRAINING_DIRECTORIES, Choices, Trainings
@@ -202,7 +203,7 @@ class LaunchedTrainings(Trainings, Listener):
             # Until now a signal has ended the process at once. Trainers have installed their handlers, too.
             handle_stop_signals(self._interrupt)
             exchange.job.started_at()
-        if self._interrupted:
+        if self._is_to_stop:
             self._stop(exchange)
         if isinstance(self.newest, AttachedTraining):
             self._serve()
@@ -228,10 +229,18 @@ class LaunchedTrainings(Trainings, Listener):
         if self.active is None or not self.ranks.own.has_weights:
             raise Stopped(0)
         self._interrupted = True
+        if self.save_at_stop is None and self.driver is not None and self.driver.saves_at_stop:
+            self.save_at_stop = SaveAtStop(self.ranks, self._options.grace_s / 3)
+
+    @property
+    def _is_to_stop(self) -> bool:
+        return self._interrupted and (self.save_at_stop is None or self.save_at_stop.is_over)
 
     def stop_if_interrupted(self) -> None:
         """Leave the job if a stop signal has come."""
-        if self._interrupted and self.exchange is not None and self.ranks.own.has_weights:
+        if self.save_at_stop is not None and self.driver is not None:
+            self.save_at_stop.propose(self.driver.shown)  # the others may need it before they come to this wait
+        if self._is_to_stop and self.exchange is not None and self.ranks.own.has_weights:
             self._stop(self.exchange)
 
     def _stop(self, exchange: Exchange) -> None:

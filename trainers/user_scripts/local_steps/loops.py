@@ -43,8 +43,10 @@ class Loop(ABC):
     Attributes:
         shown: the loop's own counter of steps, if it is known.
         fewest_steps_left: steps before the end of the epoch at which it next evaluates, saves or ends.
+        saves_at_stop: whether it writes a checkpoint of its own after a stop signal.
     """
 
+    saves_at_stop = False
     shown = 0
     fewest_steps_left = 0
     is_trainer = True

@@ -17,6 +17,7 @@ from gosgd.gossip.methods.replicated_exchange import ReplicatedExchange
 from gosgd.trainers.user_scripts.config import Steps
 from gosgd.trainers.user_scripts.local_steps.loops import Loop
 from gosgd.trainers.user_scripts.local_steps.same_samples import SameSamplesCheck
+from gosgd.trainers.user_scripts.local_steps.save_at_stop import SaveAtStop
 from gosgd.trainers.user_scripts.local_steps.script_models import ScriptModels
 from gosgd.trainers.user_scripts.local_steps.step_mode import StepMode
 from gosgd.trainers.user_scripts.local_steps.training import Phase, Progress
@@ -46,6 +47,7 @@ class Trainings:
         choices: for the next training.
         newest: the last training that has begun. It may be over.
         driver: the trainer that is running its loop.
+        save_at_stop: None unless the launcher stops the job.
         is_busy: whether gosgd itself uses the model, or the script is inside a forward or a backward pass.
     """
 
@@ -55,6 +57,7 @@ class Trainings:
         self.choices = choices
         self.newest: DDPTraining | AttachedTraining | None = None
         self.driver: Loop | None = None
+        self.save_at_stop: SaveAtStop | None = None
         self.is_busy = False
         self.same_samples = SameSamplesCheck(process.job.directory)
         self.models = ScriptModels()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import math
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -50,6 +51,8 @@ class TransformersEpoch(TrainerSteps):
         self.length = _OpenLength(_WITHOUT_END)
         self.length.fetched = skipped * self._accumulation
         self._obstacle = self._find_obstacle()
+        has_callback = any(hasattr(one, "wait_for_consensus") for one in trainer.callback_handler.callbacks)
+        self.saves_at_stop = has_callback and trainer.args.save_strategy != "no" and trainings.ranks.group.size == 1
         self._updates_since_log = trainer.state.global_step - trainer._globalstep_last_logged
         self._mean_loss: Tensor | float = 0.0
 
@@ -77,7 +80,8 @@ class TransformersEpoch(TrainerSteps):
         args, state = self._trainer.args, self._trainer.state
         evaluates = state.eval_steps if args.eval_strategy == "steps" else 0
         saves = state.save_steps if args.save_strategy == "steps" else 0
-        return next_multiple(after, (evaluates, saves, state.max_steps))
+        stop = self._trainings.save_at_stop
+        return min(next_multiple(after, (evaluates, saves, state.max_steps)), stop.next(after) if stop else math.inf)
 
     @contextlib.contextmanager
     def following(self) -> Iterator[None]:
@@ -106,6 +110,8 @@ class TransformersEpoch(TrainerSteps):
 
     def _end_step(self, args: Any, state: Any, control: Any, **options: Any) -> Any:
         self._updates_since_log += 1
+        if stop := self._trainings.save_at_stop:
+            stop.propose(self.shown)
         if not self.by_speed:
             self.shown = self.reached = state.global_step
             return self._show(moved=True, **options)
@@ -118,6 +124,8 @@ class TransformersEpoch(TrainerSteps):
         control = self._on_step_end(trainer.args, trainer.state, trainer.control, **options)
         if not moved:  # the events of this step have taken place
             control.should_log = control.should_evaluate = control.should_save = False
+        elif stop := self._trainings.save_at_stop:
+            control.should_save |= stop.is_at(self.shown)
         control.should_epoch_stop |= self.shown >= self.end
         return control
 
@@ -145,6 +153,8 @@ class TransformersEpoch(TrainerSteps):
             if control.should_log:
                 self._updates_since_log = 0
             log_save_evaluate()
+            if stop := self._trainings.save_at_stop:
+                stop.passed(self.shown)
             if trainer.control.should_training_stop or not self.is_behind:
                 return
             trainer.control = self._show(self.advance())

@@ -51,6 +51,7 @@ class Status:
         met: the last position at which it has got the consensus. With `balanced_sync`: has begun a step as a member.
         needs: the position for which it needs the state of the members of `balanced_sync`.
         needs_at_once: whether they send it also if they are not waiting for this process.
+        saves_from: after a stop signal, the first step at which its trainer can save together with the others.
         used: batches that this rank has used in the epoch `used_in`.
         batch_s: its time for a batch, or 0 if that is not known.
         plateau_rates: the last two epochs after which it has stepped `ReduceLROnPlateau`, with the learning rates.
@@ -74,6 +75,7 @@ class Status:
     met: Position = START
     needs: Position | None = None
     needs_at_once: bool = False
+    saves_from: int = 0
     used: int = 0
     used_in: Position = START
     batch_s: float = 0.0
