@@ -63,10 +63,11 @@ def test_the_final_model_is_an_average_although_one_worker_trained_on_alone(team
     job.workers[0].begin("close")
     job.workers[1].ask("steps", 60, 0.1, 0.003)
     alone = job.workers[1].ask("vector")
+    # The final model need not differ from `alone`: after two messages have crossed, both workers have the average.
+    assert job.workers[1].ask("mass") < 0.9 * TOTAL, "the finished worker has kept its part in the average"
     job.workers[1].begin("close")
     last = job.last([worker.answer() for worker in job.workers])
     final = last.ask("vector")
-    assert not np.array_equal(final, alone)
     assert np.linalg.norm(final - alone) < 0.5 * np.linalg.norm(alone), "the model is close to the trained weights"
 
 
