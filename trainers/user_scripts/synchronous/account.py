@@ -133,7 +133,7 @@ class Account:
             what = f"{self._left_out[rank]:,} samples" if self._left_out[rank] else "the samples"
             lines.append(f"the job has left out {what} of rank {rank}, in {steps:,} step{'s' * (steps > 1)}")
         if self._steps:
-            ends = "; it would have ended at the first death" if self.deaths else ""
+            ends = "; each death would have ended all its workers" if self.deaths else ""
             lines.append(
                 f"{self._steps:,} timed steps took {self._seconds:.1f} s; torchrun would need about"
                 f" {self._torchrun_s:.1f} s for them{ends}"
