@@ -26,8 +26,9 @@ from gosgd.gossip.queue.channels import Bytes, Channel, Channels, seconds_per_by
 from gosgd.gossip.transports.base import Transport
 
 _log = logging.getLogger("gosgd")
-_REPORT_EVERY = 8
-"""Additions after which a report is due even without a packet of this member, so that others can drop theirs."""
+_REPORT_ROUNDS, _FEWEST_ADDITIONS = 2, 8
+"""After two additions for each member, and at least eight, a report is due even without a packet of this member, so
+that others can drop theirs. The period has no room on the link for more reports than one with each packet."""
 _PATIENCE_S = 30.0
 """Time after which a sponsor that does nothing is given up. It doubles each time, because steps may be that slow."""
 _LOWER_YIELDS, _HIGHER_STAYS = 1.6, 1.8
@@ -318,17 +319,20 @@ class Delivery:
             data, ready = self._base.copy(block)
             streams = {origin: (stream.added, [*stream.kept]) for origin, stream in log.streams.items()}
             _send(peer, BaseBlock(block, theirs.edition, streams, data), ready)
-        if self._report_is_due(view, log):
+        if self._report_is_due(view, block):
             report = self._report(block, peer.member)
             if report != view.ours:
                 _send(peer, report)
             view.ours, view.additions, view.due = report, log.additions, False
 
-    def _report_is_due(self, view: _View, log: PacketLog) -> bool:
+    def _report_is_due(self, view: _View, block: int) -> bool:
         """Return whether to report now. While a member trains, most of its reports travel with its packets."""
         if view.ours is None or view.due or self.closed or not self.complete:
             return True
-        return len(log.streams) != len(view.ours.counts) or log.additions - view.additions >= _REPORT_EVERY
+        log = self.logs[block]
+        if any(not self._sends_itself(origin, block) for origin in log.streams.keys() - view.ours.counts.keys()):
+            return True  # the peer may have to pass on the packets of a new origin
+        return log.additions - view.additions >= max(_FEWEST_ADDITIONS, _REPORT_ROUNDS * (len(self._partners) + 1))
 
     def _report(self, block: int, receiver: Member) -> Report:
         log = self.logs[block]

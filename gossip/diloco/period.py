@@ -26,6 +26,8 @@ _LOAD_DURING_JOIN = 0.45
 _LONGEST_DELAY = 0.25
 """The fraction of a period that the transfer of a block may take. With a longer delay the base can swing."""
 _TIMED_STEPS = 15
+_LONGEST_PAUSE = 2
+"""Periods."""
 
 
 class BlockSchedule:
@@ -86,8 +88,18 @@ class Period:
         self._durations: deque[float] = deque(maxlen=_TIMED_STEPS)
         self._stepped_at: float | None = None
         self._overloaded = False
+        self._unmeasured_steps = 0
+        self._pause_steps = 0.0
         self.steps: float = FIRST_PERIOD if wanted == "auto" else wanted
         self.bits = 1 if wanted_bits == "auto" else wanted_bits
+
+    @property
+    def pauses(self) -> bool:
+        """Whether the link still carries the packets that were made before its speed was known.
+
+        Later packets must not queue behind them: the spare tenth of the link would need ten times as long to catch up.
+        """
+        return self._pause_steps >= 1
 
     def after_step(self, now: float, shortest: int) -> None:
         """Measure a step, and choose anew. `shortest` is the period below which more packets gain nothing."""
@@ -103,7 +115,9 @@ class Period:
         channels.status.set_link_interval_s(seconds_per_byte(peers) * round_bytes)
         round_s = max(status.link_interval_s for status in (channels.status, *(peer.status for peer in peers)))
         if not round_s and any(map(self._is_remote, peers)):
-            return  # the link has not been measured yet
+            self._unmeasured_steps += 1
+            return
+        self._follow_pause(self.bits * round_s / step_s)
         joins = any(peer.state() == State.JOINING and self._is_remote(peer) for peer in peers)
         load = min(self._load, _LOAD_DURING_JOIN) if joins else self._load
         steps_per_bit = round_s / load / step_s
@@ -126,6 +140,12 @@ class Period:
                 carried,
             )
         self.steps = max(self._wanted, carried) if self._overloaded else self._wanted
+
+    def _follow_pause(self, transfer_steps: float) -> None:
+        """Begin or shorten the pause. The link needs `transfer_steps` for the packets of a period."""
+        backlog = self._unmeasured_steps * (transfer_steps / self.steps - 1)
+        self._pause_steps = max(self._pause_steps - 1, min(backlog, _LONGEST_PAUSE * transfer_steps))
+        self._unmeasured_steps = 0
 
     def _is_remote(self, peer: Channel) -> bool:
         transport = self._channels.transport

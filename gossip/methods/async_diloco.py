@@ -119,7 +119,7 @@ class AsyncDiLoCo(PeerExchange):
         self._period.after_step(time.monotonic(), self.options.shortest_period)
         present = self._count_workers()
         self._workers = [max(workers, present) for workers in self._workers]
-        if self.delivery.complete:
+        if self.delivery.complete and not self._period.pauses:
             for block in self._schedule.after_step(self.period):
                 self._send(block, self._period.bits)
                 self._workers[block] = present

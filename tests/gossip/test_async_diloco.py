@@ -115,6 +115,39 @@ def test_the_automatic_period_and_bits_follow_the_link(copies_per_s, options, pe
 
 
 @pytest.mark.slow
+def test_many_workers_send_no_more_reports_than_the_period_has_room_for():
+    """On a full link the packets become ever later, and the base swings."""
+    links = SimulatedLinks(12, COPY_BYTES)
+
+    def train(job):
+        exchange = started(job, bits=1, period=8)
+        drift(exchange, 26, step_s=1.0)
+        sent = links.uplinks[job.rank].sent_bytes
+        planned = exchange.options.message_bytes(SIZE, torch.float32) + exchange.delivery.overhead_bytes()
+        time.sleep(1)
+        exchange.abandon()
+        return sent / (3 * 11 * planned)
+
+    with links.in_use():
+        assert simulated_job(12, train) == [pytest.approx(1.05, abs=0.07)] * 12
+
+
+@pytest.mark.slow
+def test_the_packets_of_the_first_period_leave_no_lasting_queue_on_a_slow_link():
+    def train(job):
+        exchange = started(job, 16 * SIZE)
+        drift(exchange, 100, step_s=1.0)
+        streams = [pair for log in exchange.delivery.logs for pair in log.streams.items()]
+        packets = [sum(stream.added for origin, stream in streams if origin.member.rank == rank) for rank in range(4)]
+        time.sleep(1)
+        exchange.abandon()
+        return max(packets) - min(packets)
+
+    with SimulatedLinks(4, 0.002 * 16 * COPY_BYTES).in_use():
+        assert max(simulated_job(4, train)) <= 2, "packets on their way"
+
+
+@pytest.mark.slow
 def test_a_worker_joins_over_a_full_link_although_the_others_keep_only_one_copy_of_packets(monkeypatch):
     monkeypatch.setattr(shared_base, "_SMALLEST_LOG", 0)
     size = 8 * SIZE
