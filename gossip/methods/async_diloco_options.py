@@ -34,6 +34,8 @@ _MOMENTUM_STEPS, _MOST_MOMENTUM = 16, 0.65
 """The momentum reaches back about this many steps, whatever the period. More of it adds too much delay."""
 _HIGHEST_AUTOMATIC_LR = 0.9
 """With more, a direction in which the workers reach the minimum within a period would swing."""
+_MOST_MOMENTUM_FOR_GAIN = 0.5
+"""With many workers that rate does not reach the gain. The momentum then makes up for it, up to this value."""
 
 
 def slot_bytes(weight_bytes: int) -> int:
@@ -55,8 +57,8 @@ class AsyncDiLoCoConfig(MethodConfig):
         outer_lr: factor on the mean of the workers' updates. `auto` follows from the momentum and the number of
             workers, and is 1 without `orthogonalize`.
         outer_momentum: Nesterov momentum over the updates of successive periods. The base then moves
-            outer_lr / (1 - outer_momentum) times as far as the workers. `auto` follows from the period, and is 0
-            without `orthogonalize`.
+            outer_lr / (1 - outer_momentum) times as far as the workers. `auto` follows from the period and the
+            number of workers, and is 0 without `orthogonalize`.
         error_feedback: fraction of what a packet has left out that goes into the next one. With 1 every update arrives
             in full.
         bits: for each parameter in a packet, without 3 % for scales. `auto` is 2 if the link carries that without a
@@ -95,10 +97,13 @@ class AsyncDiLoCoConfig(MethodConfig):
     def rule(self, period: float, workers: int) -> OuterRule:
         """Return the outer step for a packet that has the progress of `period` steps of one of `workers`."""
         orthogonal = self.orthogonalizes
-        momentum = min(_MOST_MOMENTUM, _MOMENTUM_STEPS / (_MOMENTUM_STEPS + period)) if orthogonal else 0.0
+        gain = _GAIN * math.sqrt(workers)
+        for_period = min(_MOST_MOMENTUM, _MOMENTUM_STEPS / (_MOMENTUM_STEPS + period))
+        for_gain = min(_MOST_MOMENTUM_FOR_GAIN, 1 - _HIGHEST_AUTOMATIC_LR / gain)
+        momentum = max(for_period, for_gain) if orthogonal else 0.0
         if self.outer_momentum != "auto":
             momentum = self.outer_momentum
-        lr = min(_HIGHEST_AUTOMATIC_LR, _GAIN * math.sqrt(workers) * (1 - momentum)) if orthogonal else 1.0
+        lr = min(_HIGHEST_AUTOMATIC_LR, gain * (1 - momentum)) if orthogonal else 1.0
         if self.outer_lr != "auto":
             lr = self.outer_lr
         return OuterRule(lr, momentum, self.error_feedback, orthogonal)

@@ -10,6 +10,7 @@ import gosgd
 from benchmarks.common.simulated_clock import simulated_job
 from benchmarks.common.simulated_link import SimulatedLinks
 from gosgd.gossip.methods import peer_exchange
+from gosgd.gossip.methods.async_diloco_options import AsyncDiLoCoConfig
 
 
 @pytest.fixture(autouse=True)
@@ -51,6 +52,13 @@ def final_error(seed, workers, steps, **options):
 def test_the_model_reaches_the_minimum_of_a_random_quadratic_problem(caplog, seed, workers, period, orthogonalize):
     assert final_error(seed, workers, 25 * period, period=period, bits=1, orthogonalize=orthogonalize) < 0.02
     assert "swings" not in caplog.text
+
+
+@pytest.mark.slow
+def test_it_does_so_with_the_higher_momentum_of_many_workers():
+    assert AsyncDiLoCoConfig().rule(period=30, workers=10)[:2] == (0.9, 0.5)
+    assert AsyncDiLoCoConfig().rule(period=30, workers=4).momentum < 0.4
+    assert final_error(2, workers=10, steps=360, period=30, bits=1) < 0.02
 
 
 @pytest.mark.slow
