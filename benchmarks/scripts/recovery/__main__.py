@@ -172,6 +172,8 @@ def measure(kind: str, case: str, folder: Path, given: argparse.Namespace) -> di
         else:
             jobs = [Job([*_gosgd(f"--workers={ranks}"), kind], folder / "host", stack, **variables)]
             faults = disturb(jobs[0], ranks, given, loses_journal=case == "without-journal")
+        if case == "without-journal" and (code := jobs[0].process.wait(_PATIENCE_S)):
+            return {"kind": kind, "case": case, "faults": faults, "exit_code": code}
         for job in reversed(jobs):
             job.finish()
             shutil.copytree(job.folder, folder / "all", ignore=shutil.ignore_patterns("run"), dirs_exist_ok=True)
@@ -185,6 +187,12 @@ def measure(kind: str, case: str, folder: Path, given: argparse.Namespace) -> di
         line for job in jobs for line in job.output().splitlines() if "gosgd: warning" in line or "missed" in line
     ]
     return {"kind": kind, "case": case, "faults": faults, **difference._asdict(), "remarks": remarks}
+
+
+def _cells(found: dict[str, Any]) -> tuple[str, str, str]:
+    if "exit_code" in found:
+        return f"the job ends with exit code {found['exit_code']}", "", ""
+    return f"{found['numbers']:,}", str(len(found["unequal"])), f"{found['largest']:.1e}"
 
 
 def main(arguments: list[str] | None = None) -> None:
@@ -213,15 +221,8 @@ def main(arguments: list[str] | None = None) -> None:
             for kind in kinds if case == CASES[0] else kinds[:1]:
                 found.append(measure(kind, case, out / f"{kind}-{case}", given))
                 report.progress(str(found[-1]))
-    rows = [
-        (one["kind"], one["case"], f"{one['numbers']:,}", str(len(one["unequal"])), f"{one['largest']:.1e}")
-        for one in found
-    ]
-    print(
-        report.table(
-            ("script", "case", "numbers and lines", "files that differ", "largest difference of a weight"), rows
-        )
-    )
+    header = ("script", "case", "numbers and lines", "files that differ", "largest difference of a weight")
+    print(report.table(header, [(one["kind"], one["case"], *_cells(one)) for one in found]))
     report.finish(given, machine, found)
 
 
