@@ -57,7 +57,7 @@ def _parser() -> Parser:
     output = command_line.output
     add("--results", type=output, metavar="FILE.jsonl", help="save each run, so that the benchmark can continue")
     add("--plot", type=output, metavar="FILE.png", help="plot the times")
-    add("--page", action="store_true", help="update docs/time_to_loss.md, README.md and its picture; needs --json")
+    add("--page", action="store_true", help="update docs/time_to_loss.md; needs --json")
     add(
         "--phase",
         choices=["tune", "measure", "report"],
@@ -106,7 +106,7 @@ def _select(given: argparse.Namespace, search: Search) -> Selection:
         for comparison in search.comparisons
         for engine in comparison.engines
         if given.optimizer in (None, comparison.optimizer)
-        if (comparison.table == "target" and not comparison.large)
+        if (comparison.table == "target" and not comparison.large and comparison.batches == 4)
         or (comparison.table != "target" and comparison.scenario in given.scenarios.split(",") and engine in engines)
     ]
 
@@ -115,8 +115,8 @@ def _check(given: argparse.Namespace, search: Search, selection: Selection) -> N
     """Raise a `UserError` now for everything that would fail after minutes of measurement."""
     if given.page and given.json is None:
         raise UserError("got --page without --json, expected both: the tables of the page are those of that file")
-    if given.plot is not None or given.page:
-        load_pyplot("--page" if given.page else "--plot")
+    if given.plot is not None:
+        load_pyplot("--plot")
     language_model.build_model(search.task, 0)
     if given.phase == "report":
         return
@@ -182,7 +182,7 @@ def main(arguments: list[str] | None = None) -> None:
         "parameters": {name: language_model.count_parameters(task) for name, task in sizes.items()},
         "rows": rows,
     }
-    for name, (header, lines) in tables.all_tables(results).items():
+    for name, (header, lines) in tables.all_tables(results, given.batch).items():
         if lines:
             print(f"\n{name}\n{report.table(header, lines)}")
     report.finish(given, machine, results)
@@ -190,9 +190,7 @@ def main(arguments: list[str] | None = None) -> None:
         plot.draw(rows, given.plot)
     if given.page:
         document = json.loads(given.json.read_text())
-        for page in tables.PAGES:
-            page.write_text(tables.filled(page.read_text(), document))
-        plot.draw_time_saved(rows, tables.README_PICTURE)
+        tables.PAGE.write_text(tables.filled(tables.PAGE.read_text(), document))
 
 
 if __name__ == "__main__":

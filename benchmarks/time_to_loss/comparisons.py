@@ -36,7 +36,8 @@ class Comparison(BaseModel):
 
     Attributes:
         table: `times` measures the time to DDP's loss, and `gaps` only the loss after DDP's steps. `target` has the
-            settings of DDP itself, for all comparisons with its optimizer and size.
+            settings of DDP itself, for all comparisons with its optimizer, size and batch.
+        batches: of `--batch` sequences in a step of all workers together.
         large: whether the model is that of `Task.larger`.
         engines: the settings to try. DDP and its variants with divided batches need none.
         real: the engines whose first setting also runs in real time.
@@ -48,10 +49,16 @@ class Comparison(BaseModel):
     optimizer: Literal["muon", "adamw"]
     scenario: str = "equal"
     workers: PositiveInt = 4
+    batches: PositiveInt = 4
     large: bool = False
     engines: dict[str, list[Setting]]
     real: list[str] = []
     seeds: list[NonNegativeInt] = []
+
+    @property
+    def training(self) -> tuple[str, bool, int]:
+        """What a comparison shares with its target."""
+        return self.optimizer, self.large, self.batches
 
 
 def read(path: Path) -> list[Comparison]:
@@ -67,11 +74,11 @@ def read(path: Path) -> list[Comparison]:
         raise UserError(f"{path}: {'.'.join(map(str, first['loc']))}: {first['msg']}; see {DEFAULT_FILE}") from None
     except (OSError, ValueError, yaml.YAMLError) as error:
         raise UserError(f"got {path}, expected a YAML file like {DEFAULT_FILE} ({error})") from None
-    targets = {(one.optimizer, one.large) for one in comparisons if one.table == "target"}
+    targets = {one.training for one in comparisons if one.table == "target"}
     for one in comparisons:
         for name, known in [(one.scenario, [*SCENARIOS]), *((engine, [*ENGINES]) for engine in one.engines)]:
             if name not in known:
                 raise UserError(f"{path}: got {name!r}, expected one of {', '.join(known)}")
-        if (one.optimizer, one.large) not in targets:
+        if one.training not in targets:
             raise UserError(f"{path}: got no target for {one.optimizer}, expected an entry with `table: target`")
     return comparisons

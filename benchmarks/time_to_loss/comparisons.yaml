@@ -188,6 +188,24 @@
     async_diloco: *with_muon
     diloco: [{lr: 0.016, period: 128, fragments: 32, outer_lr: 0.8, outer_momentum: 0.5}]
 
+# Many hosts, each with the batch of one of four. The period of 12 is that of four workers on the link of 0.01.
+
+- {table: target, optimizer: adamw, workers: 8, batches: 8, engines: {ddp: [{lr: 0.004}, {lr: 0.008}]}}
+- {table: target, optimizer: adamw, workers: 16, batches: 16, engines: {ddp: [{lr: 0.004}]}}
+- table: gaps
+  optimizer: adamw
+  scenario: slower_link
+  workers: 8
+  batches: 8
+  engines: &many_hosts {gosgd: *gossip_with_adamw, async_diloco: *with_adamw}
+- {table: gaps, optimizer: adamw, scenario: slower_link, workers: 16, batches: 16, engines: *many_hosts}
+- table: gaps
+  optimizer: adamw
+  scenario: slow_link
+  workers: 8
+  batches: 8
+  engines: {async_diloco: [{lr: 0.004, period: 12, bits: 1}]}
+
 # The same with a million parameters
 
 - {table: target, optimizer: adamw, large: true, engines: {ddp: [{lr: 0.002}]}}

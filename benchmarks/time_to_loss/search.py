@@ -63,6 +63,7 @@ class Search:
     def candidates(self, comparison: Comparison, engine: str) -> list[Trial]:
         """Return the first run of each setting."""
         task = self.task.larger() if comparison.large else self.task
+        task = dataclasses.replace(task, sequences=task.sequences * comparison.batches // 4)
         trial = Trial(task, comparison.scenario, comparison.optimizer, engine, 0.0, {}, self.steps, comparison.workers)
         further = self.gosgd_options if engine == "gosgd" else {}
         trials = [
@@ -72,9 +73,8 @@ class Search:
         return trials or [trial.but(lr=self.target(comparison).lr)]
 
     def target(self, comparison: Comparison) -> Trial:
-        """Return the best run of DDP with the optimizer and the model of a comparison."""
-        key = "target", comparison.optimizer, comparison.large
-        own = next(one for one in self.comparisons if (one.table, one.optimizer, one.large) == key)
+        """Return the best run of DDP with the optimizer, the model and the batch of a comparison."""
+        own = next(one for one in self.comparisons if one.table == "target" and one.training == comparison.training)
         return self.best(own, "ddp")
 
     def best(self, comparison: Comparison, engine: str) -> Trial:

@@ -8,8 +8,8 @@ from typing import NamedTuple
 FAST_LINK = 1.5
 """Copies of the weights per step. With four hosts a step of `balanced_sync` then takes 1.3 times as long as its
 computation, and `async_diloco` has needed 0.9 to 1.5 times the steps for the same loss."""
-MOST_DILOCO_HOSTS = 8
-"""`async_diloco` sends every packet to all other hosts, so its bytes grow with their number."""
+MOST_DILOCO_HOSTS = 16
+"""The most that were measured. `async_diloco` sends each packet to all hosts, so its lead over gossip shrinks."""
 
 
 class Cluster(NamedTuple):

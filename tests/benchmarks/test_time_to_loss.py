@@ -9,7 +9,7 @@ from support.hosts import why_no_network
 from torch.nn.utils import parameters_to_vector
 
 from benchmarks.time_to_loss import __main__ as benchmark
-from benchmarks.time_to_loss import comparisons, own_methods, plot, simulated_ddp, streaming_diloco, tables
+from benchmarks.time_to_loss import comparisons, own_methods, simulated_ddp, streaming_diloco, tables
 from benchmarks.time_to_loss.language_model import Replica, count_parameters
 from benchmarks.time_to_loss.search import Search
 from benchmarks.time_to_loss.trial import Outcome, Task, Trial
@@ -65,7 +65,7 @@ def test_engines_train_and_a_second_start_uses_the_saved_runs(trial, tmp_path):
     assert all(row["tried"][0]["loss"] < math.log(256) - 0.1 for row in rows)
     _, times = tables.times(rows)
     assert ["step times 1, 1, 2, 5, changing", "AdamW", "gossip"] in [line[:3] for line in times]
-    assert "| seeds | 0 |" in tables.filled(tables.PAGES[0].read_text(), document)
+    assert "| seeds | 0 |" in tables.filled(tables.PAGE.read_text(), document)
 
     saved = (tmp_path / "runs.jsonl").read_text()
     assert quick(trial, tmp_path, "--phase", "report", "--plot", str(tmp_path / "a.png"))["results"]["rows"] == rows
@@ -173,15 +173,6 @@ def test_the_search_finds_the_learning_rate_and_the_length_that_just_suffices(tr
     assert row["seconds"] == pytest.approx(seconds, rel=0.01)
 
 
-def test_the_headline_has_the_advised_method_and_no_figure_for_a_rival_that_was_not_measured(tmp_path):
-    measured = [("balanced_sync", 30, True), ("gosgd", 20, True), ("ddp", 90, True), ("torchft", 50, False)]
-    common = {"table": "times", "scenario": "unequal", "optimizer": "adamw"}
-    rows = [common | {"engine": name, "seconds": time, "reached": reached} for name, time, reached in measured]
-    assert tables.headline(rows)[1] == [["step times 1, 1, 2, 5", "30 (`balanced_sync`)", "> 50 (torchft)", "not run"]]
-    plot.draw_time_saved(rows, tmp_path / "a.png")
-    assert (tmp_path / "a.png").stat().st_size > 0
-
-
 @pytest.mark.parametrize(
     ("words", "why"),
     [
@@ -201,7 +192,6 @@ def test_a_mistake_is_told_before_any_run(words, why, tmp_path, monkeypatch, cap
     assert why in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("page", tables.PAGES, ids=lambda page: page.name)
-def test_the_pages_show_the_kept_figures(page):
+def test_the_page_shows_the_kept_figures():
     document = json.loads((comparisons.DEFAULT_FILE.parents[1] / "results/time_to_loss.json").read_text())
-    assert tables.filled(page.read_text(), document) == page.read_text()
+    assert tables.filled(tables.PAGE.read_text(), document) == tables.PAGE.read_text()
