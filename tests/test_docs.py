@@ -162,6 +162,19 @@ def test_the_commands_of_a_page_run(page, here, subtests, monkeypatch):
                 assert json.loads(Path(f"runs/new-{number}/final/summary.json").read_text())["workers"] == 2
 
 
+@pytest.mark.slow
+def test_the_job_of_the_readme_trains_under_torchrun_and_then_starts_on_slurm(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (job,) = blocks(PAGES[0], "yaml")
+    Path("job.yaml").write_text(job)
+    start, launch, submit = (shlex.split(line) for line in commands(PAGES[0]) if re.search("job.yaml|sbatch", line))
+    with Command(tmp_path, ["--standalone", *start[1:]], environment(), torchrun) as process:
+        assert process.wait() == 0, process.communicate()
+    assert json.loads(Path("runs/first/final/summary.json").read_text())["accuracy"] > 0.9
+    assert main.main(launch[1:]) == 0
+    assert Path(submit[1]).exists()
+
+
 def test_the_commands_of_the_manual_are_found():
     assert sum(len(runnable(page)) for page in PAGES) > 35
     assert sum(line.startswith("gosgd train") for page in REALLY_RUN for line in runnable(page)) > 10

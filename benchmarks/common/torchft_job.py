@@ -1,4 +1,4 @@
-"""Real torchft on this host, with time limits that suit the steps of a job."""
+"""Real torchft, with time limits that suit the steps of a job."""
 
 from __future__ import annotations
 
@@ -41,12 +41,14 @@ class TorchftJob(NamedTuple):
         port: of the lighthouse, the server that decides who takes part in a step.
         heartbeat_s: silence after which a worker counts as dead.
         longest_step_s: of the slowest worker.
+        address: of the lighthouse.
     """
 
     workers: int
     port: int
     heartbeat_s: float
     longest_step_s: float
+    address: str = LOOPBACK
 
     @property
     def wait_s(self) -> float:
@@ -58,7 +60,7 @@ class TorchftJob(NamedTuple):
         from torchft.coordination import LighthouseServer
 
         lighthouse = LighthouseServer(
-            bind=f"{LOOPBACK}:{self.port}",
+            bind=f"{self.address}:{self.port}",
             min_replicas=self.workers - 1,
             join_timeout_ms=round(1e3 * self.wait_s),
             heartbeat_timeout_ms=round(1e3 * self.heartbeat_s),
@@ -69,17 +71,31 @@ class TorchftJob(NamedTuple):
 
 
 class TorchftWorker:
-    """One worker. If it is behind the others, it gets the state of one of them."""
+    """One worker. If it is behind the others, it gets the state of one of them.
 
-    def __init__(self, job: TorchftJob, rank: int, model: nn.Module, optimizer: Optimizer) -> None:
+    Args:
+        address: of this worker's host.
+        is_async: whether the quorum of a step overlaps its forward pass, which DiLoCo does not allow.
+    """
+
+    def __init__(
+        self,
+        job: TorchftJob,
+        rank: int,
+        model: nn.Module,
+        optimizer: Optimizer,
+        address: str = LOOPBACK,
+        is_async: bool = True,
+    ) -> None:
         from torchft import Manager, ProcessGroupGloo
 
         def load(state: dict[str, Any]) -> None:
             model.load_state_dict(state["model"])
             optimizer.load_state_dict(state["optimizer"])
 
+        self.rank = rank
         self._model = model
-        self._store = TCPStore(LOOPBACK, 0, is_master=True, wait_for_workers=False)
+        self._store = TCPStore(address, 0, is_master=True, wait_for_workers=False)
         self.manager = Manager(
             pg=ProcessGroupGloo(timeout=timedelta(seconds=job.wait_s)),
             load_state_dict=load,
@@ -87,12 +103,13 @@ class TorchftWorker:
             min_replica_size=job.workers - 1,
             init_sync=False,  # all workers start with the same weights
             replica_id=f"worker{rank}",
-            store_addr=LOOPBACK,
+            store_addr=address,
             store_port=self._store.port,
             rank=0,
             world_size=1,
-            lighthouse_addr=f"http://{LOOPBACK}:{job.port}",
-            hostname=LOOPBACK,
+            lighthouse_addr=f"http://{job.address}:{job.port}",
+            hostname=address,
+            use_async_quorum=is_async,
             heartbeat_interval=timedelta(seconds=job.heartbeat_s / 8),
         )
 

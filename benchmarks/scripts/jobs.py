@@ -66,17 +66,17 @@ def run_job(launcher: Launcher, script: Sequence[str], pace: Pace, folder: Path,
     folder = folder.resolve()
     (folder / "steps").mkdir(parents=True)
     command = [sys.executable, "-m", *launcher.command, *script]
-    environment = _environment(launcher, pace, folder)
+    variables = environment(launcher, pace, folder)
     load, began = os.getloadavg()[0], time.monotonic()
     with _busy_loops(pace), (folder / "output.txt").open("w") as output:
         for _ in range(1 + launcher.stops):
-            process = subprocess.Popen(command, cwd=folder, env=environment, stdout=output, stderr=subprocess.STDOUT)
+            process = subprocess.Popen(command, cwd=folder, env=variables, stdout=output, stderr=subprocess.STDOUT)
             try:
                 exit_code = process.wait(limit_s)
             except subprocess.TimeoutExpired:
                 exit_code = None
             finally:
-                _end(process)
+                end(process)
             if exit_code != 0:
                 break
     lines = (folder / "output.txt").read_text(errors="replace").splitlines()
@@ -106,7 +106,8 @@ def _busy_loops(pace: Pace) -> Iterator[None]:
             loop.wait()
 
 
-def _environment(launcher: Launcher, pace: Pace, folder: Path) -> dict[str, str]:
+def environment(launcher: Launcher, pace: Pace, folder: Path) -> dict[str, str]:
+    """Return the variables that load the hook of slow_worker/sitecustomize.py into a job."""
     slow_worker = {
         "folder": str(folder / "steps"),
         "module": pace.module,
@@ -129,7 +130,8 @@ def _environment(launcher: Launcher, pace: Pace, folder: Path) -> dict[str, str]
     }
 
 
-def _end(process: subprocess.Popen[bytes]) -> None:
+def end(process: subprocess.Popen[bytes]) -> None:
+    """End a launcher, and wait for it."""
     process.terminate()  # both launchers then end their workers
     try:
         process.wait(_TIME_TO_END_S)

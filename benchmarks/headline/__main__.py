@@ -1,0 +1,90 @@
+"""Seconds until one unchanged script has the loss of torchrun: under `gosgd run`, under torchrun, and rewritten.
+
+Four real processes train a small GPT with AdamW. benchmarks/README.md describes the method.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import tempfile
+from pathlib import Path
+from typing import Any
+
+from benchmarks.common import command_line, network_namespaces, report
+from benchmarks.common.torchft_job import require_torchft
+from benchmarks.headline import processes, results
+from benchmarks.headline.search import ROWS, Row, Search
+from benchmarks.headline.trial import SCENARIOS, Outcome, Trial
+from gosgd.configs.support.errors import UserError
+from gosgd.launch.output import load_pyplot
+
+
+class _Runs:
+    """Runs each trial once, and keeps its outcome in a file with a line for each."""
+
+    def __init__(self, path: Path | None) -> None:
+        self._path = path
+        try:
+            lines = map(json.loads, path.read_text().splitlines()) if path and path.exists() else ()
+            self._outcomes = {Trial(**line["trial"]): Outcome(**line["outcome"]) for line in lines}
+        except (ValueError, KeyError, TypeError):
+            raise UserError(f"got {path} for --results, expected runs of this benchmark; name a new file") from None
+
+    def outcome(self, trial: Trial) -> Outcome:
+        if trial not in self._outcomes:
+            with tempfile.TemporaryDirectory(prefix="headline-") as folder:
+                outcome = self._outcomes[trial] = processes.run(trial, Path(folder))
+            report.progress(f"{trial}: loss {outcome.loss:.3f} after {outcome.seconds:.1f} s")
+            if self._path is not None:
+                with self._path.open("a") as file:
+                    file.write(json.dumps({"trial": trial._asdict(), "outcome": outcome._asdict()}) + "\n")
+        return self._outcomes[trial]
+
+
+def _check(given: argparse.Namespace, rows: list[Row]) -> None:
+    """Raise a `UserError` now for everything that would fail after minutes of measurement."""
+    if given.page:
+        load_pyplot("--page")
+        if given.json is None or len(rows) < len(ROWS):
+            raise UserError("got --page without --json or with some scenarios, expected --json and all scenarios")
+    if any(row.rival != "divided" for row in rows):
+        require_torchft("--scenarios unequal")
+    if any(SCENARIOS[row.scenario].link for row in rows) and (why := network_namespaces.why_none()):
+        raise UserError(f"{why}; use --scenarios equal,unequal,killed")
+
+
+def _measure(search: Search, row: Row) -> results.Row:
+    cells = [search.cell(row, engine) for engine in ("gosgd", "torchrun", row.rival)]
+    stored = [cell.trial._asdict() | cell.outcome._asdict() | {"reached": cell.reached} for cell in cells]
+    return {"title": row.title, "options": row.options, "cells": stored}
+
+
+def main(arguments: list[str] | None = None) -> None:
+    """Run the benchmark and report its results."""
+    parser = command_line.parser("headline", __doc__)
+    add = parser.add_argument
+    add("--results", type=command_line.output, metavar="FILE.jsonl", help="save each job, and skip the saved ones")
+    add("--page", action="store_true", help="update the README and its picture; needs --json")
+    add("--scenarios", type=command_line.some_of(SCENARIOS), default=",".join(SCENARIOS), help="scenarios to run")
+    add("--steps", type=command_line.whole(10), default=500, help="steps of torchrun")
+    add("--step-s", type=command_line.above_zero, default=0.2, help="sleep of a fast worker in a step")
+    given, machine = command_line.begin(parser, arguments, steps=10, step_s=0.01, scenarios="unequal")
+    rows = [row for row in ROWS if row.scenario in given.scenarios.split(",")]
+    with command_line.mistakes(parser):
+        runs = _Runs(given.results)
+        _check(given, rows)
+
+    search = Search(runs.outcome, given.steps, given.step_s)
+    found: dict[str, Any] = {"target": runs.outcome(search.target).loss, "alone": search.alone().loss}
+    found["rows"] = [_measure(search, row) for row in rows]
+    print(f"loss of torchrun {found['target']:.3f}, of one worker alone {found['alone']:.3f}")
+    print(results.table(found["rows"]))
+    report.finish(given, machine, found)
+    if given.page:
+        results.README.write_text(results.filled(results.README.read_text(), found["rows"]))
+        results.draw(found["rows"], results.PICTURE)
+
+
+if __name__ == "__main__":
+    report.run(main)

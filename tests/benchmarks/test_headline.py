@@ -1,0 +1,68 @@
+"""The README's benchmark: its jobs train the same model, its search is fair, and the README has its figures."""
+
+import json
+import math
+
+import pytest
+
+from benchmarks.headline import __main__ as benchmark
+from benchmarks.headline import processes, results
+from benchmarks.headline.search import DILOCO, ROWS, Search
+from benchmarks.headline.trial import Outcome, Trial
+
+
+@pytest.mark.slow
+def test_gosgd_and_batches_that_are_divided_by_hand_train_the_same_model(tmp_path):
+    ours, divided = (
+        processes.run(Trial("unequal", engine, steps=12, lr=0.02, step_s=0.01), tmp_path / engine)
+        for engine in ("gosgd", "divided")
+    )
+    assert ours.loss == pytest.approx(divided.loss, abs=1e-4)
+    assert ours.loss < math.log(256) - 1
+
+
+def falling_loss(trial):
+    """DiLoCo is best with its last setting and the lowest rate, and then needs 1.65 times the steps."""
+    worth, best_rate = trial.steps * trial.workers, 0.004
+    if trial.engine == "diloco":
+        worth, best_rate = worth / (1.65 if trial.options == DILOCO[-1] else 3), 0.002
+    elif trial.engine == "torchft":
+        worth /= 10
+    return Outcome(100 / worth**0.5 + abs(trial.lr - best_rate), trial.steps * trial.step_s, kills=0)
+
+
+def test_a_rival_gets_its_best_setting_and_the_fewest_steps_that_reach_the_loss():
+    cell = Search(falling_loss, steps=100, step_s=2.0).cell(ROWS[-1], "diloco")
+    assert cell.trial == Trial("slow_link", "diloco", 170, 0.002, 2.0, DILOCO[-1])
+    assert (cell.outcome.seconds, cell.reached) == (340, True)
+
+
+def test_a_job_that_misses_the_loss_is_shown_with_a_lower_bound(tmp_path):
+    rows = [benchmark._measure(Search(falling_loss, steps=100, step_s=2.0), ROWS[0])]
+    assert results.table(rows).endswith("| equal GPUs | 200 s | 200 s | > 800 s (torchft) |")
+    results.draw(rows, tmp_path / "a.png")
+    assert (tmp_path / "a.png").stat().st_size > 0
+
+
+def test_the_readme_has_the_figures_of_the_kept_jobs():
+    kept = results.README.parent / "benchmarks/results"
+    lines = map(json.loads, (kept / "headline.jsonl").read_text().splitlines())
+    outcomes = {Trial(**line["trial"]): Outcome(**line["outcome"]) for line in lines}
+    document = json.loads((kept / "headline.json").read_text())
+    search = Search(outcomes.__getitem__, document["settings"]["steps"], document["settings"]["step_s"])
+    rows = [benchmark._measure(search, row) for row in ROWS]
+    assert rows == document["results"]["rows"]
+    assert results.filled(results.README.read_text(), rows) == results.README.read_text()
+
+
+@pytest.mark.parametrize(
+    ("words", "why"),
+    [("--page", "got --page without --json"), ("--results other.jsonl", "expected runs of this benchmark")],
+)
+def test_a_mistake_is_told_before_any_job(words, why, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "other.jsonl").write_text("{}\n")
+    with pytest.raises(SystemExit) as ended:
+        benchmark.main(words.split())
+    assert ended.value.code == 2
+    assert why in capsys.readouterr().err
