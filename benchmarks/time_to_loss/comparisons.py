@@ -37,7 +37,7 @@ class Comparison(BaseModel):
     Attributes:
         table: `times` measures the time to DDP's loss, and `gaps` only the loss after DDP's steps. `target` has the
             settings of DDP itself, for all comparisons with its optimizer, size and batch.
-        batches: of `--batch` sequences in a step of all workers together.
+        batches: the size of a step of all workers together, in multiples of `--batch` sequences.
         large: whether the model is that of `Task.larger`.
         engines: the settings to try. DDP and its variants with divided batches need none.
         real: the engines whose first setting also runs in real time.

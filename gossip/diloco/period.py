@@ -27,7 +27,7 @@ _LONGEST_DELAY = 0.25
 """The fraction of a period that the transfer of a block may take. With a longer delay the base can swing."""
 _TIMED_STEPS = 15
 _LONGEST_PAUSE = 2
-"""Periods."""
+"""Periods for which a worker makes no packets at most, while the link carries its first ones."""
 
 
 class BlockSchedule:
@@ -116,7 +116,7 @@ class Period:
         round_s = max(status.link_interval_s for status in (channels.status, *(peer.status for peer in peers)))
         if not round_s and any(map(self._is_remote, peers)):
             self._unmeasured_steps += 1
-            return
+            return  # the link has not been measured yet
         self._follow_pause(self.bits * round_s / step_s)
         joins = any(peer.state() == State.JOINING and self._is_remote(peer) for peer in peers)
         load = min(self._load, _LOAD_DURING_JOIN) if joins else self._load
