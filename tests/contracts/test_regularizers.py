@@ -230,7 +230,9 @@ def states(folder: Path) -> list[dict[str, Any]]:
 
 @pytest.mark.parametrize("method", METHODS)
 def test_all_of_them_compose_with_every_method_on_two_workers(job, capsys, method):
-    assert main(["train", "job.yaml", f"exchange={METHODS[method]}", "run.dir=run"]) == 0, capsys.readouterr().err
+    wanted = [f"exchange={METHODS[method]}", "train.stop=each", "run.dir=run"]  # no worker takes the other's steps
+    assert main(["train", "job.yaml", *wanted]) == 0, capsys.readouterr().err
+    first_losses = []
     for rank in (0, 1):
         lines = (job / "run" / "workers" / str(rank) / "metrics.jsonl").read_text().splitlines()
         losses = [json.loads(line)["loss"] for line in lines]
@@ -238,9 +240,12 @@ def test_all_of_them_compose_with_every_method_on_two_workers(job, capsys, metho
         added = [json.loads(line)["regularizers"] for line in lines]
         assert added[0].keys() == {config["name"] for config in yaml.safe_load(JOB)["regularizers"]}
         assert all(torch.tensor([*one.values()]).isfinite().all() and any(one.values()) for one in added)
-        assert losses[-1] < losses[0]
+        first_losses.append(losses[0])
+        if method not in ("gosgd", "async_diloco"):  # there a late worker's weights may undo the other's progress
+            assert losses[-1] < losses[0]
     summary = json.loads((job / "run" / "final" / "summary.json").read_text())
     assert summary["accuracy"] > 0.3
+    assert summary["loss"] < max(first_losses)
     one, other = states(job / "run")
     learned = [state["local"]["regularizers"][2] for state in (one, other)]
     averages = [state["local"]["regularizers"][1] for state in (one, other)]
