@@ -53,7 +53,8 @@ def assert_equal_in_group(model, optimizer):
     torch.testing.assert_close(own, first, rtol=0, atol=0, equal_nan=True)
 
 
-def train(method, steps, diverge_at=None, **options):
+def train(method, steps, diverge_at=None, steps_together=0, **options):
+    """In the first `steps_together` steps no worker runs ahead, so that each of them receives messages."""
     model = new_model()
     with torch.no_grad():
         model[0].weight.mul_(1 + rank // 2)  # the exchange has to give both workers the same weights
@@ -61,6 +62,8 @@ def train(method, steps, diverge_at=None, **options):
     optimizer = new_optimizer(model)
     with gosgd.attach(model, optimizer, method=method, process_group=group, **options) as exchange:
         for step in range(steps):
+            if step < steps_together:
+                dist.barrier()
             inputs = torch.randn(32, 20, generator=generators[rank])
             update(wrapped, optimizer, inputs * float("nan") if step == diverge_at and rank == 3 else inputs)
             assert_equal_in_group(model, optimizer)
@@ -106,7 +109,7 @@ results = {
     "rank": rank,
     "distances": [distance_to_one_process("fully_sync"), distance_to_one_process("persyn", tau=1)],
     "easgd": train("easgd", 40, tau=5),
-    "gosgd": train("gosgd", 120 if rank < 2 else 60, diverge_at=20, rho=0.5, blocks=3),
+    "gosgd": train("gosgd", 120 if rank < 2 else 60, diverge_at=20, steps_together=20, rho=0.5, blocks=3),
     "async_diloco": train("async_diloco", 120 if rank < 2 else 60, diverge_at=20, period=10),
     "refusals": [refusal(apart), refusal(group, peers="adaptive", rho=2), refusal(group)],
 }

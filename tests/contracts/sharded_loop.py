@@ -24,7 +24,8 @@ def loss_of(model: nn.Module, inputs: torch.Tensor) -> torch.Tensor:
     return nn.functional.cross_entropy(model(inputs), inputs[:, :5].argmax(1))
 
 
-def train(method: str, steps: int, **options: object) -> dict[str, object]:
+def train(method: str, steps: int, steps_together: int = 0, **options: object) -> dict[str, object]:
+    """In the first `steps_together` steps no replica runs ahead, so that each of them sends and receives messages."""
     model = copy.deepcopy(plain)
     with torch.no_grad():
         for parameter in model.parameters():
@@ -39,7 +40,9 @@ def train(method: str, steps: int, **options: object) -> dict[str, object]:
     reference = copy.deepcopy(plain)
     reference_optimizer = torch.optim.SGD(reference.parameters(), lr=0.1, momentum=0.5)
     with gosgd.attach(model, optimizer, method=method, **options) as exchange:
-        for _ in range(steps):
+        for step in range(steps):
+            if step < steps_together:
+                dist.barrier()
             batches = [torch.randn(32, 20, generator=generator) for generator in generators]
             loss_of(model, batches[rank]).backward()
             optimizer.step()
@@ -100,7 +103,7 @@ print(
             "fully_sync": train("fully_sync", 10),
             "persyn": train("persyn", 40, tau=5),
             "easgd": train("easgd", 40, tau=5),
-            "gosgd": train("gosgd", 120 if rank < 2 else 90, rho=0.4),
+            "gosgd": train("gosgd", 120 if rank < 2 else 90, steps_together=30, rho=0.4),
             "async_diloco": train("async_diloco", 120 if rank < 2 else 90, period=5),
             "second_model_apart": second_model_apart(),
         }

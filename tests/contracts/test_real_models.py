@@ -15,16 +15,19 @@ pytestmark = pytest.mark.slow
 class LanguageModelWorker(Worker):
     """Trains a causal transformer to count."""
 
-    def steps(self, count: int, lr: float, pause_s: float = 0.0) -> list[float]:
-        generator = torch.Generator().manual_seed(self.rank)
-        optimizer = torch.optim.Adam(self.model.parameters(), lr)
+    def __init__(self, *arguments, **options) -> None:
+        super().__init__(*arguments, **options)
+        self.generator = torch.Generator().manual_seed(self.rank)
+        self.optimizer = torch.optim.Adam(self.model.parameters(), 0.01)
+
+    def train(self, count: int) -> list[float]:
         losses = []
         for _ in range(count):
-            begin = torch.randint(11, (16, 1), generator=generator)
+            begin = torch.randint(11, (16, 1), generator=self.generator)
             loss = self.model.loss((begin + torch.arange(9)) % 11)
-            optimizer.zero_grad()
+            self.optimizer.zero_grad()
             loss.backward()
-            optimizer.step()
+            self.optimizer.step()
             self.exchange.step()
             losses.append(loss.item())
         return losses
@@ -45,7 +48,8 @@ def test_a_causal_transformer_with_masks_of_infinities_learns_on_two_workers(tea
     job = team(method, 2, options, worker=LanguageModelWorker, model=CausalTransformer)
     job.ask("start")
     positions = job.workers[0].ask("positions")
-    for losses in job.ask("steps", 100, 0.01):
+    rounds = [job.ask("train", 5) for _ in range(20)]  # no untrained weights reach a worker in its last steps
+    for losses in np.concatenate(rounds, axis=1):
         assert losses[-1] < losses[0] / 2
     assert all(np.array_equal(found, positions) for found in job.ask("positions")), "a constant, rounded in 16 bits"
     last = job.last(job.ask("close"))

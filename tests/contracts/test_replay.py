@@ -61,7 +61,8 @@ def test_a_run_in_blocks_in_which_a_worker_was_killed_and_came_back_replays_as_w
 def test_a_replay_that_leaves_out_one_move_does_not_end_there(team, tmp_path):
     job = team("gosgd", 3, {"rho": 0.5}, trace=tmp_path)
     job.ask("start")
-    job.ask("steps", 20, 0.1)
+    for worker in 20 * job.workers:  # in turn: the weight of a message between equal workers would not matter
+        worker.ask("steps", 1, 0.1)
     job.last(job.ask("close"))
     traces = read(tmp_path)
     merges = [event for event in traces[0].events if event["do"] == "merge"]
