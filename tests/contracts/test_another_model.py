@@ -42,8 +42,12 @@ def test_a_job_with_two_models_does_not_start(team, method):
 
 
 def test_who_comes_with_another_model_harms_nobody_and_its_successor_is_taken_in(team):
-    job = team("gosgd", 3, rho=0.5, start_timeout_s=2.0)
-    job.ask("start")
+    job = team("gosgd", 3, rho=0.5, start_timeout_s=0.3)
+    first, second = job.workers
+    first.ask("start")
+    second.begin("start")
+    until(lambda: first.ask("steps", 1, 0.0) and second.answered())
+    second.answer()
     right = partial(make_worker, "gosgd", {"rho": 0.5}, {})
     stranger = job.run(2)
     stranger.answer()

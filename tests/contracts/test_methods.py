@@ -183,7 +183,8 @@ def test_a_restarted_gossip_worker_gets_weights_and_step_count_from_its_peers(te
     until(lambda: job.workers[0].ask("steps", 1, 0.0) and job.workers[1].answered())
     assert job.workers[1].answer() is True
     assert np.array_equal(*job.vectors())
-    assert 0.4 <= job.workers[1].ask("progress", 100) < 1, "steps of its predecessor count"
+    made = job.workers[0].ask("steps", 0, 0.0) + 20
+    assert job.workers[1].ask("progress", 10**6) == made / 10**6, "steps of its predecessor count"
     done = job.workers[0].ask("total_done")
     assert job.workers[0].ask("progress", 10**6) == done / 10**6, "those in the checkpoint do not count again"
     assert job.workers[1].ask("steps", 1, 0.0) > 20

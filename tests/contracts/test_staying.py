@@ -17,6 +17,7 @@ def test_a_finished_worker_answers_those_that_still_train(team):
     job.ask("steps", 5, 0.1)
     early, *others = job.workers
     early.begin("close")
+    until(lambda: others[0].ask("lowest"))  # finished workers do not evaluate
     for worker in others:
         worker.ask("steps", 1, 0.0)
     before = [worker.ask("stats")["received"] for worker in others]
@@ -28,7 +29,6 @@ def test_a_finished_worker_answers_those_that_still_train(team):
     assert not early.answered(), "it waits for the workers that train"
     assert sum(worker.ask("stats")["received"] for worker in others) > sum(before) + 20
     assert min(masses) > TOTAL // 100, "mass comes back"
-    assert others[0].ask("lowest"), "finished workers do not evaluate"
     for worker in others:
         worker.begin("close")
     outcomes = [worker.answer() for worker in job.workers]

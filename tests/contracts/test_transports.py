@@ -7,7 +7,7 @@ import time
 import pytest
 from support.device_members import OnGpu
 from support.members import Cluster, Processes, Threads
-from support.remote_objects import answers, ask_all, until
+from support.remote_objects import PATIENCE_S, answers, ask_all, until
 
 from gosgd.gossip.membership.control_words import Member, State
 from gosgd.gossip.queue.mass import MINT, TOTAL, share_out
@@ -142,18 +142,19 @@ def test_the_ledger_is_an_equality_after_every_operation_and_every_death(cluster
 
 
 @pytest.mark.slow
-def test_the_ledger_is_an_equality_while_members_push_at_each_other(cluster):
+def test_the_ledger_is_an_equality_while_members_push_at_each_other(cluster, tmp_path):
     job = cluster(3, dimension=256)
     members = job.found()
     for seed, member in enumerate(members):
-        member.begin("run", seed, 1.0, None, 0.0002)
-    ledgers = []
-    while not all(member.answered() for member in members):
+        member.begin("run", seed, PATIENCE_S, None, 0.0002, str(tmp_path / "enough"))
+    ledgers, began = [], time.monotonic()
+    while time.monotonic() - began < 1.0 or len({tuple(ledger.held.values()) for ledger in ledgers}) <= 20:
+        assert not any(member.answered() for member in members), "the audits have seen too few messages"
         ledgers.append(job.ledger(attempts=100_000))
         time.sleep(0.0005)
-    assert min(answers(members)) > 20
+    (tmp_path / "enough").touch()
+    answers(members)
     assert [ledger for ledger in ledgers if not ledger.balanced] == []
-    assert len(ledgers) > 10
     assert sum(ask_all(members, "torn_messages")) == 0
 
 
