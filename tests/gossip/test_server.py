@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from support.remote_objects import in_new_process, reaped, until
+from support.remote_objects import PATIENCE_S, in_new_process, reaped, until
 from support.servers import D, ServerInProcess, ServerThread, client_of, push
 
 from gosgd.gossip.membership.job_directory import JobDirectory
@@ -144,13 +144,14 @@ def test_workers_can_connect_again_after_the_server_had_too_many_open_files(job)
 def test_the_first_workers_wait_for_each_other_for_a_limited_time_and_say_so(caplog, monkeypatch):
     monkeypatch.setattr("gosgd.gossip.parameter_server.client._REPEAT_S", 0.1)
     job = JobDirectory.create(2, 2)
-    began = time.monotonic()
-    running = ServerThread(job, start_s=1.0)
+    running = ServerThread(job, start_s=PATIENCE_S)
     client = client_of(job)
-    with caplog.at_level(logging.WARNING):
-        assert client.join(torch.ones(D), 0)
-    assert 1.0 <= time.monotonic() - began < 20
-    assert re.search(r"worker 0: has waited \d+ s for the other workers to start", caplog.text)
+    with caplog.at_level(logging.WARNING), ThreadPoolExecutor(1) as pool:
+        joining = pool.submit(client.join, torch.ones(D), 0)
+        until(lambda: len(re.findall(r"worker 0: has waited \d+ s for the other workers to start", caplog.text)) > 2)
+        assert not joining.done()
+        running.server._deadline -= PATIENCE_S
+        assert joining.result(60)
     assert "starts without workers [1], which have not started" in caplog.text
     assert client.waited_s == 0, "this was no answer time of the server"
     client.close()

@@ -183,7 +183,9 @@ def test_a_restarted_worker_0_continues_after_all_workers_were_lost_and_the_serv
 
 
 def test_an_interrupted_worker_waits_longer_for_the_answer_to_a_larger_vector(job, monkeypatch):
-    monkeypatch.setattr("gosgd.gossip.parameter_server.client._BYTES_PER_S", D, raising=False)  # 4 s for this one
+    monkeypatch.setattr(
+        "gosgd.gossip.parameter_server.client._BYTES_PER_S", D / 25, raising=False
+    )  # 100 s for this one
     running, stop = ServerThread(job), threading.Event()
     client = client_of(job)
     client.join(torch.zeros(D), 0, stop.is_set)

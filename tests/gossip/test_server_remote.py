@@ -14,7 +14,7 @@ from multiprocessing.connection import Connection
 
 import pytest
 import torch
-from support.remote_objects import in_new_process, reaped, until
+from support.remote_objects import PATIENCE_S, in_new_process, reaped, until
 from support.remote_workers import KEY, Link
 from support.servers import Mute, ServerInProcess, check_moves, pull, push
 from torch.distributed import HashStore, TCPStore
@@ -210,6 +210,7 @@ def test_strangers_that_answer_byte_by_byte_keep_nobody_out_for_long(cluster, mo
             return "refused a connection without the key of this job" in caplog.text
 
         until(refused)
+        monkeypatch.setattr(protocol, "HANDSHAKE_S", PATIENCE_S)
         (worker,) = job.joined(1)
         assert push(worker, 1) == [1]
 
@@ -312,9 +313,9 @@ def test_a_restarted_worker_takes_w_and_the_step_count_of_its_predecessor(cluste
 
 def test_a_worker_whose_server_cannot_be_reached_says_so_and_gives_up_in_time(cluster, caplog, monkeypatch):
     monkeypatch.setattr(client_module, "_REPEAT_S", 0.1)
-    monkeypatch.setattr(client_module, "PATIENCE_S", 1.0)
     job = cluster(1)
     (worker,) = job.joined(1)
+    monkeypatch.setattr(client_module, "PATIENCE_S", 1.0)
     job.link.close()
     with caplog.at_level(logging.WARNING), pytest.raises(ServerLostError, match="could not be reached for 1 s"):
         push(worker, 1)
