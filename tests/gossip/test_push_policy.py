@@ -2,7 +2,6 @@
 
 import heapq
 import random
-import time
 from types import SimpleNamespace
 
 import pytest
@@ -134,13 +133,13 @@ def test_a_peer_that_reads_nothing_does_not_keep_messages_from_the_others():
     assert [queue.counters.received for queue in others] == [13, 0, 13], "at distances 2 and 4"
 
 
-def test_a_budget_of_bytes_skips_messages_and_their_mass_stays():
+def test_a_budget_of_bytes_skips_messages_and_their_mass_stays(monkeypatch):
+    steps = 0
+    monkeypatch.setattr("gosgd.gossip.queue.push_policy.time", SimpleNamespace(monotonic=lambda: steps / 1024))
     sender, receiver = queues(2)
     budget = ByteBudget(20.0 * MESSAGE, MESSAGE)
     rule = RandomPushes(sender, 1.0, random.Random(0), budget, chooser("uniform"))
-    began = time.monotonic()
-    steps = 0
-    while time.monotonic() - began < 1.0:
+    while steps < 1000:
         steps += 1
         held = sender.mass
         sent = sender.counters.sent
@@ -148,9 +147,7 @@ def test_a_budget_of_bytes_skips_messages_and_their_mass_stays():
         assert sender.counters.sent > sent or sender.mass == held
         receiver.poll()
         sender.poll()
-        time.sleep(0.001)
-    seconds = time.monotonic() - began
-    assert 20 <= sender.counters.sent <= 20 + 20 * seconds, "a second's budget at once, and then so many a second"
+    assert sender.counters.sent == 20 + 19, "a second's budget at once, and then so many a second"
     assert sender.counters.skipped_bandwidth == steps - sender.counters.sent
     assert sender.mass + receiver.mass == TOTAL
 

@@ -30,6 +30,7 @@ def workers():
     """Start a worker for each set of options, and give them different weights."""
     directories = []
     made = []
+    torch.manual_seed(0)
 
     def start(*options, model=make_model, own_hosts=False):
         count, store = len(options), HashStore()
