@@ -14,13 +14,25 @@ from support.stored_runs import SCRIPT_RUNS, STORED, copy_of, json_of
 from gosgd.launch.tools.report.page import render
 from gosgd.launch.tools.report.run_reader import read_all
 
+# `start` ends by merging the messages that have arrived. A worker that made steps meanwhile would change the weights.
+STEPS_WAIT_FOR_RANK_0 = """
+import os, time
+from torch.nn.modules.module import register_module_forward_pre_hook
+
+def wait(*_):
+    while not os.path.exists("first.pt"):
+        time.sleep(0.01)
+
+register_module_forward_pre_hook(wait)
+"""
+
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SCRIPT_RUNS)
 def test_a_script_continues_with_its_weights_and_step(name, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     run = copy_of(name)
-    shutil.copy(STORED / "train.py", tmp_path)
+    Path("train.py").write_text(STEPS_WAIT_FOR_RANK_0 + (STORED / "train.py").read_text())
     stored = load_file(run / "checkpoints/consensus.safetensors")["vector"].clone()
     assert main(["run", "--workers", "2", "--resume", str(run), "train.py", "16"]) == 0
     step, weights = torch.load("first.pt")
