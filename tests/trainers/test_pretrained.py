@@ -116,15 +116,16 @@ def test_the_loss_of_bfloat16_logits_is_not_rounded():
     assert task.test_loss(logits, batch).item() == pytest.approx(exact * batch[1].numel(), rel=1e-5)
 
 
-CHATS = ["data.path=chat.jsonl", "optimizer.lr=3e-3"]  # at a higher rate the loss on two chats varies with the timing
+# An adapter of rank 2 is multiplied by 64. At higher rates it overshoots, by as much as the order of the steps decides.
+ASYNCHRONOUS_LORA = ["model.lora=2", "model.dtype=bfloat16", "optimizer.lr=1e-3"]
 JOBS = {
     "shards": ["train.shard=2"],
-    "shards-lora-bfloat16": ["train.shard=2", "model.lora=2", "model.dtype=bfloat16", *CHATS],
-    "lora-bfloat16": ["model.lora=2", "model.dtype=bfloat16"],
+    "shards-lora-bfloat16": ["train.shard=2", *ASYNCHRONOUS_LORA, "data.path=chat.jsonl"],
+    "lora-bfloat16": ASYNCHRONOUS_LORA,
     "fully_sync": ["exchange={method: fully_sync}", "model.lora=2", "model.dtype=bfloat16"],
     "persyn": ["exchange={method: persyn, tau: 2}", "model.lora=2"],
     "easgd": ["exchange={method: easgd, tau: 2}"],
-    "downpour": ["exchange={method: downpour}", "model.lora=2", "optimizer.lr=5e-3"],  # it adds both workers' updates
+    "downpour": ["exchange={method: downpour}", "model.lora=2", "optimizer.lr=5e-4"],  # it adds both workers' updates
 }
 
 
