@@ -8,6 +8,7 @@ import resource
 import shutil
 import signal
 import threading
+from functools import partial
 
 import numpy as np
 import pytest
@@ -15,7 +16,7 @@ import torch
 from safetensors.torch import load_file
 from support.remote_objects import until
 from support.small_checkpoints import save
-from support.train_workers import last_steps, train
+from support.train_workers import TrainWorker, last_steps, train
 from torch import nn
 from torch.utils.data import Dataset
 
@@ -379,18 +380,40 @@ def test_who_is_stopped_before_a_step_leaves_the_checkpoints_alone(source, monke
     assert last_steps(source.parent / "run", [0]) == [20]
 
 
+class HookedWorker(TrainWorker):
+    """Calls `hook(exchange, position)` at the beginning of every local step."""
+
+    def __init__(self, hook, *arguments) -> None:
+        super().__init__(*arguments)
+        step = self.worker.local.step
+
+        def stepping(position: int) -> None:
+            hook(self.worker.exchange, position)
+            step(position)
+
+        self.worker.local.step = stepping
+
+
+def signal_worker_1(exchange, position: int) -> None:
+    if (exchange.me.rank, position) == (1, 8):
+        os.kill(os.getpid(), signal.SIGTERM)
+
+
+def wait_until_all_are_in_a_step(folder, exchange, position: int) -> None:
+    """Otherwise the others may make all steps of the job before a worker's first, and it saves no checkpoint."""
+    workers = exchange.job.workers
+    (folder / f"in-step-{exchange.me.rank}-of-{workers}").touch()
+    until(lambda: len([*folder.glob(f"in-step-*-of-{workers}")]) == workers)
+
+
 @pytest.mark.slow
-def test_workers_that_diverge_stop_at_one_step_and_each_goes_on_from_its_own(source):
+def test_workers_that_diverge_stop_at_one_step_and_each_goes_on_from_its_own(source, monkeypatch):
     """Only one worker receives the signal; the different weights of all workers between two averages are restored."""
     given = [f"exchange={METHODS['easgd before the gradient']}", "train.steps=200"]
     whole = train(source, source.parent / "whole", 2, *given)
-
-    def stop(handles, steps) -> None:
-        until(lambda: steps(0) > 8)
-        handles[1].signal(signal.SIGTERM)
-        until(lambda: all(handle.answered() for handle in handles))
-
-    stopped = train(source, source.parent / "parts", 2, *given, pause_s=0.02, meanwhile=stop)
+    with monkeypatch.context() as patch:
+        patch.setattr("support.train_workers.TrainWorker", partial(HookedWorker, signal_worker_1))
+        stopped = train(source, source.parent / "parts", 2, *given, pause_s=0.02)
     one, other = last_steps(source.parent / "parts", [0, 1])
     assert one == other == stopped[0][0] == stopped[1][0] < 200
     resumed = train(source, source.parent / "parts", 2, *given, resume=True)
@@ -399,7 +422,9 @@ def test_workers_that_diverge_stop_at_one_step_and_each_goes_on_from_its_own(sou
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["gosgd", "easgd"])
-def test_a_job_goes_on_with_more_and_with_fewer_workers(source, method):
+def test_a_job_goes_on_with_more_and_with_fewer_workers(source, method, monkeypatch):
+    wait = partial(wait_until_all_are_in_a_step, source.parent)
+    monkeypatch.setattr("support.train_workers.TrainWorker", partial(HookedWorker, wait))
     folder = source.parent / "run"
     exchange = f"exchange={METHODS[method]}"
     train(source, folder, 2, exchange, "train.steps=10")
