@@ -90,6 +90,23 @@ class Failing(nn.Linear):
                 os._exit(7)
             raise {"mistake": ValueError, "bug": RuntimeError}[self.how]("got points,\\nexpected lines")
         return super().forward(x)
+
+
+class InStep(torch.optim.SGD):
+    """In its first steps, each of two workers waits until the other has reached the same step."""
+
+    def __init__(self, params, lr, steps):
+        super().__init__(params, lr)
+        self.steps, self.made = steps, 0
+        self.register_step_pre_hook(self.meet)
+
+    def meet(self, *_):
+        self.made += 1
+        is_estimate = self.param_groups[0]["params"][0].is_meta  # the launcher's step, for the size of the state
+        if self.made <= self.steps and not is_estimate:
+            (HERE / f"step-{self.made}-{os.environ['RANK']}").touch()
+            while not all((HERE / f"step-{self.made}-{rank}").exists() for rank in (0, 1)):
+                time.sleep(0.001)
 '''
 
 OWN = """\
@@ -101,6 +118,14 @@ exchange: {method: gosgd, rho: 0.5}
 train: {steps: 2000}
 run: {workers: 2, log_every: 10, eval_every: 200, tensorboard: false}
 """
+
+
+def in_step(steps: int) -> str:
+    """Override with which two workers make their first steps together, once in a folder with `PARTS`.
+
+    A small asynchronous job is so short that one worker may otherwise make all its steps.
+    """
+    return f"optimizer={{name: 'parts:InStep', lr: 0.1, steps: {steps}}}"
 
 
 @contextlib.contextmanager

@@ -4,7 +4,7 @@ import json
 import math
 
 import pytest
-from launching import CONFIG
+from launching import CONFIG, in_step
 from support.commands import main
 
 from gosgd.trainers.run_files.run_directory import RunDirectory
@@ -44,7 +44,7 @@ def test_recorded_events_lead_to_the_final_weights_exactly(job, capsys):
 
 
 def test_stored_updates_lead_to_the_final_weights_unless_the_trace_was_tampered_with(job, capsys):
-    where = train(job, "updates")
+    where = train(job, "updates", in_step(25))
     capsys.readouterr()
     assert main(["replay", where, "--json"]) == 0
     figures = json.loads(capsys.readouterr().out)

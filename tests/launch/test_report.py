@@ -11,6 +11,7 @@ from html.parser import HTMLParser
 
 import pytest
 import yaml
+from launching import PARTS, in_step, started
 from support.commands import main
 from support.optional_software import need_chromium
 
@@ -28,9 +29,10 @@ def finished(tmp_path_factory):
     folder = tmp_path_factory.mktemp("runs")
     exchange = "exchange={method: gosgd, rho: 0.5}"
     size = ["--workers", "2", "train={steps: 60}", "run={log_every: 10, eval_every: 20, tensorboard: false}"]
-    assert (
-        main(["train", "digits", exchange, *size, "model={name: mlp, hidden: [16]}", f"run.dir={folder}/gossip"]) == 0
-    )
+    size.append("model={name: mlp, hidden: [16]}")
+    (folder / "parts.py").write_text(PARTS)
+    with started(folder, "train", "digits", exchange, *size, in_step(50), f"run.dir={folder}/gossip") as command:
+        assert command.wait() == 0, command.output(1)
     other = folder / "persyn<&>$^$"
     shutil.copytree(folder / "gossip", other)
     config = yaml.safe_load((other / "config.resolved.yaml").read_text())

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from launching import environment, job_directories, processes, start_torchrun, under_torchrun
+from launching import environment, in_step, job_directories, processes, start_torchrun, under_torchrun
 from support.commands import Command, main
 from support.run_files import lines
 
@@ -33,8 +33,8 @@ def table_of(text: str) -> dict[str, str]:
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["none", "gosgd", "persyn", "fully_sync"])
 def test_two_workers_train_on_digits_with_every_method(job, capsys, method):
-    tau = ["exchange.tau=5"] if method == "persyn" else []
-    assert main(["train", "small.yaml", f"exchange={{method: {method}}}", *tau, f"run.dir={job}/run"]) == 0
+    options = {"gosgd": [in_step(50)], "persyn": ["exchange.tau=5"]}.get(method, [])
+    assert main(["train", "small.yaml", f"exchange={{method: {method}}}", *options, f"run.dir={job}/run"]) == 0
     rows = table_of(capsys.readouterr().out)
     summary = json.loads((job / "run" / "final" / "summary.json").read_text())
     own_steps = [lines(job / "run" / "workers" / str(rank) / "metrics.jsonl")[-1]["step"] for rank in range(2)]
@@ -47,7 +47,7 @@ def test_two_workers_train_on_digits_with_every_method(job, capsys, method):
     assert 0.4 < summary["accuracy"] <= 1
     assert rows["accuracy"] == f"{summary['accuracy']:.2%}"
     evaluated = {line["step"] for line in lines(job / "run" / "metrics.jsonl")}
-    if method in ("none", "gosgd"):  # worker 0 may end before worker 1 has made the steps of an evaluation
+    if method == "none":  # worker 0 may end before worker 1 has made the steps of an evaluation
         evaluated |= {20, 40}
     assert evaluated == {20, 40, 60}
     if method in ("persyn", "fully_sync"):

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 import torch
 from cluster_of_hosts import Cluster
-from launching import environment, kill_all, pid_of, processes, until
+from launching import environment, in_step, kill_all, pid_of, processes, until
 from safetensors.torch import load_file
 from support.commands import main
 from support.hosts import Union, why_no_network, why_no_nixl
@@ -43,9 +43,14 @@ train: {steps: 1000000}
 run: {log_every: 1000, eval_every: 20, tensorboard: false}
 """
 SLOWLY = '''\
-"""The digits, a batch every 10 ms, so that three workers leave something of two processors to others."""
+"""The digits, a batch every 10 ms, so that three workers leave something of two processors to others.
 
+While a file called `held` exists, a worker gets only 30 batches, and then says so in a file.
+"""
+
+import os
 import time
+from pathlib import Path
 
 import torch
 from gosgd.trainers.data.images.digits import _table  # the import of scikit-learn takes a second in every worker
@@ -56,11 +61,16 @@ class Digits(Dataset):
     def __init__(self, part):
         rows = torch.tensor(_table()[part])
         self.x, self.targets = rows[:, :-1].float() / 16, rows[:, -1].long()
+        self.batches = 0
 
     def __len__(self):
         return len(self.targets)
 
     def __getitems__(self, indices):
+        self.batches += 1
+        while self.batches > 30 and Path("held").exists():
+            Path(f"held-{os.environ['RANK']}").touch()
+            time.sleep(0.05)
         time.sleep(0.01)
         return [self[index] for index in indices]
 
@@ -220,7 +230,7 @@ def test_hosts_that_divide_a_batch_survive_a_kill_and_end_with_the_weights_of_on
 def test_async_diloco_trains_across_hosts_and_one_of_them_evaluates_the_base(job, cluster):
     with network(2) as net:
         hosts = cluster(2, net)
-        hosts.start_all("small.yaml", "exchange={method: async_diloco, period: 5}", "train.steps=150")
+        hosts.start_all("small.yaml", "exchange={method: async_diloco, period: 5}", "train.steps=150", in_step(100))
         assert hosts.ended() == [0, 0], hosts.errors(1)
     summary = json.loads((job / "run" / "final" / "summary.json").read_text())
     assert (summary["workers"], summary["interrupted"]) == (2, False)
@@ -248,13 +258,12 @@ def test_a_signal_to_one_host_stops_the_workers_of_all_at_the_same_step(job, clu
 def cut_off(hosts, net, own):
     """Interrupt the link of a worker for some seconds: it waits and reports it, the others continue."""
     net.cut(1)
-    time.sleep(0.2)
     before = [own(rank) for rank in range(3)]
+    (hosts.job / "held").unlink()
     until(lambda: re.search(r"worker 1: has waited \d+ s for the server to answer a '\w+' request", hosts.errors(1)))
     time.sleep(SERVED_CUT_S)
-    alone = [own(rank) - made for rank, made in enumerate(before)]
-    assert min(alone[0], alone[2]) > 40
-    assert alone[1] <= 5, "until its next request"
+    until(lambda: all(own(rank) > before[rank] + 40 for rank in (0, 2)))
+    assert own(1) <= before[1] + 5, "until its next request"
     net.mend(1)
 
 
@@ -266,6 +275,7 @@ def kill_the_server(hosts, net, own):
         if b"-m\0gosgd.launch.workers.server_main" in Path(f"/proc/{pid}/cmdline").read_bytes()
     ]
     kill_all([server])
+    (hosts.job / "held").unlink()
     until(lambda: "the server of the central variable has died (-9); restart 1 of 3" in hosts.errors(0))
     for host in range(3):
         until(lambda host=host: re.search(rf"worker {host}: connected again after [\d.]+ s", hosts.errors(host)))
@@ -285,6 +295,7 @@ def test_three_hosts_train_with_a_server_on_the_first_and_no_move_is_lost_or_mad
     job, cluster, exchange, befalls, moves, steps
 ):
     (job / "hosts.yaml").write_text(JOB.replace("lr: 0.3", "lr: 0.05"))
+    (job / "held").touch()  # no worker ends before the fault
     (job / "slowly.py").write_text(SLOWLY)
     with network(3) as net:
         hosts = cluster(3, net)
@@ -296,7 +307,7 @@ def test_three_hosts_train_with_a_server_on_the_first_and_no_move_is_lost_or_mad
         def own(rank):
             return int(views[rank].open(Member(rank, 0))[control_words.DONE]) if views[rank].board[rank] else 0
 
-        until(lambda: min(map(own, range(3))) > 20)
+        until(lambda: all((job / f"held-{rank}").exists() for rank in range(3)))
         befalls(hosts, net, own)
         assert hosts.ended() == [0, 0, 0], hosts.errors(1)
         until(lambda: not processes(job))

@@ -8,6 +8,7 @@ import time
 import pytest
 from launching import (
     CONFIG,
+    in_step,
     job_directories,
     meanwhile,
     pid_of,
@@ -43,7 +44,7 @@ def server_of(job) -> int:
     ids=["easgd", "easgd_async"],
 )
 def test_two_workers_train_on_digits_with_a_central_variable(job, exchange):
-    assert main(["train", "small.yaml", f"exchange={exchange}", f"run.dir={job}/run"]) == 0
+    assert main(["train", "small.yaml", f"exchange={exchange}", in_step(50), f"run.dir={job}/run"]) == 0
     summary = summary_of(job)
     assert (summary["workers"], summary["steps"]) == (2, 60)
     assert summary["steps_total"] in (120, 121)
@@ -165,7 +166,8 @@ def test_ctrl_c_ends_all_and_the_run_can_be_resumed(job, capsys):
     assert main(["train", "own.yaml", DOWNPOUR, "train.steps=300", f"run.dir={job}/run", "--resume", "auto"]) == 0
     assert "steps/worker     300" in capsys.readouterr().out
     assert summary_of(job)["steps_total"] in (600, 601)
-    assert min(line["job_step"] for line in lines(job / "run/workers/0/metrics.jsonl") if line["time"] > again) > step
+    metrics = [line for path in job.glob("run/workers/*/metrics.jsonl") for line in lines(path)]
+    assert min(line["job_step"] for line in metrics if line["time"] > again) > step
     assert summary_of(job)["accuracy"] > 0.8
 
 
