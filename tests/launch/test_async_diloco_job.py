@@ -10,7 +10,7 @@ from gosgd.launch.cli.main import main
 from gosgd.launch.tools.report.charts import pictures
 from gosgd.launch.tools.report.run_reader import read_all, read_lines
 
-JOB = ("train", "own.yaml", "exchange={method: async_diloco, period: 4}", "train.steps=300", "run.log_every=2")
+JOB = ("train", "own.yaml", "exchange={method: async_diloco, period: 4}", "run.log_every=2")
 
 
 def test_a_job_survives_a_kill_and_a_stop_and_is_shown_without_mass(job, capsys):
@@ -19,7 +19,7 @@ def test_a_job_survives_a_kill_and_a_stop_and_is_shown_without_mass(job, capsys)
         return any(line["exchange"]["bases_received"] for line in lines)
 
     (job / "slowly").touch()
-    with started(job, *JOB) as command:
+    with started(job, *JOB, "train.steps=100000") as command:
         until(lambda: steps_made(0) > 6 and steps_made(1) > 6)
         os.kill(pid_of(job, 1), signal.SIGKILL)
         until(has_rejoined)
@@ -30,11 +30,12 @@ def test_a_job_survives_a_kill_and_a_stop_and_is_shown_without_mass(job, capsys)
         assert command.wait() == 0
     summary = job / "runs/own/final/summary.json"
     assert json.loads(summary.read_text())["interrupted"]
+    steps = json.loads(summary.read_text())["steps"] + 300
     (job / "slowly").unlink()
-    with started(job, *JOB, "--resume", "auto") as command:
+    with started(job, *JOB, f"train.steps={steps}", "--resume", "auto") as command:
         assert command.wait() == 0
     found = json.loads(summary.read_text())
-    assert (found["method"], found["steps"], found["interrupted"]) == ("async_diloco", 300, False)
+    assert (found["method"], found["steps"], found["interrupted"]) == ("async_diloco", steps, False)
     assert found["accuracy"] > 0.9
     assert "period" in dict(pictures(read_all([job / "runs/own"])))
     assert job_directories() == []

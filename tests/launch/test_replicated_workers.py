@@ -159,7 +159,7 @@ def test_a_worker_that_loses_a_process_restarts_as_a_whole_and_rejoins(job):
 @pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())
 def test_hosts_with_groups_of_other_sizes_join(host, address):
     a, b, c = host("a"), host("b"), host("c")
-    a.begin(address, "--workers", "1", "train.steps=400", "train.replicate=2")
+    a.begin(address, "--workers", "1", "train.steps=2000", "train.replicate=2")
     a.trains((0, 0))
     b.start("train", "--join", address, "train.replicate=1")
     b.trains((1, 0))

@@ -6,7 +6,7 @@ import signal
 
 import pytest
 import torch
-from launching import children_of, job_directories, processes, started, under_torchrun, until
+from launching import children_of, job_directories, processes, started, steps_made, under_torchrun, until
 from safetensors.torch import load_file
 from support.commands import main
 from support.run_files import assert_same_final_model, lines
@@ -117,9 +117,10 @@ def test_a_worker_that_loses_a_process_restarts_as_a_whole_and_rejoins(job):
         until(lambda: (run / "metrics.jsonl").exists())
         leader = (run / "workers" / "1" / "pid").read_text().strip()
         (other,) = children_of(job, int(leader))
+        (job / "slowly").rename(job / "very_slowly")  # so the job outlasts the restart on a busy machine
         os.kill(other, signal.SIGKILL)
-        until(lambda: (run / "events.jsonl").exists())
-        (job / "slowly").unlink()
+        until(lambda: steps_made(1, generation=1))
+        (job / "very_slowly").unlink()
         _, error = process.communicate()
     assert process.returncode == 0, error
     assert [event["event"] for event in lines(run / "events.jsonl")] == ["failure", "restart"]

@@ -23,10 +23,14 @@ def with_small_shared_memory(arguments):
 
 
 BREAKS = '''
-"""A model whose first process ends with an error of CUDA; the next one writes down how it was started."""
+"""A model whose first process ends with an error of CUDA; the next one writes down how it was started.
+
+Until then the other worker is slow, so that it does not end the job alone.
+"""
 
 import os
 import sys
+import time
 from pathlib import Path
 
 from torch import nn
@@ -40,6 +44,10 @@ class Breaks(nn.Linear):
         if self.training and self._is_first():
             raise RuntimeError("CUDA error: an illegal memory access was encountered")
         Path("arguments-" + os.environ.get("RANK", "launcher")).write_text(" ".join(sys.argv))
+        if self.training and sys.argv[-1] == "exchange.memory=host":
+            Path("returned").touch()
+        if self.training and not Path("returned").exists():
+            time.sleep(0.2)
         return super().forward(x)
 
     def _is_first(self):
@@ -69,7 +77,7 @@ def test_a_job_for_the_cpu_leaves_cuda_alone(job):
 @pytest.mark.slow
 def test_a_worker_with_a_cuda_error_goes_on_with_messages_in_host_memory(job, capsys):
     (job / "breaking.py").write_text(BREAKS)
-    assert main(["train", "own.yaml", "model.name=breaking:Breaks", "train.steps=50", f"run.dir={job}/run"]) == 0
+    assert main(["train", "own.yaml", "model.name=breaking:Breaks", "train.steps=300", f"run.dir={job}/run"]) == 0
     said = re.search(
         r"worker (\d) failed with exit code 1; restart 1 of 3, with messages in host memory after a CUDA error",
         capsys.readouterr().err,
