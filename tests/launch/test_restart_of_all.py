@@ -29,6 +29,11 @@ def check_result(job) -> None:
     assert job_directories() == []
 
 
+def have_saved_step_20() -> bool:
+    """A checkpoint is written in the background, and is complete before the next one begins."""
+    return steps_made(0) > 30 and steps_made(1) > 30
+
+
 def resumed_steps(job, attempt: str) -> list[int]:
     """Steps from which the workers have resumed."""
     logs = (job / "run" / "logs").glob(attempt)
@@ -38,7 +43,7 @@ def resumed_steps(job, attempt: str) -> list[int]:
 @pytest.mark.slow
 def test_all_workers_of_a_collective_job_are_restarted_together_from_their_newest_common_checkpoint(job, capsys):
     def kill() -> None:
-        until(lambda: steps_made(0) > 25 and steps_made(1) > 25)
+        until(have_saved_step_20)
         os.kill(pid_of(job, 1), signal.SIGKILL)
         until(lambda: len(list((job / "run" / "logs" / "worker-0").iterdir())) == 2)
         (job / "slowly").unlink()
@@ -76,7 +81,7 @@ def test_torchrun_restarts_all_and_they_go_on_from_their_newest_common_checkpoin
     """Rank 0 is killed, which created the shared memory and the process group."""
 
     def kill() -> None:
-        until(lambda: steps_made(0) > 25 and steps_made(1) > 25)
+        until(have_saved_step_20)
         os.kill(pid_of(job, 0), signal.SIGKILL)
         (job / "slowly").unlink()
 

@@ -330,6 +330,8 @@ def test_a_restarted_script_can_repeat_its_links_and_copies_and_continues_its_lo
             shutil.copy2("link", f"copy-{epoch}")
         if rank == 0 and epoch == 2 and scheduler.last_epoch > 50 and once("killed"):
             os.kill(os.getpid(), signal.SIGKILL)
+        if rank == 1 and epoch == 2:
+            wait_for("killed")  # otherwise it may take the batches of rank 0
     """
     error = run(job, before=before, during=during)
     assert error.count("restart") == 1
