@@ -95,12 +95,21 @@ def test_a_long_evaluation_gets_one_calm_line_and_is_no_deadlock(tmp_path, paral
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("method", "wait"), [("fully_sync", "in all_reduce"), ("balanced_sync", ""), ("gosgd", "")])
-def test_a_worker_of_a_yaml_job_that_hangs_is_named_with_its_line(tmp_path, method, wait):
+@pytest.mark.parametrize(
+    ("method", "options", "wait"),
+    [
+        ("fully_sync", [], "in all_reduce"),
+        ("balanced_sync", ["exchange.split=equal"], ""),
+        ("gosgd", ["train.stop=each"], ""),
+    ],
+    ids=["fully_sync", "balanced_sync", "gosgd"],
+)
+def test_a_worker_of_a_yaml_job_that_hangs_is_named_with_its_line(tmp_path, method, options, wait):
+    """The options keep worker 0 from taking over the work of worker 1 before that hangs."""
     (tmp_path / "hanging.py").write_text(MODEL)
     os.mkfifo(tmp_path / "stuck")
     given = ["model={name: 'hanging:Hanging'}", f"exchange={{method: {method}}}", "train={steps: 30}", "run.dir=run"]
-    with launched(tmp_path, "train", "digits", *given, "run.tensorboard=false", "--workers=2") as job:
+    with launched(tmp_path, "train", "digits", *given, *options, "run.tensorboard=false", "--workers=2") as job:
         job.says('rank 1 (process *) stands still at hanging.py:13: os.open("stuck", os.O_RDONLY)')
         job.says(f"rank 0 waits {wait}")
         job.release("stuck")
@@ -126,7 +135,7 @@ def node(tmp_path):
 def test_a_host_that_no_longer_answers_is_named_with_its_address(node):
     with node(0, 0, "fsdp", "stuck=3") as first, node(1, 1, "fsdp", "stuck=3") as second:
         first.says(f"stands still at {line('stuck')}")
-        worker = int(re.search(r"process (\d+)\) stands still", first.output)[1])
+        worker = int(re.search(rf"process (\d+)\) stands still at {line('stuck')}", first.output)[1])
         supervisor = int(Path(f"/proc/{worker}/stat").read_text().rpartition(")")[2].split()[1])
         os.kill(supervisor, signal.SIGSTOP)
         try:
