@@ -1,5 +1,6 @@
 """Every benchmark runs at a small size, reports its results and cleans up; the figures are not checked."""
 
+import itertools
 import json
 import os
 import signal
@@ -97,16 +98,36 @@ def test_slow_worker_shows_gossip_and_fully_sync_in_both_conditions(tmp_path, ca
 
 
 @pytest.mark.slow
-def test_stopped_workers_lose_no_mass_and_come_back(tmp_path, capsys):
+def test_stopped_workers_lose_no_mass_and_come_back(tmp_path, capsys, monkeypatch):
+    take_snapshots, phases = stopped_workers.take_snapshots, itertools.cycle(stopped_workers.PHASES)
+
+    def until_progress(view, workers, seconds, ledger):
+        """Prolong a phase until all workers that can have made 10 steps, and gossip has merged a message."""
+        is_stopped, is_gossip = next(phases) == "stopped", ledger
+        running = range(workers if not is_stopped else workers - 1 if is_gossip else 0)
+        taken = take_snapshots(view, workers, seconds, ledger)
+
+        def has_progressed():
+            taken.append(stopped_workers.snapshot(view, workers, ledger))
+            has_merged = not is_gossip or stopped_workers.figures(taken, workers - 1)["among_the_rest"] > 0
+            return has_merged and all(taken[-1].steps[rank] >= taken[0].steps[rank] + 10 for rank in running)
+
+        until(has_progressed)
+        return taken
+
+    def steps(method, phase, whose):
+        return round(found[method][phase][f"steps_of_the_{whose}"] * found[method][phase]["seconds"])
+
+    monkeypatch.setattr(stopped_workers, "take_snapshots", until_progress)
     tiny = ["--workers", "4", "--stopped", "1", "--seconds", "0.6", "0.6", "0.3", "--peer-seconds", "0.3"]
     stopped_workers.main([*tiny, "--json", str(tmp_path / "out.json")])
     found = written(tmp_path / "out.json")["results"]
     assert found["audit_at_rest"]["balanced"] and found["audit_at_rest"]["lost"] == 0
     assert found["mass_after_leaving"]["whole"]
     assert all(found["gossip"][phase]["balanced"] for phase in stopped_workers.PHASES)
-    assert found["gossip"]["stopped"]["steps_of_the_stopped"] < found["gossip"]["undisturbed"]["steps_of_the_stopped"]
+    assert steps("gossip", "stopped", "stopped") < 10 <= steps("gossip", "undisturbed", "stopped")
     assert found["gossip"]["stopped"]["among_the_rest"] > 0
-    assert found["averaging"]["stopped"]["steps_of_the_rest"] < found["averaging"]["undisturbed"]["steps_of_the_rest"]
+    assert steps("averaging", "stopped", "rest") < 3 * 10 <= steps("averaging", "undisturbed", "rest")
     assert "merged among the 3" in capsys.readouterr().out
 
 

@@ -3,8 +3,10 @@
 import dataclasses
 import json
 import signal
+import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -99,8 +101,35 @@ def test_a_library_without_an_environment_is_skipped_with_the_reason(tmp_path):
     assert "cannot be installed" in environments.prepare(unknown, tmp_path / "file").reason
 
 
+# The workers of the benchmark, which wait for the kill at its step. The job could otherwise end before it.
+WAITING_FOR_THE_KILL = """
+import time
+from benchmarks.other_libraries import worker
+
+work, record = worker.work, worker.StepLog.record
+
+def work_and_wait(folder, rank):
+    task = worker.Task.read(folder)
+
+    def record_and_wait(log, rank, loss):
+        record(log, rank, loss)
+        while log.count(rank) == task.killed_at and not (folder / f"{worker.EXIT}{task.workers - 1}").exists():
+            time.sleep(0.01)
+
+    worker.StepLog.record = record_and_wait
+    work(folder, rank)
+
+worker.work = work_and_wait
+worker.main()
+"""
+
+
 @pytest.mark.slow
 def test_the_benchmark_reports_which_engines_survive_a_kill_and_leaves_nothing(tmp_path, capsys, monkeypatch):
+    def start(command, **options):
+        return subprocess.Popen([command[0], "-c", WAITING_FOR_THE_KILL, command[-1]], **options)
+
+    monkeypatch.setattr(job_processes, "subprocess", SimpleNamespace(**vars(subprocess) | {"Popen": start}))
     (shared := tmp_path / "shared").mkdir()
     monkeypatch.setenv("GOSGD_SHM_DIR", str(shared))
     tiny = ["--models", "200k", "--rounds", "1", "--steps", "24", "--patience", "5", "--scenarios", "killed"]
@@ -109,7 +138,7 @@ def test_the_benchmark_reports_which_engines_survive_a_kill_and_leaves_nothing(t
     runs = document["results"]["runs"]["killed"]["200k"]
     (alone,), (stopped,) = runs["gosgd"], runs["ddp"]
     assert alone["outcome"] == job_processes.FINISHED and alone["steps"][0] == 24 and alone["longest_gap_s"] < 5
-    assert alone["steps"][1] < 24
+    assert alone["steps"][1] == 8
     assert stopped["outcome"] in (job_processes.FAILED, job_processes.HANGS) and stopped["said"]
     assert "decent_dp" in document["results"]["skipped"]
     assert "ends with an error" in capsys.readouterr().out

@@ -73,9 +73,39 @@ def small(steps, **train):
     return list(recipe.tasks(recipe.Recipe(**words, job=job, scales={"cpu": recipe.Extent()}), "cpu"))
 
 
+HELD = """
+import time
+from pathlib import Path
+
+import torch
+
+def sgd(params, lr):
+    def wait(*_):
+        nonlocal steps
+        steps += 1
+        while steps > 400 and Path(__file__).with_name("held").exists():
+            time.sleep(0.01)
+
+    optimizer, steps = torch.optim.SGD(params, lr), 0
+    optimizer.register_step_pre_hook(wait)
+    return optimizer
+"""
+
+
+@pytest.fixture
+def held_tasks(tmp_path, monkeypatch, started):
+    """Tasks with one run of 3,000 steps, which makes only 400 of them until the file `held` is removed."""
+    (tmp_path / "held_optimizer.py").write_text(HELD)
+    monkeypatch.syspath_prepend(tmp_path)
+    (tmp_path / "held").touch()
+    (task,) = small(3000)
+    yield [task._replace(settings=task.settings | {"optimizer": {"name": "held_optimizer:sgd", "lr": 0.1}})]
+    (tmp_path / "held").unlink(missing_ok=True)
+
+
 @pytest.mark.slow
-def test_a_run_that_was_killed_goes_on_from_its_checkpoint(tmp_path, started):
-    tasks, place = small(3000), recipe_runs.Workplace(tmp_path, tmp_path, None)
+def test_a_run_that_was_killed_goes_on_from_its_checkpoint(tmp_path, started, held_tasks):
+    tasks, place = held_tasks, recipe_runs.Workplace(tmp_path, tmp_path, None)
     folder = tmp_path / tasks[0].name
     checkpoints = folder / "checkpoints" / "worker-0"
 
@@ -91,6 +121,7 @@ def test_a_run_that_was_killed_goes_on_from_its_checkpoint(tmp_path, started):
     os.kill(int((folder / "workers" / "0" / "pid").read_text()), signal.SIGKILL)
     started[0].kill()
     trying.join()
+    (tmp_path / "held").unlink()
     step = max(int(path.stem.removeprefix("step-")) for path in checkpoints.glob("step-*"))
     before = len(train_command.lines(folder / "workers" / "0" / "metrics.jsonl"))
     assert 0 < step < 3000 and not place.trained(tasks[0])
@@ -102,14 +133,22 @@ def test_a_run_that_was_killed_goes_on_from_its_checkpoint(tmp_path, started):
 
 
 @pytest.mark.slow
-def test_a_run_that_a_killed_command_left_behind_is_waited_for(tmp_path, started, capsys):
-    tasks, place = small(4000), recipe_runs.Workplace(tmp_path, tmp_path, None)
+def test_a_run_that_a_killed_command_left_behind_is_waited_for(tmp_path, held_tasks, capsys, monkeypatch):
+    progress = recipe_runs.report.progress
+
+    def release_when_it_waits(text):
+        progress(text)
+        if "waits for the run" in text:
+            (tmp_path / "held").unlink()
+
+    monkeypatch.setattr(recipe_runs.report, "progress", release_when_it_waits)
+    tasks, place = held_tasks, recipe_runs.Workplace(tmp_path, tmp_path, None)
     left = recipe_runs._started(tasks[0], place, "accuracy")
     until(lambda: RunDirectory(left.folder).running() is not None)
     (row,) = recipe_runs.run(tasks, "accuracy", place)
-    assert left.summary()["steps"] == row["steps"] == 4000
+    assert left.summary()["steps"] == row["steps"] == 3000
     steps = [line["step"] for line in train_command.lines(left.folder / "workers" / "0" / "metrics.jsonl")]
-    assert steps == list(range(10, 4001, 10)), "nothing was trained twice"
+    assert steps == list(range(10, 3001, 10)), "nothing was trained twice"
     assert "waits for the run" in capsys.readouterr().err
 
 
