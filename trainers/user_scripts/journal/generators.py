@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import _random
 import ctypes
 import random
 import struct
@@ -15,6 +16,21 @@ from gosgd.trainers.user_scripts.journal.frames import Entry, bytes_of, tensor_o
 
 _WORDS = struct.Struct("<625I")
 """The state of a Mersenne Twister, and its position."""
+_OF_PYTHON: random.Random = random.getstate.__self__  # type: ignore[attr-defined]
+
+
+class _Memory:
+    """The memory of a generator. To look at it takes a fraction of the time in which the generator builds its state."""
+
+    def __init__(self, generator: Any, address: int, size: int) -> None:
+        self.generator = generator
+        self._bytes = (ctypes.c_char * size).from_address(address)
+        self._seen = b""
+
+    def has_changed(self) -> bool:
+        """Return whether it differs from that of the last call."""
+        before, self._seen = self._seen, self._bytes.raw
+        return self._seen != before
 
 
 class Generators:
@@ -26,8 +42,9 @@ class Generators:
 
     def __init__(self) -> None:
         self.device = CPU
-        self._of_python: Any = None
-        self._numpy_memory = b""
+        header = object.__basicsize__
+        self._of_python = _Memory(_OF_PYTHON, id(_OF_PYTHON) + header, _random.Random.__basicsize__ - header)
+        self._of_numpy: _Memory | None = None
         self._numpy_rest: list[Any] = [0, 0, 0.0]
         self._parts = [b""] * 4
         self._lasting = self._parts
@@ -35,24 +52,24 @@ class Generators:
     def read(self) -> Entry:
         """Return the states. One that has not changed is the same object as before, which a frame stores once."""
         parts = self._parts = list(self._parts)
-        if (of_python := random.getstate()) != self._of_python:
-            self._of_python, parts[0] = of_python, _WORDS.pack(*of_python[1])
+        if self._of_python.has_changed():
+            parts[0] = _WORDS.pack(*random.getstate()[1])
         self._read_numpy()
         if (of_torch := bytes_of(torch.default_generator.get_state())) != parts[2]:
             parts[2] = of_torch
         if self.device != CPU:
             parts[3] = bytes_of(torch.get_device_module(self.device).get_rng_state(self.device))
-        return Entry([of_python[2], *self._numpy_rest], parts)
+        return Entry([vars(_OF_PYTHON)["gauss_next"], *self._numpy_rest], parts)
 
     def _read_numpy(self) -> None:
-        """`get_state` takes longer than all other generators together, so look at the generator's memory first."""
         generator: Any = np.random.get_bit_generator()  # type: ignore[attr-defined, no-untyped-call, unused-ignore]
         if type(generator) is not np.random.MT19937:
             return
-        memory = ctypes.string_at(generator.ctypes.state_address, _WORDS.size)
-        if memory != self._numpy_memory or self._numpy_rest[1]:  # a cached normal number is used without a change
+        if self._of_numpy is None or self._of_numpy.generator is not generator:
+            self._of_numpy = _Memory(generator, generator.ctypes.state_address, _WORDS.size)
+        if self._of_numpy.has_changed() or self._numpy_rest[1]:  # a cached normal number is used without a change
             state: Any = np.random.get_state()
-            self._numpy_memory, self._parts[1], self._numpy_rest = memory, state[1].tobytes(), list(state[2:])
+            self._parts[1], self._numpy_rest = state[1].tobytes(), list(state[2:])
 
     def read_changed(self) -> Entry:
         """Return the states that differ from those of the last call. A repetition has not advanced the others."""
