@@ -2,6 +2,7 @@
 
 import itertools
 import random
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -11,6 +12,7 @@ from gosgd.configs.support.errors import UserError
 from gosgd.configs.support.format_versions import NewerFormatError
 from gosgd.trainers.user_scripts.journal.frames import Entry, Frame, Key, bytes_of, describe, tensor_of
 from gosgd.trainers.user_scripts.journal.generators import Generators
+from gosgd.trainers.user_scripts.journal.layouts import Layouts
 from gosgd.trainers.user_scripts.journal.store import Archive, Store
 from gosgd.trainers.user_scripts.ranks.board import Board
 
@@ -96,3 +98,16 @@ def test_generators_draw_the_same_numbers_again_also_from_a_pair_of_normal_numbe
     for state, expected in zip(states[::-1], numbers[::-1], strict=True):
         generators.write(state)
         assert draw() == expected
+
+
+def test_a_container_has_the_same_layout_whatever_the_process_has_seen_before():
+    def new_layouts():
+        return Layouts(SimpleNamespace(journal=None, stand_ins=None))
+
+    x, y = torch.zeros(2), torch.ones(3)
+    values = [[x, y], [y, x], (x, y), [x, x], [x, 1], [x], {"a": x, "b": y}, {"b": x, "a": y}, {1: x}, {True: x}, {}]
+    layouts = new_layouts()
+    for value in 2 * values:
+        layout, first = layouts.take_apart("loader", value), new_layouts().take_apart("loader", value)
+        assert layout.structure == first.structure
+        assert repr(layout.tree.build(layout.leaves)) == repr(value)

@@ -46,18 +46,25 @@ class Layouts:
         self._stand_ins = recorder.stand_ins
         self._templates: dict[tuple[Hashable, int], Layout] = {}
         self._unwieldy: set[Hashable] = set()
+        self._outlines: dict[Hashable, Layout] = {}
 
     def take_apart(self, owner: Hashable, value: Any) -> Layout:
         """Return the layout of an object."""
         if isinstance(value, Tensor):
             return Layout(_TENSOR if value.layout is torch.strided else _UNKNOWN, [value])
+        outline, tensors = _outline_of(value)
+        if (known := self._outlines.get(outline)) is not None:
+            return Layout(known.structure, tensors, known.tree)
         if owner not in self._unwieldy:
             try:
                 tree = Tree(value)
             except Exception:  # pickle raises errors of any kind
                 tree = None
             if tree is not None and _is_handy(tree):
-                return Layout(zlib.crc32(tree.skeleton) or 1, tree.leaves, tree)
+                structure = zlib.crc32(tree.skeleton) or 1
+                if outline is not None and len(self._outlines) < _MOST_TEMPLATES:
+                    self._outlines[outline] = Layout(structure, [], tree.with_leaves([]))
+                return Layout(structure, tree.leaves, tree)
             self._unwieldy.add(owner)
         return Layout(_UNKNOWN, tensors_in(value))
 
@@ -129,6 +136,21 @@ def without_values(entry: Entry) -> Entry:
     """Return an entry from which all tensors are built as stand-ins."""
     structure, inputs, leaves = entry.about
     return Entry([structure, inputs, [[*one[:3], 0] if isinstance(one, list) else one for one in leaves]])
+
+
+def _outline_of(value: Any) -> tuple[Hashable, list[Tensor]]:
+    """Return what decides the structure of a plain container of different tensors, and these; otherwise None.
+
+    Most batches and outputs are such containers, and need not go through pickle in each step.
+    """
+    kind = type(value)
+    if kind not in (dict, list, tuple):
+        return None, []
+    names, items = (tuple(value), list(value.values())) if kind is dict else ((), list(value))
+    different = {id(one) for one in items if type(one) is Tensor and one.layout is torch.strided}
+    if len(different) < len(items) or set(map(type, names)) - {str}:
+        return None, []
+    return (kind, names, len(items)), items
 
 
 def _is_handy(tree: Tree) -> bool:
