@@ -168,7 +168,7 @@ class Batches:
                 loader_pass.skip()
                 return batch
             if recorder.loop.is_followed:
-                recorder.follow_generators(key._replace(name=f"before {key.name}"))
+                recorder.follow_generators(key.beside("before"))
             batch = load()
             if isinstance(batch, Delivery):
                 journal.add_passing(Key(key.position, batch.name), batch.generators)

@@ -182,7 +182,7 @@ class Calls:
             self._skip(call)
         if call.output is not MISSING:
             self._stand_ins.mark(self._left_behind.get(call.owner, ()), Origin.OWN)
-            recorder.follow_generators(call.key._replace(name=f"after {call.key.name}"))
+            recorder.follow_generators(call.key.beside("after"))
         else:
             call.module = module, _small_attributes(module)
             recorder.is_discarded = call.is_own and loop.is_behind and not is_needed
@@ -235,18 +235,18 @@ class Calls:
             if call.is_pass and any(SMALL < one.numel() <= HELD_BYTES // one.dtype.itemsize for one in layout.tensors):
                 journal.hold(call.key, layouts.entry_of(layout, call.shapes, room=HELD_BYTES))
         if not isinstance(call.owner, str):  # nothing is drawn for gradients
-            recorder.follow_generators(call.key._replace(name=f"after {call.key.name}"))
+            recorder.follow_generators(call.key.beside("after"))
 
     def _follow_inputs(self, key: Key, tensors: Sequence[Tensor]) -> None:
         """Compare a few inputs of the last passes with those of the first time. The script may have other batches."""
-        journal, key = self._journal, key._replace(name=f"before {key.name}")
+        journal, key = self._journal, key.beside("before")
         entry = journal.find_recent(key)
         if (journal.repeats and entry is None) or not tensors or not is_plain(first := tensors[0]) or not first.dim():
             return
         if not first.is_contiguous() or self._stand_ins.origin([first]):
             return
-        flat = first.detach().view(-1)
-        sample = flat[:: max(1, len(flat) // _SAMPLED_INPUTS) | 1]
+        stride = first.numel() // _SAMPLED_INPUTS | 1
+        sample = torch.as_strided_copy(first.data, [-(-first.numel() // stride)], [stride])
         if entry is None:
             journal.add_passing(key, Entry(describe(sample), [journal.part_of(sample)]))
         elif journal.to_last_step <= 2 and not _is_close(sample, entry):

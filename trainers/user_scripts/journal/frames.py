@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import ctypes
+import functools
 import json
 import struct
 import zlib
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -28,6 +29,10 @@ class Key(NamedTuple):
 
     position: int
     name: str
+
+    def beside(self, side: str) -> Key:
+        """Return the key of what the script has "before" or "after" this value."""
+        return Key(self.position, f"{side} {self.name}")
 
 
 class Entry(NamedTuple):
@@ -59,21 +64,22 @@ class Frame(NamedTuple):
     data: bytes
 
     @classmethod
-    def of(cls, number: int, tick: int, entries: Iterable[tuple[Key, Entry]]) -> Frame:
+    def of(cls, number: int, tick: int, entries: Collection[tuple[Key, Entry]]) -> Frame:
         """Return the frame with some entries. A part that several have is stored once."""
-        rows, pieces, size = [], [], 0
-        spans: dict[int, tuple[int, int]] = {}
-        for key, entry in entries:
-            for part in entry.parts:
-                if id(part) not in spans:
-                    pieces.append(bytes_of(part) if isinstance(part, Tensor) else part)
-                    spans[id(part)] = size, size + len(pieces[-1])
-                    size += len(pieces[-1])
-            rows.append((key.position, key.name, entry.about, [spans[id(part)] for part in entry.parts]))
-        positions = [row[0] for row in rows] or [0]
-        first = min(positions)
-        relative = [(position - first, *rest) for position, *rest in rows]  # equal texts are compressed to nothing
-        return cls(number, tick, first, max(positions), _to_json(relative).encode(), b"".join(pieces))
+        if not entries:
+            return cls(number, tick, 0, 0, b"[]", b"")
+        positions = [key.position for key, _ in entries]
+        rows, pieces, size, first = [], [], 0, min(positions)
+        stored: dict[int, tuple[int, int]] = {}
+        for (position, name), (about, parts) in entries:
+            spans = []
+            for part in parts:
+                if (span := stored.get(id(part))) is None:
+                    pieces.append(part if type(part) is bytes else bytes_of(part))
+                    span = stored[id(part)] = size, (size := size + len(pieces[-1]))
+                spans.append(span)
+            rows.append((position - first, name, about, spans))  # equal texts are compressed to nothing
+        return cls(number, tick, first, max(positions), _to_json(rows).encode(), b"".join(pieces))
 
     def entries(self) -> Iterator[tuple[Key, Entry]]:
         """Yield the arguments of `of`."""
@@ -114,9 +120,15 @@ def from_blocks(blocks: bytes) -> Iterator[Frame]:
 
 def describe(tensor: Tensor) -> list[Any]:
     """Return the type and the shape of a tensor as JSON has them."""
-    return [str(tensor.dtype)[len("torch.") :], list(tensor.shape)]
+    return [_name_of(tensor.dtype), list(tensor.shape)]
 
 
+@functools.cache
+def _name_of(dtype: torch.dtype) -> str:
+    return str(dtype).removeprefix("torch.")
+
+
+@functools.cache
 def dtype_of(name: str) -> torch.dtype:
     """Return the type in the result of `describe`."""
     dtype = vars(torch)[name]

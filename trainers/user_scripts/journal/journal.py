@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -45,22 +45,19 @@ def tick_of_sum(position: int) -> int:
     return 2 * position + 1
 
 
-def _size_of(part: Any) -> int:
-    return part.nbytes if isinstance(part, Tensor) else len(part)
+def _size_of(entries: Iterable[Entry]) -> int:
+    return sum(part.nbytes if isinstance(part, Tensor) else len(part) for entry in entries for part in entry.parts)
 
 
-class _Cut(NamedTuple):
+class _Cut:
     """Entries that can be written when the copies from the device have passed some events."""
 
-    tick: int
-    lasting: list[tuple[Key, Entry]]
-    passing: deque[tuple[Key, Entry]]
-    held: dict[Key, Entry]
-    events: dict[Any, Any]
-
-    @classmethod
-    def empty(cls) -> _Cut:
-        return cls(OPEN, [], deque(maxlen=_PASSING_ENTRIES), {}, {})
+    def __init__(self) -> None:
+        self.tick = OPEN
+        self.lasting: list[tuple[Key, Entry]] = []
+        self.passing: deque[tuple[Key, Entry]] = deque(maxlen=_PASSING_ENTRIES)
+        self.held: dict[Key, Entry] = {}
+        self.events: dict[Any, Any] = {}
 
 
 class _Reader:
@@ -108,7 +105,7 @@ class Journal:
         self._reader = _Reader(self._store)
         self._peers: dict[int, _Reader] = {}
         self._recent: dict[Key, Entry] = {}
-        self._open = _Cut.empty()
+        self._open = _Cut()
         self._unwritten: deque[_Cut] = deque()
         self._number: int | None = None
         self._counted_at = BEFORE_TRAINING
@@ -145,7 +142,7 @@ class Journal:
         self._last_step = max(steps, default=0)
         self._recent = {key: entry for frame in sorted(frames) for key, entry in frame.entries()}
         if self.repeats:
-            self._open = _Cut.empty()
+            self._open = _Cut()
 
     def end_repetition(self) -> None:
         """Record from here on. What an earlier process has recorded after the present cut has had no effect."""
@@ -286,17 +283,18 @@ class Journal:
             return
         if tick % 2 == 0:
             self._room = min(LARGE_BYTES, self._room + BYTES_PER_STEP)
-        self._unwritten.append(self._open._replace(tick=tick))
-        self._open, self._published = _Cut.empty(), 0
+        self._open.tick = tick
+        self._unwritten.append(self._open)
+        self._open, self._published = _Cut(), 0
         self.write()
 
     def publish(self) -> None:
         """Write the entries since the last cut, which a restarted rank may lack."""
         # Before the first cut, a resumed job has yet to restore the frames that this one would follow.
         if self._open.lasting and self._published < _PUBLISHED_FRAMES and self.tick != OPEN:
-            since, self._published = self._open, self._published + 1
-            self._open = since._replace(lasting=[], events=dict(since.events))
-            self._unwritten.append(_Cut.empty()._replace(lasting=since.lasting, events=since.events))
+            since, self._published = _Cut(), self._published + 1
+            since.lasting, self._open.lasting, since.events = self._open.lasting, [], dict(self._open.events)
+            self._unwritten.append(since)
         self.write()
 
     def write(self, waits: bool = False) -> None:
@@ -312,7 +310,7 @@ class Journal:
             if self._ranks.is_guest:  # it is never restarted
                 continue
             number = self._store.continue_writing() if self._number is None else self._number
-            is_large = sum(_size_of(part) for entry in cut.held.values() for part in entry.parts) > _PASSING_BYTES
+            is_large = bool(cut.held) and _size_of(cut.held.values()) > _PASSING_BYTES
             held = Frame.of(number, cut.tick, cut.held.items()) if is_large else None
             passing = Frame.of(number, cut.tick, cut.passing if is_large else (*cut.passing, *cut.held.items()))
             self._store.write(Frame.of(number, cut.tick, cut.lasting), passing, held)

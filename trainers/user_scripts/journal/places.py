@@ -13,8 +13,9 @@ _DEPTH = 3
 _WRAPPERS = ("gosgd.configs.support.patches", "gosgd.trainers.user_scripts.patches.", f"{__package__}.")
 _PASSED, _OURS, _STARTS = "passed", "ours", "starts"
 
-_lines: dict[tuple[int, int], tuple[CodeType, str | int]] = {}
-"""By the id of the code, which the value keeps alive. To hash the code would take longer than all else."""
+_codes: dict[int, tuple[CodeType, str | dict[int, int]]] = {}
+"""The role of a function, or the numbers of its lines by their instructions. The key is the id of the code, which the
+value keeps alive. To hash the code would take longer than all else."""
 
 
 def place_of_value(frame: FrameType | None, name: str) -> str | None:
@@ -31,26 +32,30 @@ def place_of_call(frame: FrameType, name: str) -> str:
 def _number_of(frame: FrameType | None, is_ours_possible: bool) -> int | None:
     number = depth = 0
     while frame is not None and depth < _DEPTH:
-        at = id(frame.f_code), frame.f_lasti
-        line = (_lines.get(at) or _lines.setdefault(at, (frame.f_code, _line_of(frame))))[1]
-        if type(line) is int:
+        code = frame.f_code
+        role = (_codes.get(id(code)) or _codes.setdefault(id(code), (code, _role_of(frame))))[1]
+        if type(role) is dict:
+            line = role.get(frame.f_lasti) or role.setdefault(frame.f_lasti, _line_of(frame))
             number, depth = (number * 31 + line) & 0xFFFFFFFF, depth + 1
-        elif line is _STARTS:
+        elif role is _STARTS:
             break
-        elif line is _OURS and is_ours_possible and not depth:
+        elif role is _OURS and is_ours_possible and not depth:
             return None
         frame = frame.f_back
     return number
 
 
-def _line_of(frame: FrameType) -> str | int:
-    module, code = str(frame.f_globals.get("__name__", "")), frame.f_code
+def _role_of(frame: FrameType) -> str | dict[int, int]:
+    module = str(frame.f_globals.get("__name__", ""))
     if module == "runpy":
         return _STARTS
     if module.startswith(("torch.", *_WRAPPERS)) or module in ("torch", "contextlib"):
         return _PASSED
-    if module.startswith("gosgd."):
-        return _OURS
+    return _OURS if module.startswith("gosgd.") else {}
+
+
+def _line_of(frame: FrameType) -> int:
+    code = frame.f_code
     text = linecache.getline(code.co_filename, frame.f_lineno).strip() or frame.f_lineno
     return zlib.crc32(f"{code.co_name} {text}".encode())
 

@@ -362,14 +362,17 @@ class Member:
         self._ranks.drain()
         rank, generation = self._server.applicant or (-1, 0)
         seconds, whole_s = self.clock.seconds()
-        ledger = self.ledger.checksum([model.number for model in self._steps.present.summed])
-        own = {"applicant": rank, "generation": generation, "stops": self.stop_is_asked, "ledger": ledger}
-        return (
-            self._division.report()
-            ._replace(seconds=seconds, whole_s=whole_s, position=self._ranks.own.position.step, **own)
-            ._replace(data_s=self.clock.data.seconds)
-            .encode()
+        report = self._division.report()._replace(
+            seconds=seconds,
+            whole_s=whole_s,
+            data_s=self.clock.data.seconds,
+            ledger=self.ledger.checksum([model.number for model in self._steps.present.summed]),
+            position=self._ranks.own.position.step,
+            applicant=rank,
+            generation=generation,
+            stops=self.stop_is_asked,
         )
+        return report.encode()
 
     def note_loss(self, rank: int) -> None:
         self._run.end_if_all_start_again()
