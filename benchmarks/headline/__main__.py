@@ -6,12 +6,13 @@ Four real processes train a small GPT with AdamW. benchmarks/README.md describes
 from __future__ import annotations
 
 import argparse
-import json
+import functools
 import tempfile
 from pathlib import Path
 from typing import Any
 
 from benchmarks.common import command_line, network_namespaces, report
+from benchmarks.common.run_file import RunFile
 from benchmarks.common.torchft_job import require_torchft
 from benchmarks.headline import processes, results
 from benchmarks.headline.search import ROWS, Row, Search
@@ -20,26 +21,13 @@ from gosgd.configs.support.errors import UserError
 from gosgd.launch.output import load_pyplot
 
 
-class _Runs:
-    """Runs each trial once, and keeps its outcome in a file with a line for each."""
-
-    def __init__(self, path: Path | None) -> None:
-        self._path = path
-        try:
-            lines = map(json.loads, path.read_text().splitlines()) if path and path.exists() else ()
-            self._outcomes = {Trial(**line["trial"]): Outcome(**line["outcome"]) for line in lines}
-        except (ValueError, KeyError, TypeError):
-            raise UserError(f"got {path} for --results, expected runs of this benchmark; name a new file") from None
-
-    def outcome(self, trial: Trial) -> Outcome:
-        if trial not in self._outcomes:
-            with tempfile.TemporaryDirectory(prefix="headline-") as folder:
-                outcome = self._outcomes[trial] = processes.run(trial, Path(folder))
-            report.progress(f"{trial}: loss {outcome.loss:.3f} after {outcome.seconds:.1f} s")
-            if self._path is not None:
-                with self._path.open("a") as file:
-                    file.write(json.dumps({"trial": trial._asdict(), "outcome": outcome._asdict()}) + "\n")
-        return self._outcomes[trial]
+def _outcome(runs: RunFile[Outcome], trial: Trial) -> Outcome:
+    if trial not in runs.outcomes:
+        with tempfile.TemporaryDirectory(prefix="headline-") as folder:
+            outcome = processes.run(trial, Path(folder))
+        report.progress(f"{trial}: loss {outcome.loss:.3f} after {outcome.seconds:.1f} s")
+        runs.add(trial._asdict(), outcome._asdict(), is_timed=trial.step_s > 0)
+    return runs.outcomes[trial]
 
 
 def _check(given: argparse.Namespace, rows: list[Row]) -> None:
@@ -72,15 +60,15 @@ def main(arguments: list[str] | None = None) -> None:
     given, machine = command_line.begin(parser, arguments, steps=10, step_s=0.01, scenarios="unequal")
     rows = [row for row in ROWS if row.scenario in given.scenarios.split(",")]
     with command_line.mistakes(parser):
-        runs = _Runs(given.results)
+        runs = RunFile(given.results, machine, lambda fields: Trial(**fields), Outcome)
         _check(given, rows)
 
-    search = Search(runs.outcome, given.steps, given.step_s)
-    found: dict[str, Any] = {"target": runs.outcome(search.target).loss, "alone": search.alone().loss}
+    search = Search(functools.partial(_outcome, runs), given.steps, given.step_s)
+    found: dict[str, Any] = {"target": _outcome(runs, search.target).loss, "alone": search.alone().loss}
     found["rows"] = [_measure(search, row) for row in rows]
     print(f"loss of torchrun {found['target']:.3f}, of one worker alone {found['alone']:.3f}")
     print(results.table(found["rows"]))
-    report.finish(given, machine, found)
+    report.finish(given, runs.machine, found)
     if given.page:
         results.README.write_text(results.filled(results.README.read_text(), found["rows"]))
         results.draw(found["rows"], results.PICTURE)

@@ -20,7 +20,7 @@ from benchmarks.common import command_line, network_namespaces, report
 from benchmarks.common.command_line import COUNT
 from benchmarks.common.torchft_job import require_torchft
 from benchmarks.time_to_loss import comparisons, language_model, plot, tables
-from benchmarks.time_to_loss.comparisons import Comparison
+from benchmarks.time_to_loss.comparisons import USUAL_BATCHES, Comparison
 from benchmarks.time_to_loss.processes import Runners
 from benchmarks.time_to_loss.saved_runs import NotMeasuredError, SavedRuns
 from benchmarks.time_to_loss.search import Row, Search
@@ -91,7 +91,7 @@ def _parser() -> Parser:
 
 
 def _search(given: argparse.Namespace, runs: SavedRuns) -> Search:
-    sizes = vars(given) | {"sequences": 4 * given.batch}
+    sizes = vars(given) | {"sequences": USUAL_BATCHES * given.batch}
     task = Task(**{field.name: sizes[field.name] for field in dataclasses.fields(Task)})
     listed = comparisons.read(given.comparisons)
     return Search(runs.outcome, listed, task, given.steps, given.longest, given.attempts, given.gosgd_options)
@@ -106,7 +106,7 @@ def _select(given: argparse.Namespace, search: Search) -> Selection:
         for comparison in search.comparisons
         for engine in comparison.engines
         if given.optimizer in (None, comparison.optimizer)
-        if (comparison.table == "target" and not comparison.large and comparison.batches == 4)
+        if (comparison.table == "target" and not comparison.large and comparison.batches == USUAL_BATCHES)
         or (comparison.table != "target" and comparison.scenario in given.scenarios.split(",") and engine in engines)
     ]
 
@@ -160,7 +160,7 @@ def main(arguments: list[str] | None = None) -> None:
     given, machine = command_line.begin(parser, arguments, **_QUICK)
     seeds = [int(seed) for seed in given.seeds.split(",")]
     with command_line.mistakes(parser):
-        runs = SavedRuns(given.results)
+        runs = SavedRuns(given.results, machine)
         search = _search(given, runs)
         selection = _select(given, search)
         _check(given, search, selection)
@@ -185,7 +185,7 @@ def main(arguments: list[str] | None = None) -> None:
     for name, (header, lines) in tables.all_tables(results, given.batch).items():
         if lines:
             print(f"\n{name}\n{report.table(header, lines)}")
-    report.finish(given, machine, results)
+    report.finish(given, runs.file.machine, results)
     if given.plot is not None:
         plot.draw(rows, given.plot)
     if given.page:

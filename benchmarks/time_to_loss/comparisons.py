@@ -12,6 +12,8 @@ from benchmarks.time_to_loss.trial import ENGINES, SCENARIOS
 from gosgd.configs.support.errors import UserError
 
 DEFAULT_FILE = Path(__file__).with_name("comparisons.yaml")
+USUAL_BATCHES = 4
+"""Of `--batch` sequences in a step of all workers."""
 
 
 class Setting(BaseModel):
@@ -49,7 +51,7 @@ class Comparison(BaseModel):
     optimizer: Literal["muon", "adamw"]
     scenario: str = "equal"
     workers: PositiveInt = 4
-    batches: PositiveInt = 4
+    batches: PositiveInt = USUAL_BATCHES
     large: bool = False
     engines: dict[str, list[Setting]]
     real: list[str] = []

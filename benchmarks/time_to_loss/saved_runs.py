@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import dataclasses
-import json
 import time
 from collections.abc import Callable
 from pathlib import Path
 
 from benchmarks.common import report
+from benchmarks.common.run_file import Fields, RunFile
 from benchmarks.time_to_loss import divided_batches, own_methods, simulated_ddp, streaming_diloco
 from benchmarks.time_to_loss.trial import Outcome, Trial
-from gosgd.configs.support.errors import UserError
 
 _SIMULATIONS = {
     "gosgd": own_methods.simulate,
@@ -33,7 +32,7 @@ class SavedRuns:
     """The outcomes of trials.
 
     Args:
-        path: file with one line for each finished run; None keeps the outcomes only in memory.
+        path, machine: see `RunFile`.
 
     Attributes:
         simulates: whether missing trials in simulated time are run.
@@ -42,13 +41,12 @@ class SavedRuns:
         UserError: the file has other contents.
     """
 
-    def __init__(self, path: Path | None) -> None:
-        self._outcomes = {} if path is None or not path.exists() else _read(path)
-        self._path = path
+    def __init__(self, path: Path | None, machine: Fields) -> None:
+        self.file = RunFile(path, machine, lambda fields: Trial.from_fields(fields).to_json(), Outcome)
         self.simulates = False
 
     def __contains__(self, trial: Trial) -> bool:
-        return trial.to_json() in self._outcomes
+        return trial.to_json() in self.file.outcomes
 
     def outcome(self, trial: Trial) -> Outcome:
         """Return the saved outcome of a trial, or simulate it.
@@ -67,24 +65,13 @@ class SavedRuns:
             if trial.real or not self.simulates:
                 raise NotMeasuredError(str(trial))
             self.run(trial, _SIMULATIONS[trial.engine])
-        return self._outcomes[trial.to_json()]
+        return self.file.outcomes[trial.to_json()]
 
     def run(self, trial: Trial, runner: Callable[[Trial], Outcome]) -> None:
         """Run a trial and save its outcome. Several threads may do so at once."""
         began = time.monotonic()
-        outcome = self._outcomes[trial.to_json()] = runner(trial)
-        if self._path is not None:
-            line = json.dumps({"trial": dataclasses.asdict(trial), "outcome": dataclasses.asdict(outcome)})
-            with self._path.open("a") as file:
-                file.write(line + "\n")
+        outcome = runner(trial)
+        self.file.add(dataclasses.asdict(trial), dataclasses.asdict(outcome), is_timed=trial.real)
         figures = "".join(f", {name} {value:.3g}" for name, value in outcome.figures.items())
         took = time.monotonic() - began
         report.progress(f"{trial}: loss {outcome.loss:.3f} after {outcome.seconds:.1f} s{figures} (took {took:.0f} s)")
-
-
-def _read(path: Path) -> dict[str, Outcome]:
-    try:
-        runs = [json.loads(line) for line in path.read_text().splitlines()]
-        return {Trial.from_fields(run["trial"]).to_json(): Outcome(**run["outcome"]) for run in runs}
-    except (ValueError, KeyError, TypeError):
-        raise UserError(f"got {path} for --results, expected runs that this benchmark wrote; name a new file") from None

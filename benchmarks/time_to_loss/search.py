@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from statistics import fmean
 from typing import Any, NamedTuple
 
-from benchmarks.time_to_loss.comparisons import Comparison
+from benchmarks.time_to_loss.comparisons import USUAL_BATCHES, Comparison
 from benchmarks.time_to_loss.trial import Outcome, Task, Trial
 
 Row = dict[str, Any]
@@ -63,7 +63,7 @@ class Search:
     def candidates(self, comparison: Comparison, engine: str) -> list[Trial]:
         """Return the first run of each setting."""
         task = self.task.larger() if comparison.large else self.task
-        task = dataclasses.replace(task, sequences=task.sequences * comparison.batches // 4)
+        task = dataclasses.replace(task, sequences=task.sequences * comparison.batches // USUAL_BATCHES)
         trial = Trial(task, comparison.scenario, comparison.optimizer, engine, 0.0, {}, self.steps, comparison.workers)
         further = self.gosgd_options if engine == "gosgd" else {}
         trials = [

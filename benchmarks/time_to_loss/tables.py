@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.common import report
+from benchmarks.time_to_loss.comparisons import USUAL_BATCHES
 from benchmarks.time_to_loss.search import Row
 from benchmarks.time_to_loss.trial import ENGINES, SCENARIOS
 
@@ -78,7 +79,7 @@ def _setup(document: dict[str, Any]) -> Table:
     results = document["results"]
     targets = [
         f"{row['target']:.3f} with {OPTIMIZERS[row['optimizer']]} at a learning rate of {row['lr']:g}"
-        for row in select(results["rows"], table="target", large=False, batches=4)
+        for row in select(results["rows"], table="target", large=False, batches=USUAL_BATCHES)
     ]
     lines = [
         ["text", given["text"] or "the source files of Python's standard library, as bytes"],

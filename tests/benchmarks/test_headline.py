@@ -5,6 +5,7 @@ import math
 
 import pytest
 
+from benchmarks.common.run_file import RunFile
 from benchmarks.headline import __main__ as benchmark
 from benchmarks.headline import processes, results
 from benchmarks.headline.search import DILOCO, ROWS, Search
@@ -44,12 +45,25 @@ def test_a_job_that_misses_the_loss_is_shown_with_a_lower_bound(tmp_path):
     assert (tmp_path / "a.png").stat().st_size > 0
 
 
+def read(path, machine):
+    return RunFile(path, machine, lambda fields: Trial(**fields), Outcome)
+
+
+def test_saved_jobs_keep_the_machine_that_has_timed_them(tmp_path):
+    timed, untimed = Trial("equal", "gosgd", 10, 0.1, 0.2), Trial("equal", "torchrun", 10, 0.1)
+    outcome = Outcome(1.0, 2.0, 0)
+    read(tmp_path / "runs.jsonl", {"cpu": "first"}).add(timed._asdict(), outcome._asdict(), is_timed=True)
+    read(tmp_path / "runs.jsonl", {"cpu": "second"}).add(untimed._asdict(), outcome._asdict(), is_timed=False)
+    runs = read(tmp_path / "runs.jsonl", {"cpu": "third"})
+    assert (runs.machine, runs.outcomes) == ({"cpu": "first"}, {timed: outcome, untimed: outcome})
+
+
 def test_the_readme_has_the_figures_of_the_kept_jobs():
     kept = results.README.parent / "benchmarks/results"
-    lines = map(json.loads, (kept / "headline.jsonl").read_text().splitlines())
-    outcomes = {Trial(**line["trial"]): Outcome(**line["outcome"]) for line in lines}
+    runs = read(kept / "headline.jsonl", {})
     document = json.loads((kept / "headline.json").read_text())
-    search = Search(outcomes.__getitem__, document["settings"]["steps"], document["settings"]["step_s"])
+    assert runs.machine == document["machine"]
+    search = Search(runs.outcomes.__getitem__, document["settings"]["steps"], document["settings"]["step_s"])
     rows = [benchmark._measure(search, row) for row in ROWS]
     assert rows == document["results"]["rows"]
     assert results.filled(results.README.read_text(), rows) == results.README.read_text()
