@@ -60,3 +60,10 @@ def test_a_stop_and_the_death_of_all_leave_no_trace(run, check_result, kind):
     train(run, kind, faults)
     assert "all start again" in run.output and len(list(run.work.glob("fault-*"))) == len(faults.split()), run.output
     check_result(kind)
+
+
+@pytest.mark.parametrize("kind", ["accelerate", "lightning"])
+def test_an_evaluation_through_ddp_that_a_resume_computes_has_the_buffers_of_rank_0(run, check_result, kind):
+    train(run, kind, "0:KILL:evaluation:60 1:TERM:evaluation:60")
+    assert "the script repeats 30 steps" in run.output
+    check_result(kind)

@@ -142,6 +142,8 @@ class Buffers:
         received, self._received = self._received, []
         for take in received:
             take()
+        if received and self.own is not None:
+            self.own = self.read()
 
     def drop_received(self) -> None:
         """Take note that a new broadcast replaces the last one."""

@@ -110,9 +110,17 @@ class DDPModel:
             self._paused, ddp.require_backward_grad_sync = ddp, False
 
     def resume_sync(self) -> None:
-        """Undo `pause_sync`, if it has been called."""
-        if self._paused is not None:
-            self._paused.require_backward_grad_sync, self._paused = True, None
+        """Undo `pause_sync`, if it has been called. The next forward pass then takes the buffers, as after any sum."""
+        if (ddp := self._paused) is not None:
+            ddp.require_backward_grad_sync = ddp.require_forward_param_sync = True
+            self._paused = None
+
+    def skip_forward(self, ddp: Any) -> None:
+        """Do with the buffers what DDP does in a forward pass that is not computed."""
+        if ddp.require_forward_param_sync:
+            self.buffers.take_received()
+        if ddp.require_forward_param_sync != (syncs := torch.is_grad_enabled() and ddp.require_backward_grad_sync):
+            ddp.require_forward_param_sync = syncs  # to set an attribute of a module is slow
 
     def prepare_sum(self, roots: Sequence[Tensor]) -> None:
         """Do what a forward pass outside `no_sync` does, for the backward pass from some tensors."""

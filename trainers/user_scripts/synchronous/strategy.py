@@ -281,9 +281,13 @@ class Synchronous(Strategy):
         with self._unwatched:
             if torch.is_grad_enabled():
                 self._member.clock.data.begin_forward()
-                return self._passes.forward(model, ddp, inputs, frame)
-            self.before_use(model.module, frame)
-            return self._passes.evaluate(model, inputs) if self._steps.is_followed else Forward()
+                forward = self._passes.forward(model, ddp, inputs, frame)
+            else:
+                self.before_use(model.module, frame)
+                forward = self._passes.evaluate(model, inputs) if self._steps.is_followed else Forward()
+            if forward.is_skipped:
+                model.skip_forward(ddp)
+            return forward
 
     def backward(self, run: Callable[[], None], roots: Any, is_usual: bool, frame: FrameType) -> None:
         with self._unwatched:
