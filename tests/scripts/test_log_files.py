@@ -1,6 +1,7 @@
 """A log has each line once, whatever its last process has left in it."""
 
 import contextlib
+import os
 
 import pytest
 from support.remote_objects import in_new_process, reaped
@@ -39,6 +40,17 @@ class Script:
     def end(self):
         self.file.close()
         self.logs.release()
+
+
+class Printing(Script):
+    """Has its lines on the standard output, which is another file in each process."""
+
+    def __init__(self, folder, minute):
+        os.dup2(os.open(folder / f"stdout-{minute}", os.O_WRONLY | os.O_CREAT), 1)
+        super().__init__(folder, 0, minute)
+        self.file = open(1, "w", buffering=1, closefd=False)  # noqa: SIM115
+        self.logs.prepare_training()
+        self.logs.begin_training(continues=True)
 
 
 @pytest.fixture
@@ -93,3 +105,15 @@ def test_a_script_that_resumes_by_itself_has_its_logs_as_under_torchrun(tmp_path
     second.ask("train", range(2))
     second.ask("end")
     assert logged(tmp_path) == expected(range(2))
+
+
+def test_a_line_is_printed_once_although_several_processes_end_in_its_step(tmp_path):
+    for minute, characters in [(10, 28), (11, 56), (12, 56), (13, None)]:
+        with reaped([in_new_process(Printing, tmp_path, minute)]) as (process,):
+            process.answer()
+            process.ask("train", range(2 if characters else 4))
+            if characters:
+                process.ask("die_in", 2, characters)
+            process.ask("end")
+    printed = "".join(path.read_text() for path in sorted(tmp_path.glob("stdout-*")))
+    assert [line[9:] for line in printed.splitlines()] == expected(range(4))

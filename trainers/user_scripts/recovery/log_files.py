@@ -48,6 +48,11 @@ class _Stream:
         self._descriptor = descriptor
         self.real = os.dup(descriptor)
 
+    @property
+    def path(self) -> str:
+        """The file that it had before any diversion."""
+        return os.readlink(f"/proc/self/fd/{self.real}")
+
     def fileno(self) -> int:
         return self._descriptor
 
@@ -60,15 +65,18 @@ class _Log:
 
     Attributes:
         position, size: the last step at whose beginning the log was complete, and its bytes then.
+        further: the files with more lines of that step, each with its bytes before them. Every process has its own
+            for the standard output.
         sink: the descriptor that takes the script's writes, unless they go to the file.
         is_held: whether the sink keeps them.
         is_replaced: whether the script has opened it to begin anew, which has not been done yet.
     """
 
-    def __init__(self, path: str, position: int, size: int) -> None:
+    def __init__(self, path: str, position: int, size: int, *further: tuple[str, int]) -> None:
         self.path = path
         self.position = position
         self.size = size
+        self.further = list(further)
         self.stream: _Stream | None = None
         self.files: list[weakref.ref[Any]] = []
         self.sink: int | None = None
@@ -119,7 +127,7 @@ class _Log:
                 self.size, self.was_opened = os.stat(self.path).st_size, False
             for file in self.open_files():  # over NFS, `stat` would wait for the server in each step
                 self.size = max(self.size, os.lseek(file.fileno(), 0, os.SEEK_CUR))
-        self.position = position
+        self.position, self.further = position, []
 
 
 class LogFiles:
@@ -304,7 +312,7 @@ class LogFiles:
                 del self._logs[name]
                 continue
             if log.stream is not None and (log.was_opened or log.position == _BEFORE_TRAINING):
-                log.path, log.was_opened = os.readlink(f"/proc/self/fd/{log.stream.real}"), True
+                log.path, log.was_opened = log.stream.path, True
             log.measure(position)
             log.is_stream = has_news = True
         if has_news:
@@ -317,13 +325,13 @@ class LogFiles:
                 self._release(log)
 
     def _release(self, log: _Log) -> None:
-        written = b""
-        if log.is_held and self._position != _BEFORE_TRAINING:
-            with contextlib.suppress(OSError), io.FileIO(log.path) as file:
-                file.seek(log.size)
-                written = file.readall() if stat.S_ISREG(os.fstat(file.fileno()).st_mode) else b""
+        is_in_step = log.is_held and self._position != _BEFORE_TRAINING
+        pieces = [_read_from(*start) for start in ((log.path, log.size), *log.further) if is_in_step]
+        written = b"".join(piece if log.stream is None else piece[: piece.rfind(b"\n") + 1] for piece in pieces)
         if log.stream is not None:
-            written = written[: written.rfind(b"\n") + 1]
+            if is_in_step:  # this process may end before the next step
+                log.further.append((log.stream.path, os.fstat(log.stream.real).st_size))
+                self._write_record()
             if log.stream.fileno() == 2:
                 os.write(log.stream.real, f"\n{CONTINUES}\n".encode())
         log.release(lambda held: _lacking(held, written, self._is_shared(log)))
@@ -367,7 +375,8 @@ class LogFiles:
 
     def _write_record(self) -> None:
         """One write replaces it, which a kill cannot interrupt."""
-        logs = {name: (one.path, one.position, one.size) for name, one in self._logs.items() if one.is_stream}
+        streams = ((name, one) for name, one in self._logs.items() if one.is_stream)
+        logs = {name: (one.path, one.position, one.size, *one.further) for name, one in streams}
         text = json.dumps({"logs": logs, "last_call": self._last_call, "remembered": self._remembered}).encode()
         with contextlib.suppress(OSError):  # the job continues on a full disk
             if self._record is None:
@@ -381,6 +390,13 @@ def _read_record(path: Path) -> dict[str, Any]:
     with contextlib.suppress(OSError, ValueError):  # there is none, or the machine has crashed
         return dict(json.loads(path.read_bytes()))
     return {}
+
+
+def _read_from(path: str, start: int) -> bytes:
+    with contextlib.suppress(OSError), io.FileIO(path) as file:
+        file.seek(start)
+        return file.readall() if stat.S_ISREG(os.fstat(file.fileno()).st_mode) else b""
+    return b""
 
 
 def _lacking(held: bytes, written: bytes, is_shared: bool) -> bytes:
