@@ -67,3 +67,10 @@ def test_an_evaluation_through_ddp_that_a_resume_computes_has_the_buffers_of_ran
     train(run, kind, "0:KILL:evaluation:60 1:TERM:evaluation:60")
     assert "the script repeats 30 steps" in run.output
     check_result(kind)
+
+
+@pytest.mark.parametrize("moment", ["backward", "evaluation"])
+def test_a_checkpoint_from_before_or_after_the_update_of_a_moving_average_counts_it_once(run, check_result, moment):
+    train(run, "own_batches", f"0:KILL:{moment}:40 1:TERM:{moment}:40")
+    assert "the script repeats 20 steps" in run.output
+    check_result("own_batches")

@@ -148,10 +148,10 @@ def own_loop(has_loader: bool) -> Any:
                 scaler.unscale_(optimizer)
                 norm = nn.utils.clip_grad_norm_(net.parameters(), 1.0)
                 scaler.step(optimizer)
+                dist.all_reduce(mean := loss.detach() / RANKS)
                 scaler.update()
                 optimizer.zero_grad()
                 update_average()
-                dist.all_reduce(mean := loss.detach() / RANKS)
                 for name, value in (("loss", mean.item()), ("norm", norm.item()), ("scale", scaler.get_scale())):
                     logs.add(name, value)
             right += (logits.argmax(1) == batch["labels"]).sum().item()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from types import FrameType
 
 from torch import Tensor
@@ -18,12 +18,19 @@ from gosgd.trainers.user_scripts.journal.stand_ins import SMALL, Origin, is_holl
 
 
 class Operations:
-    """The collective operations of a script outside the calls that a repetition skips."""
+    """The collective operations of a script outside the calls that a repetition skips.
+
+    Attributes:
+        awaited: the key of the blocking operation in which the script is.
+        on_begin: is called with the key of each operation.
+    """
 
     def __init__(self, recorder: Recorder) -> None:
         self._recorder = recorder
         self._journal = recorder.journal
         self._stand_ins = recorder.stand_ins
+        self.awaited: Key | None = None
+        self.on_begin: Callable[[Key], None] = lambda key: None
 
     def answer(self, group: GroupState, call: Call, frame: FrameType, is_watched: bool) -> bool:
         """Give the script the earlier results and return True, or prepare to record those that it will get."""
@@ -34,6 +41,7 @@ class Operations:
         if not is_watched or call.name in ("send", "recv") or not all(map(is_plain, call.results)):
             return False
         key = journal.key(place_of_call(frame, call.name))
+        self.on_begin(key)
         entry = journal.find(key)
         is_passed = recorder.loop.is_behind and journal.tick < journal.horizon
         if entry is None and is_passed and (call.is_common or group.ranks.is_guest):
@@ -44,6 +52,7 @@ class Operations:
             recorder.name_line()
             for tensor in filter(is_hollow, call.results):
                 tensor.data = tensor.contiguous()
+        self.awaited = None if getattr(call.options, "asyncOp", True) else key
         call.on_delivery = functools.partial(self._record, key, call)
         return False
 
@@ -69,7 +78,7 @@ class Operations:
         self._stand_ins.mark(call.results, Origin.OWN)
 
     def _record(self, key: Key, call: Call, values: Sequence[Tensor]) -> None:
-        journal = self._journal
+        journal, self.awaited = self._journal, None
         with self._recorder.unwatched:
             for result in call.results if call.delivers else ():
                 self._stand_ins.note_overwritten(result)

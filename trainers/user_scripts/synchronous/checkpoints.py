@@ -8,7 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from gosgd.configs.support.errors import UserError
-from gosgd.trainers.user_scripts.journal.frames import OPEN
+from gosgd.trainers.user_scripts.journal.frames import OPEN, Key
 from gosgd.trainers.user_scripts.journal.journal import tick_of_step
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.ranks.status import END, Position
@@ -34,6 +34,7 @@ class Checkpoints:
     Attributes:
         saved: its content, until the script has repeated its steps and has loaded it.
         resumed_at: the steps in it, if the job has begun with one.
+        is_in_place: whether the script has got it at the very line at which it was saved.
         script_resumes: whether the script has loaded a checkpoint of its own instead.
     """
 
@@ -56,7 +57,8 @@ class Checkpoints:
         self._server = server
         self.saved: Saved | None = None
         self.resumed_at: int | None = None
-        self.script_resumes = False
+        self.is_in_place = self.script_resumes = False
+        repetition.operations.on_begin = self._load_in_operation
 
     # ---- resuming
 
@@ -132,6 +134,13 @@ class Checkpoints:
         if other := self._models.state.difference(self.saved.snapshot.state):
             raise UserError(f"got a model with {other}, expected the one in {self._run.path}; start a new run")
         self._repetition.load(self.saved.snapshot.state, with_schedules)
+        self.is_in_place = False
+
+    def _load_in_operation(self, key: Key) -> None:
+        """A script changes its state after the update too, as for a moving average. No change may count twice."""
+        if self.saved is not None and key == (self.saved.snapshot.position.step, self.saved.operation):
+            self.load(with_schedules=False)
+            self.is_in_place = True
 
     # ---- saving
 
@@ -159,14 +168,15 @@ class Checkpoints:
 
     def _write(self, is_at_step: bool, is_final: bool, obstacle: str, in_background: bool) -> bool:
         position, server = self._position, self._server
-        missing = server.steps_of_missing()
+        missing, awaited = server.steps_of_missing(), self._repetition.operations.awaited
+        operation = awaited.name if awaited and awaited.position == position.step and not is_at_step else None
         if is_at_step:
             self._await_cut([rank for rank in range(self._ranks.size) if rank not in missing], position)
 
         def read() -> Saved:
             snapshot = Snapshot(position, self._models.state.read(is_whole=True))
             facts = obstacle, sorted(self._division.plan.short_of_memory), missing, self._run.archive.collect()
-            return Saved(snapshot, self._ranks.size, self._steps.count, is_at_step, *facts)
+            return Saved(snapshot, self._ranks.size, self._steps.count, is_at_step, *facts, operation)
 
         with self._repetition.unwatched:
             return self._run.save(read, [] if is_final else server.all_kept(), in_background)

@@ -150,7 +150,8 @@ class Member:
         self._ranks.announce()
 
     def _continue_from(self, saved: Saved) -> None:
-        self.checkpoints.load(with_schedules=saved.is_at_step)
+        if not self.checkpoints.is_in_place:
+            self.checkpoints.load(with_schedules=saved.is_at_step)
         self._steps.count, self.checkpoints.saved = saved.steps, None
         if (inexact := self._become_member()) and saved.journals:  # otherwise the first line has said it
             self._run.say(f"rank {self._ranks.rank} trains from step {saved.steps} on{inexact}")

@@ -54,6 +54,7 @@ class Saved(NamedTuple):
         short_of_memory: see `Plan`.
         reached: the `Position.step` of each rank that was dead or behind.
         journals: see `Archive`; None in the runs of gosgd 0.4.0.
+        operation: the journal's name of the collective operation in which the script was waiting, if any.
     """
 
     snapshot: Snapshot
@@ -64,6 +65,7 @@ class Saved(NamedTuple):
     short_of_memory: list[int]
     reached: dict[int, int]
     journals: dict[str, Any] | None = None
+    operation: str | None = None
 
 
 class RunRecords:
@@ -238,6 +240,7 @@ class RunRecords:
             "short_of_memory": saved.short_of_memory,
             "reached": saved.reached,
             "journals": saved.journals,
+            "operation": saved.operation,
         }
         content = {"vector": vector, "began_at": self._checkpoint.run_began_at, "script": script}
         return file_format.to_file(about, content, copy=copies)
@@ -273,6 +276,7 @@ class RunRecords:
             *division,
             script["reached"],
             script.get("journals"),
+            script.get("operation"),
         )
 
     def check_ranks(self, saved: Saved) -> None:

@@ -51,12 +51,13 @@ class ShownWeights:
         steps.present.is_in_step = False
         if position == (self._read_at if reads else self._used_at):
             return
+        is_first = position != self._used_at
         self._used_at, self._read_at = position, position if reads else self._read_at
         is_needed = reads or journal.is_incomplete
         if steps.trains:
             has_weights = True
         elif self._computes_evaluation or self._recorder.is_before_last_step:
-            has_weights = self._load_from_checkpoint() if steps.is_member else self._load_from_members()
+            has_weights = self._load_from_checkpoint(is_first) if steps.is_member else self._load_from_members()
         else:
             has_weights = reads and self._load_kept(self._run.read_evaluated(position) or self._catch_up.kept_state())
         if has_weights and steps.is_member:  # a resumed job keeps them again, for its own checkpoints
@@ -81,10 +82,11 @@ class ShownWeights:
             self._repetition.note_stale_weights()
         return not self._catch_up.has_newer_state
 
-    def _load_from_checkpoint(self) -> bool:
+    def _load_from_checkpoint(self, is_first_use: bool) -> bool:
         checkpoints = self._checkpoints
         if not checkpoints.is_ahead or checkpoints.distance <= 0:
-            if self._recorder.has_stale_weights:
+            # The script may have updated a moving average again, whose update the checkpoint has already.
+            if self._recorder.has_stale_weights or (is_first_use and not checkpoints.is_in_place):
                 checkpoints.load(with_schedules=False)
             return True
         is_kept = self._load_kept(self._run.read_evaluated(self._ranks.own.position))
