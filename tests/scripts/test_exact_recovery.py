@@ -74,3 +74,14 @@ def test_a_checkpoint_from_before_or_after_the_update_of_a_moving_average_counts
     train(run, "own_batches", f"0:KILL:{moment}:40 1:TERM:{moment}:40")
     assert "the script repeats 20 steps" in run.output
     check_result("own_batches")
+
+
+@pytest.mark.parametrize("kind", ["own_batches", "trainer"])
+def test_a_resume_of_a_finished_job_keeps_its_files(run, kind, monkeypatch):
+    """The weights of the best epoch are no longer kept, and the Trainer has loaded them into its model."""
+    monkeypatch.setenv("EPOCHS", "6")
+    train(run, kind, "")
+    expected = results.read(run.work, run.output)
+    train(run, kind, "")
+    assert "the script has run to its end before; unless it trains on, it overwrites no file" in run.output
+    assert not results.compare(results.read(run.work, run.output), expected).unequal

@@ -136,6 +136,9 @@ class LogFiles:
     Args:
         folder: has the records of all ranks.
         exempt: folders of gosgd itself.
+
+    Attributes:
+        ended_at: the position at which the script has run to its end, unless it has trained since.
     """
 
     def __init__(self, folder: Path, board: Board, rank: int, exempt: tuple[str, ...]) -> None:
@@ -151,6 +154,7 @@ class LogFiles:
         self._last_call = _BEFORE_TRAINING, 0
         self._record: int | None = None
         self._record_bytes = 0
+        self.ended_at: int | None = None
         self._thread: tuple[int, int] | None = None
 
     @property
@@ -164,6 +168,7 @@ class LogFiles:
         record = _read_record(self._path_of_record(self._rank))
         self._logs = {name: _Log(*entry) for name, entry in record.get("logs", {}).items()}
         self._remembered = record.get("remembered", {"began_at": time.time() - _COARSE_S})
+        self.ended_at = record.get("ended_at")
         self._last_call = tuple(record.get("last_call", self._last_call))
         for log in self._logs.values():
             log.is_stream = True
@@ -324,6 +329,12 @@ class LogFiles:
             if log.sink is not None and log.position != END and not log.is_replaced:
                 self._release(log)
 
+    def note_end(self, position: int) -> None:
+        """Take note that the script has written all its files."""
+        if self.is_followed:
+            self.ended_at = position
+            self._write_record()
+
     def _release(self, log: _Log) -> None:
         is_in_step = log.is_held and self._position != _BEFORE_TRAINING
         pieces = [_read_from(*start) for start in ((log.path, log.size), *log.further) if is_in_step]
@@ -377,7 +388,8 @@ class LogFiles:
         """One write replaces it, which a kill cannot interrupt."""
         streams = ((name, one) for name, one in self._logs.items() if one.is_stream)
         logs = {name: (one.path, one.position, one.size, *one.further) for name, one in streams}
-        text = json.dumps({"logs": logs, "last_call": self._last_call, "remembered": self._remembered}).encode()
+        facts = {"last_call": self._last_call, "remembered": self._remembered, "ended_at": self.ended_at}
+        text = json.dumps({"logs": logs, **facts}).encode()
         with contextlib.suppress(OSError):  # the job continues on a full disk
             if self._record is None:
                 private_folder(self._folder)

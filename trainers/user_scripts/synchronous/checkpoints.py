@@ -35,6 +35,7 @@ class Checkpoints:
         saved: its content, until the script has repeated its steps and has loaded it.
         resumed_at: the steps in it, if the job has begun with one.
         is_in_place: whether the script has got it at the very line at which it was saved.
+        had_ended: whether the script has run to its end after that step, in the job that this one resumes.
         script_resumes: whether the script has loaded a checkpoint of its own instead.
     """
 
@@ -57,7 +58,7 @@ class Checkpoints:
         self._server = server
         self.saved: Saved | None = None
         self.resumed_at: int | None = None
-        self.is_in_place = self.script_resumes = False
+        self.is_in_place = self.had_ended = self.script_resumes = False
         repetition.operations.on_begin = self._load_in_operation
 
     # ---- resuming
@@ -122,7 +123,7 @@ class Checkpoints:
         """Whether this rank has done all that the script does here, in the job that this one resumes."""
         ranks = self._ranks
         reached = self.saved.reached.get(ranks.rank, END) if self.saved is not None else END
-        return self.is_ahead and ranks.own.position.step < reached
+        return (self.is_ahead and ranks.own.position.step < reached) or (self.had_ended and self.saved is not None)
 
     def load(self, with_schedules: bool) -> None:
         """Give the script the state in the checkpoint.

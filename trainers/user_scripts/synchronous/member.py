@@ -198,6 +198,9 @@ class Member:
         shown_until = ranks.own.earlier.step
         if saved is not None:
             shown_until = saved.reached.get(ranks.rank, saved.snapshot.position.step)
+            self.checkpoints.had_ended = self._logs.ended_at == saved.snapshot.position.step
+        if self.checkpoints.had_ended:
+            self._run.say("the script has run to its end before; unless it trains on, it overwrites no file", key="end")
         self._logs.begin_training(not self.checkpoints.script_resumes, shown_until)
         if self._steps.trains and self.group.members and self._logs.printed_until > 0:
             self._run.say(
@@ -278,7 +281,7 @@ class Member:
 
     def _serve_between_steps(self) -> None:
         """Do what needs the state at rest: admit a process, write the metrics and the checkpoint, stop."""
-        due, self._due = self._due, Report()
+        due, self._due, self._logs.ended_at = self._due, Report(), None
         account = self._division.plan.account
         if due.applicant >= 0 and int(due.applicant) not in self.group.members:
             self.clock.is_timed = False
@@ -499,6 +502,7 @@ class Member:
         if checkpoints.saved is not None and steps.present.is_last_repeated:
             steps.count, checkpoints.saved, steps.role = checkpoints.saved.steps, None, Role.TRAINS
         if steps.role is Role.TRAINS:
+            self._logs.note_end(self._ranks.own.position.step)
             self._division.end_step()
             account = self._division.plan.account
             self._server.keep(is_needed=True)
