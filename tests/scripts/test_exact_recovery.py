@@ -85,3 +85,9 @@ def test_a_resume_of_a_finished_job_keeps_its_files(run, kind, monkeypatch):
     train(run, kind, "")
     assert "the script has run to its end before; unless it trains on, it overwrites no file" in run.output
     assert not results.compare(results.read(run.work, run.output), expected).unequal
+
+
+def test_a_rank_that_is_killed_after_the_first_sum_has_its_losses_although_it_gets_later_weights(run, check_result):
+    train(run, "accelerate", "0:KILL:backward:2")
+    assert len(list(run.work.glob("fault-*"))) == 1, run.output
+    check_result("accelerate")

@@ -161,7 +161,7 @@ class Calls:
         self._begun += 1
         if is_pass:
             self._follow_inputs(call.key, tensors)
-        if not self._stand_ins:
+        if not self._stand_ins and not self._journal.repeats:
             return call
         is_stale = bool(self._stand_ins.origin(weights := self._some_weights(module)))
         if is_stale and not is_pass and not loop.trains and self._needs_weights():
