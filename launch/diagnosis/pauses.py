@@ -90,7 +90,7 @@ class Pauses:
         still: set[object] = {state.place for state in working if state.is_still}
         # A rank that moves is at another line at each look, so the lines of those that wait for it stand for its place.
         waiting = [state for state in running if state.activity is Activity.WAITS]
-        moving: set[object] = {(News.LONG_WORK, state.place) for state in waiting or working}
+        moving: set[object] = {state.place for state in waiting or working}
         if not working or self._present_hang or (self._has_told_of_work and not still):
             return None
         if (still or moving) <= self._known.keys():
