@@ -75,6 +75,17 @@ def test_each_line_that_lacks_a_value_is_named(run):
     ], run.output
 
 
+@pytest.mark.parametrize("fault", ["die=60", "die=40 stop"])
+def test_weights_that_a_script_has_put_aside_for_an_evaluation_are_the_trained_ones(run, check_exact, fault):
+    train(run, traits := f"swap in=evaluation {fault}")
+    check_exact(traits)
+
+
+def test_a_warning_names_weights_that_a_script_has_changed_for_an_evaluation_without_a_copy(run):
+    train(run, "shift die=60 in=evaluation")
+    assert "warning: the script has changed its weights since the update of step 60" in run.output, run.output
+
+
 def test_a_rank_has_the_losses_of_a_peer_for_the_steps_that_it_has_missed(run):
     train(run, "die=30", ["--restarts", "0"])  # rank 0 is started once more at the end
     assert numbers(run, 0)[33:43] == numbers(run, 1)[33:43] and numbers(run, 0)[:20] != numbers(run, 1)[:20]

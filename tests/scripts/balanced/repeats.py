@@ -1,5 +1,7 @@
 """An own loop whose traits make its repetition harder. Rank 0 is killed once in step `die`, by default in step 52.
 
+With `stop`, rank 1 gets a stop signal there.
+
 It logs to `numbers-RANK.json`, and notes each sample that it loads and each pass that it computes.
 """
 
@@ -72,10 +74,16 @@ class Wrapper(nn.Linear):
 
 
 def fail_once(moment):
-    is_due = (rank, step, moment) == (0, int(traits.get("die", 52)), traits.get("in", "pass"))
-    if is_due and not is_restarted and os.environ["TORCHELASTIC_RUN_ID"] == "gosgd":
-        (notes / "died").touch()
-        os.kill(os.getpid(), signal.SIGKILL)
+    is_due = (step, moment) == (int(traits.get("die", 52)), traits.get("in", "pass"))
+    mark = notes / ("died" if rank == 0 else "stopped")
+    if (
+        is_due
+        and (rank == 0 or "stop" in traits)
+        and not mark.exists()
+        and os.environ["TORCHELASTIC_RUN_ID"] == "gosgd"
+    ):
+        mark.touch()
+        os.kill(os.getpid(), signal.SIGKILL if rank == 0 else signal.SIGTERM)
 
 
 def log(value):
@@ -148,6 +156,17 @@ for epoch in range(EPOCHS):
     if "predictions" in traits:
         log(torch.cat(predictions).std().item())
     net.eval()
+    if "swap" in traits:  # as for the evaluation of a moving average
+        trained, net.first.bias.data = net.first.bias.data, net.first.bias.data + 1
+        fail_once("evaluation")
+        dist.barrier()
+        net.first.bias.data = trained
+    if "shift" in traits:  # as a schedule-free optimizer does, without a copy
+        with torch.no_grad():
+            net.first.bias.add_(1)
+            fail_once("evaluation")
+            dist.barrier()
+            net.first.bias.sub_(1)
     with torch.no_grad():
         outputs = torch.cat([net(x)[1] for x, _ in DataLoader(Data("held-out batch", 3), BATCH)])
         log(outputs.repeat(int(traits.get("repeat", 1)), 1).numpy().std())

@@ -58,7 +58,7 @@ class ScriptGroup(dist.ProcessGroup):
         options = c10d.BarrierOptions()  # without a device: it waits for the processes, so gloo serves
         options.device = CPU
         if opts is not None:
-            options.timeout = opts.timeout
+            options.timeout, options.asyncOp = opts.timeout, opts.asyncOp
             if opts.device is not None and opts.device.type != "cpu":
                 torch.accelerator.synchronize(opts.device)  # as NCCL does
         return self._begin(Call("barrier", "barrier", (), options, (), (), Needs.ANY, True))

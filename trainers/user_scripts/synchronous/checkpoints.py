@@ -180,6 +180,8 @@ class Checkpoints:
             return Saved(snapshot, self._ranks.size, self._steps.count, is_at_step, *facts, operation)
 
         with self._repetition.unwatched:
+            if operation is not None:
+                server.warn_of_changed_weights(self._steps.count, "a resume")
             return self._run.save(read, [] if is_final else server.all_kept(), in_background)
 
     def _await_cut(self, members: list[int], position: Position) -> None:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import logging
 import pickle
 from collections.abc import Callable
 from typing import Any
 
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
-from gosgd.trainers.user_scripts.ranks.status import Status
+from gosgd.trainers.user_scripts.ranks.status import Position, Status
 from gosgd.trainers.user_scripts.recovery.script_state import fingerprint
 from gosgd.trainers.user_scripts.recovery.snapshots import (
     COMPLETE,
@@ -21,6 +22,8 @@ from gosgd.trainers.user_scripts.recovery.snapshots import (
 )
 from gosgd.trainers.user_scripts.synchronous.models import Models
 from gosgd.trainers.user_scripts.synchronous.step_group import StepGroup
+
+_log = logging.getLogger("gosgd")
 
 _ALWAYS_KEPT_BYTES = 2**28
 """A larger model is kept at an evaluation only while a rank is missing, because the others wait for the disk."""
@@ -42,6 +45,7 @@ class RecoveryServer:
         self._snapshots = Snapshots(ranks.board)
         self.applicant: tuple[int, int] | None = None
         self._asking: list[tuple[int, Status]] = []
+        self._first_use: tuple[Position, str] | None = None
 
     def look(self) -> None:
         """Read what the other processes want. If the job has gone on elsewhere, stop being a member."""
@@ -94,8 +98,26 @@ class RecoveryServer:
         return all(status.host == self._ranks.own.host for _, status in self._senders(rank, process)[:1])
 
     def _send(self, name: str) -> None:
-        state = self._models.state.read(is_whole=True)
-        self._snapshots.write(name, Snapshot(self._ranks.own.position, state, self._membership()))
+        state, membership = self._models.state.read(is_whole=True), self._membership()
+        if not membership.is_at_start:
+            self.warn_of_changed_weights(membership.steps, "a restarted rank")
+        self._snapshots.write(name, Snapshot(self._ranks.own.position, state, membership))
+
+    def warn_of_changed_weights(self, steps: int, receiver: str) -> None:
+        """A script may have changed its weights for an evaluation. If it has copied them first, they are kept."""
+        position, weights = self._first_use or (None, "")
+        if position != self._ranks.own.position:
+            return
+        if not self._snapshots.has_kept(position) and weights != self._fingerprint():
+            _log.warning(
+                "the script has changed its weights since the update of step %d; %s takes them for the trained ones,"
+                " and is not exact",
+                steps,
+                receiver,
+            )
+
+    def _fingerprint(self) -> str:
+        return fingerprint(model.module for model in self._models)
 
     def offer_seat(self) -> None:
         """Let restarted processes take part in the sum of gradients in which this member waits."""
@@ -135,8 +157,10 @@ class RecoveryServer:
 
     def note_weights(self) -> None:
         """Let a restarted script find this position if it loads these weights, in whatever format it has saved them."""
-        name = weights_record(fingerprint(model.module for model in self._models))
-        self._ranks.board.put(name, pickle.dumps(self._ranks.own.position))
+        position, weights = self._ranks.own.position, self._fingerprint()
+        self._ranks.board.put(weights_record(weights), pickle.dumps(position))
+        if self._first_use is None or self._first_use[0] != position:
+            self._first_use = position, weights
 
     def steps_of_missing(self) -> dict[int, int]:
         """Return how far the ranks have come that are not members. They have not written the files of later steps."""

@@ -57,7 +57,7 @@ class ShownWeights:
         if steps.trains:
             has_weights = True
         elif self._computes_evaluation or self._recorder.is_before_last_step:
-            has_weights = self._load_from_checkpoint(is_first) if steps.is_member else self._load_from_members()
+            has_weights = self._load_from_checkpoint(is_first, reads) if steps.is_member else self._load_from_members()
         else:
             has_weights = reads and self._load_kept(self._run.read_evaluated(position) or self._catch_up.kept_state())
         if has_weights and steps.is_member:  # a resumed job keeps them again, for its own checkpoints
@@ -69,10 +69,10 @@ class ShownWeights:
     def _computes_evaluation(self) -> bool:
         return not self._journal.repeats or self._journal.is_incomplete
 
-    def _load_kept(self, kept: Snapshot | None) -> bool:
+    def _load_kept(self, kept: Snapshot | None, is_present: bool = False) -> bool:
         if kept is not None:
             state = {name: part for name, part in kept.state.items() if name in ("weights", "outside")}
-            self._repetition.load(state, with_schedules=False, is_present=False)
+            self._repetition.load(state, with_schedules=False, is_present=is_present)
         return kept is not None
 
     def _load_from_members(self) -> bool:
@@ -82,12 +82,14 @@ class ShownWeights:
             self._repetition.note_stale_weights()
         return not self._catch_up.has_newer_state
 
-    def _load_from_checkpoint(self, is_first_use: bool) -> bool:
+    def _load_from_checkpoint(self, is_first_use: bool, reads: bool) -> bool:
         checkpoints = self._checkpoints
         if not checkpoints.is_ahead or checkpoints.distance <= 0:
             # The script may have updated a moving average again, whose update the checkpoint has already.
             if self._recorder.has_stale_weights or (is_first_use and not checkpoints.is_in_place):
                 checkpoints.load(with_schedules=False)
+            if reads and not checkpoints.is_in_place:  # the checkpoint may have those of the evaluation that follows
+                self._load_kept(self._run.read_evaluated(self._ranks.own.position), is_present=True)
             return True
         is_kept = self._load_kept(self._run.read_evaluated(self._ranks.own.position))
         if not is_kept and self._computes_evaluation:
