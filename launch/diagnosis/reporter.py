@@ -146,6 +146,9 @@ class Reporter:
         if state.wait is not None:
             state.activity = Activity.WAITS
         else:
+            if self._wait[0] is not None:  # the samples of a wait that has ended would look like standing still
+                self._samples.clear()
+                self._samples.append(stack)
             stack, count = Counter(self._samples).most_common(1)[0]
             state.is_still = count >= _STILL * (self._samples.maxlen or 0)
             state.activity = self._activity_at(stack) if state.is_still else Activity.WORKS
