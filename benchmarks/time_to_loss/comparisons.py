@@ -13,7 +13,7 @@ from gosgd.configs.support.errors import UserError
 
 DEFAULT_FILE = Path(__file__).with_name("comparisons.yaml")
 USUAL_BATCHES = 4
-"""Of `--batch` sequences in a step of all workers."""
+"""The default of `Comparison.batches`."""
 
 
 class Setting(BaseModel):

@@ -76,7 +76,8 @@ class Frame(NamedTuple):
             for part in parts:
                 if (span := stored.get(id(part))) is None:
                     pieces.append(part if type(part) is bytes else bytes_of(part))
-                    span = stored[id(part)] = size, (size := size + len(pieces[-1]))
+                    span = stored[id(part)] = size, size + len(pieces[-1])
+                    size = span[1]
                 spans.append(span)
             rows.append((position - first, name, about, spans))  # equal texts are compressed to nothing
         return cls(number, tick, first, max(positions), _to_json(rows).encode(), b"".join(pieces))

@@ -292,8 +292,10 @@ class Journal:
         """Write the entries since the last cut, which a restarted rank may lack."""
         # Before the first cut, a resumed job has yet to restore the frames that this one would follow.
         if self._open.lasting and self._published < _PUBLISHED_FRAMES and self.tick != OPEN:
-            since, self._published = _Cut(), self._published + 1
-            since.lasting, self._open.lasting, since.events = self._open.lasting, [], dict(self._open.events)
+            since = _Cut()
+            since.lasting, since.events = self._open.lasting, dict(self._open.events)
+            self._open.lasting = []
+            self._published += 1
             self._unwritten.append(since)
         self.write()
 

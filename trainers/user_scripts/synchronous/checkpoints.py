@@ -34,7 +34,7 @@ class Checkpoints:
     Attributes:
         saved: its content, until the script has repeated its steps and has loaded it.
         resumed_at: the steps in it, if the job has begun with one.
-        is_in_place: whether the script has got it at the very line at which it was saved.
+        is_in_place: whether it has been loaded in the operation in which it was saved, and needs no further load.
         had_ended: whether the script has run to its end after that step, in the job that this one resumes.
         script_resumes: whether the script has loaded a checkpoint of its own instead.
     """
@@ -138,7 +138,11 @@ class Checkpoints:
         self.is_in_place = False
 
     def _load_in_operation(self, key: Key) -> None:
-        """A script changes its state after the update too, as for a moving average. No change may count twice."""
+        """Load the checkpoint if it was saved in the operation with this key.
+
+        A script also changes its state after the optimizer's step, as when it updates a moving average. A load at an
+        earlier line would count such a change twice, and one at a later line would lose it.
+        """
         if self.saved is not None and key == (self.saved.snapshot.position.step, self.saved.operation):
             self.load(with_schedules=False)
             self.is_in_place = True

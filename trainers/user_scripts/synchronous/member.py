@@ -281,7 +281,8 @@ class Member:
 
     def _serve_between_steps(self) -> None:
         """Do what needs the state at rest: admit a process, write the metrics and the checkpoint, stop."""
-        due, self._due, self._logs.ended_at = self._due, Report(), None
+        self._logs.ended_at = None  # the script trains on
+        due, self._due = self._due, Report()
         account = self._division.plan.account
         if due.applicant >= 0 and int(due.applicant) not in self.group.members:
             self.clock.is_timed = False

@@ -119,8 +119,7 @@ class DDPModel:
         """Do with the buffers what DDP does in a forward pass that is not computed."""
         if ddp.require_forward_param_sync:
             self.buffers.take_received()
-        if ddp.require_forward_param_sync != (syncs := torch.is_grad_enabled() and ddp.require_backward_grad_sync):
-            ddp.require_forward_param_sync = syncs  # to set an attribute of a module is slow
+        ddp.require_forward_param_sync = torch.is_grad_enabled() and ddp.require_backward_grad_sync
 
     def prepare_sum(self, roots: Sequence[Tensor]) -> None:
         """Do what a forward pass outside `no_sync` does, for the backward pass from some tensors."""

@@ -104,7 +104,7 @@ class RecoveryServer:
         self._snapshots.write(name, Snapshot(self._ranks.own.position, state, membership))
 
     def warn_of_changed_weights(self, steps: int, receiver: str) -> None:
-        """A script may have changed its weights for an evaluation. If it has copied them first, they are kept."""
+        """Warn if the script has changed its weights for an evaluation, and the trained ones are not kept."""
         position, weights = self._first_use or (None, "")
         if position != self._ranks.own.position:
             return
