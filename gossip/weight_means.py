@@ -36,3 +36,8 @@ def average_in_group(tensor: Tensor, group: dist.ProcessGroup | None, size: int)
     """Replace a tensor by its plain mean over the `size` processes of a group, and return it."""
     dist.all_reduce(tensor, group=group)
     return tensor.div_(size)
+
+
+def all_reduce_bytes(nbytes: int, size: int) -> int:
+    """Return the bytes that each of `size` processes sends in a ring all-reduce of `nbytes`."""
+    return 2 * (size - 1) * nbytes // size

@@ -94,6 +94,7 @@ class Worker:
         self._diverged = False
         self._first_step = 0
         self._logged_step = 0
+        self._logged_bytes = 0
         self._job_step = 0
         self._last_job_step = 0
         self._position = 0
@@ -297,10 +298,16 @@ class Worker:
             return
         self._logged_step = step
         samples = figures.pop("samples")
-        figures["samples_per_second"] = samples / max(now - self._last_log_time, 1e-9)
+        figures["seconds"] = now - self._last_log_time
+        figures["samples_per_second"] = samples / max(figures["seconds"], 1e-9)
         figures["job_step"] = self._job_step
         figures["learning_rate"] = self.local.optimizer.param_groups[0]["lr"]
         figures["exchange"] = stats = self.exchange.stats() | {"longest_ms": 1e3 * self._longest_exchange_s}
+        if (sent := stats.get("sent_bytes")) is not None:
+            # The count begins again in every process, but its increases add up over restarts.
+            sent = stats["sent_bytes"] = round(self._shard.sum(sent)[0])
+            figures["new_sent_bytes"] = sent - self._logged_bytes
+            self._logged_bytes = sent
         if "consensus_estimate" in stats:  # each process of this worker has measured its own part of the weights
             estimate = stats["consensus_estimate"]
             missing, total = self._shard.sum(estimate is None, estimate or 0.0)

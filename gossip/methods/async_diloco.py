@@ -227,6 +227,7 @@ class AsyncDiLoCo(PeerExchange):
         return {
             "sent": self.delivery.packets_sent,
             "received": self.delivery.packets_received,
+            "sent_bytes": self.queue.sent_bytes,
             "merged_bytes": self.queue.received_bytes,
             "kept_bytes": sum(log.kept_bytes for log in self.delivery.logs),
             "bases_received": self.delivery.bases_received,

@@ -407,10 +407,11 @@ class BalancedSync(Exchange):
         self.flat.write_back()
 
     def stats(self) -> dict[str, float | None]:
-        """Return this worker's part and speed, its time in waits, and the numbers of workers and of groups so far."""
+        """Return this worker's part, speed, sent bytes and time in waits, and the numbers of workers and groups."""
         return {
             "part": self.status.part,
             "speed": self._split.samples_per_second(self.me.rank),
+            "sent_bytes": self._sum.sent_bytes,
             "waited_s": self._sum.waited_s,
             "workers": len(self._membership.members),
             "groups": self._sum.groups,

@@ -124,8 +124,9 @@ class Downpour(ServerBased):
             self._push()
 
     def stats(self) -> dict[str, float | None]:
-        """Pushes and fetches of this worker, and the values of `ServerBased`."""
-        return {"pushes": self._pushes, "fetches": self._fetches} | super().stats()
+        """Pushes and fetches of this worker with their bytes, and the values of `ServerBased`."""
+        sent = (self._pushes + self._fetches) * self.flat.vector.nbytes
+        return {"pushes": self._pushes, "fetches": self._fetches, "sent_bytes": sent} | super().stats()
 
     def state_dict(self) -> dict[str, Any]:
         """w~, and the updates that this worker has not pushed yet."""

@@ -23,6 +23,7 @@ from gosgd.gossip.kinds.lockstep import Lockstep
 from gosgd.gossip.methods.base import METHODS, Exchange, log
 from gosgd.gossip.methods.collective import Collective
 from gosgd.gossip.methods.server_based import ServerBased, ServerBasedConfig
+from gosgd.gossip.weight_means import all_reduce_bytes
 
 
 class EASGDConfig(ServerBasedConfig):
@@ -136,9 +137,13 @@ class EASGD(Exchange):
     def _elastic(self) -> None:
         """One elastic move of this worker's weights and w~."""
 
+    def _bytes_of_move(self) -> int:
+        """Return the bytes of the weights that go to the server, and of its answer."""
+        return 2 * self.flat.vector.nbytes
+
     def stats(self) -> dict[str, float | None]:
-        """Moves of this worker, and in mode `async` the values of `ServerBased`."""
-        return {"moves": self._moves} | super().stats()
+        """Moves of this worker with their bytes, and in mode `async` the values of `ServerBased`."""
+        return {"moves": self._moves, "sent_bytes": self._moves * self._bytes_of_move()} | super().stats()
 
 
 class EASGDSync(EASGD, Collective):
@@ -170,6 +175,9 @@ class EASGDSync(EASGD, Collective):
     def central(self) -> Tensor:
         """w~ [D], equal on all workers."""
         return self._center
+
+    def _bytes_of_move(self) -> int:
+        return all_reduce_bytes(self.flat.vector.nbytes, self.job.workers)
 
     def _sum_workers(self, vector: Tensor) -> None:
         self._sum.copy_(vector)

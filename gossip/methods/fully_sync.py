@@ -18,7 +18,7 @@ from gosgd.gossip.kinds.lockstep import Lockstep
 from gosgd.gossip.methods.base import METHODS
 from gosgd.gossip.methods.collective import Collective
 from gosgd.gossip.methods.method_config import MethodConfig
-from gosgd.gossip.weight_means import average_in_group
+from gosgd.gossip.weight_means import all_reduce_bytes, average_in_group
 from gosgd.gossip.weights.added_tensors import CHANGED, KEPT
 
 
@@ -87,3 +87,7 @@ class FullySync(Collective):
             average_in_group(buffers, self.group, self.job.workers)
             self.flat.write_back(slice(self.flat.parameter_size, self.flat.dimension))
         self._record_collective_move("average")
+
+    def stats(self) -> dict[str, float | None]:
+        """Return the bytes that this worker has sent, with one all-reduce of gradients and buffers in each step."""
+        return {"sent_bytes": all_reduce_bytes(self._done * self.flat.vector.nbytes, self.job.workers)}

@@ -43,6 +43,9 @@ class NoExchange(Exchange):
     def step(self) -> None:
         self.count_step()
 
+    def stats(self) -> dict[str, float | None]:
+        return {"sent_bytes": 0} | super().stats()
+
     def _leave(self, timeout_s: float) -> bool:
         self.publish()
         self.status.become_gone()

@@ -15,6 +15,7 @@ from gosgd.gossip.communication_matrices import Average, Schedule, Together, all
 from gosgd.gossip.methods.base import METHODS
 from gosgd.gossip.methods.collective import Collective
 from gosgd.gossip.methods.method_config import MethodConfig
+from gosgd.gossip.weight_means import all_reduce_bytes
 
 
 class PerSynConfig(MethodConfig):
@@ -67,5 +68,6 @@ class PerSyn(Collective):
             self.synchronisations += 1
 
     def stats(self) -> dict[str, float | None]:
-        """Number of synchronisations."""
-        return {"synchronisations": self.synchronisations}
+        """Return the number of synchronisations, and the bytes that this worker has sent in them."""
+        sent = all_reduce_bytes(self.synchronisations * self.flat.vector.nbytes, self.job.workers)
+        return {"synchronisations": self.synchronisations, "sent_bytes": sent}

@@ -250,6 +250,7 @@ class VectorGossip(PeerExchange):
             "returned": counters.returned,
             "skipped": counters.skipped,
             "skipped_bandwidth": counters.skipped_bandwidth,
+            "sent_bytes": counters.sent * self._bytes,
             "merged_bytes": counters.received * self._bytes,
             "peers": len(self.queue.peers),
             "staleness_mean": mean,

@@ -84,7 +84,7 @@ class Channels(Peers[Channel]):
         timed_bytes: size from which a fragment says how fast the link is. Smaller ones only show its latency.
 
     Attributes:
-        received_bytes: of all fragments so far.
+        sent_bytes, received_bytes: of all fragments so far.
     """
 
     def __init__(
@@ -99,6 +99,7 @@ class Channels(Peers[Channel]):
         own_lanes = (self._lanes.of(transport.me.rank, lane) for lane in range(transport.blocks))
         self._inboxes = [*map(control_words.announcement, own_lanes)]
         self._undiscarded = transport.ended_predecessors()
+        self.sent_bytes = 0
         self.received_bytes = 0
 
     # ---- sending
@@ -119,6 +120,7 @@ class Channels(Peers[Channel]):
             self._write(self.transport.slot(self.transport.me, location), parts)
             peer.unread[lane] = _Unread(peer.fragments_sent, slot)
             peer.fragments_sent += 1
+            self.sent_bytes += length
             self._writer.announce(peer.member, lane, earlier + 1, Details(length, 0, location), 0)
 
     def _free_slot(self) -> int | None:

@@ -30,11 +30,13 @@ class Buckets:
         on_gradient: is called in the backward pass before each gradient is noted.
 
     Attributes:
+        nbytes: size of all buckets.
         changed_late: whether a gradient has changed after it was sent, as in a second backward pass.
     """
 
     def __init__(self, parameters: Sequence[Tensor], on_gradient: Callable[[], None]) -> None:
         self.parameters = list(parameters)
+        self.nbytes = sum(_room(parameter) * parameter.itemsize for parameter in self.parameters)
         self._on_gradient = on_gradient
         self._buckets = _assign(self.parameters)
         self._hooks: list[RemovableHandle] = [

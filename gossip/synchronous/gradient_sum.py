@@ -28,6 +28,7 @@ from gosgd.gossip.synchronous.membership import Membership
 from gosgd.gossip.synchronous.split import Split, SplitState
 from gosgd.gossip.synchronous.state_transfer import transfer_state
 from gosgd.gossip.synchronous.training_state import TrainingState
+from gosgd.gossip.weight_means import all_reduce_bytes
 
 _log = logging.getLogger("gosgd")
 
@@ -80,6 +81,7 @@ class GradientSum:
         has_fresh_outcome: whether that was formed in the present group, so that all its members act on it together.
         groups: number of groups in which this worker has trained.
         waited_s: time that it has spent waiting for sums.
+        sent_bytes: of gradients and buffers in its complete sums.
     """
 
     def __init__(
@@ -107,6 +109,7 @@ class GradientSum:
         self.has_fresh_outcome = False
         self.groups = 0
         self.waited_s = 0.0
+        self.sent_bytes = 0
 
     def start(self, name: str, steps: int, interrupted: Callable[[], bool]) -> None:
         """Join a group. `name` and `steps` describe this worker's own state, which is used if no other is further."""
@@ -186,6 +189,7 @@ class GradientSum:
         self.buckets.wait()
         for wait in waits:
             wait()
+        self.sent_bytes += all_reduce_bytes(self.buckets.nbytes + change.nbytes, group.size)
         self.commits.sum_arrived()
 
     def _commit(self, group: Group, own: Report) -> bool:
