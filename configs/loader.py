@@ -15,7 +15,7 @@ from gosgd.configs.error_messages import components, problems
 from gosgd.configs.overrides import override
 from gosgd.configs.schema_base import Config
 from gosgd.configs.support.errors import ConfigError, clip, describe, dotted, suggestion
-from gosgd.configs.yaml_document import CORE_SCALARS, MAX_BYTES, TAG, parse
+from gosgd.configs.yaml_document import CORE_SCALARS, MAX_BYTES, TAG, Document, parse
 
 Schema = TypeVar("Schema", bound=Config)
 
@@ -67,6 +67,18 @@ def load(source: str | Path, overrides: Sequence[str], schema: type[Schema]) -> 
     Raises:
         ConfigError: the file cannot be read, is not plain YAML, or does not match the schema.
     """
+    path, text, document = read_document(source, schema)
+    for assignment in overrides:
+        override(document, assignment, schema)
+    return validate(path, text, document, schema)
+
+
+def read_document(source: str | Path, schema: type[Config]) -> tuple[Path, str, Document]:
+    """Return the path, the text and the mapping of a YAML file or a recipe.
+
+    Raises:
+        ConfigError: the file cannot be read, or is not a mapping in plain YAML.
+    """
     path, raw = _read(source)
     text = _decode(path, raw)
     document = parse(text, lambda line: f"{path}:{line}")
@@ -74,8 +86,15 @@ def load(source: str | Path, overrides: Sequence[str], schema: type[Schema]) -> 
         got = "an empty file" if document.data is None else describe(document.data, kind=True)
         keys = ", ".join(schema.model_fields)
         raise ConfigError(f"{document.place(())[1]}: got {got}, expected a mapping with keys among {keys}")
-    for assignment in overrides:
-        override(document, assignment, schema)
+    return path, text, document
+
+
+def validate(path: Path, text: str, document: Document, schema: type[Schema]) -> Loaded[Schema]:
+    """Return the configuration of a document, which may have been changed since `read_document`.
+
+    Raises:
+        ConfigError: it does not match the schema.
+    """
     try:
         # JSON mode is as strict, but accepts lists for tuples and text for paths, which do not exist in YAML.
         config = schema.model_validate_json(json.dumps(document.data))
