@@ -6,6 +6,7 @@ import re
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import torch
 from torch import nn
@@ -139,34 +140,24 @@ def files_of(run: Run) -> LocalFiles:
     return LocalFiles.of_components([path.partition(":")[0] for _, path in custom_components(run)], paths)
 
 
-def make_plan(
-    loaded: Loaded[Run],
-    resume: str,
-    workers: int | None = None,
-    here: int | None = None,
-    job: JobDirectory | None = None,
-) -> YamlPlan:
-    """Check a job by building the data, model and regularizers of its workers.
+class Components(NamedTuple):
+    """What the workers of a job will build. The weights of the model may have no memory."""
 
-    A job that resumes a run keeps its stored settings, except those that the user has set. These changes are printed,
-    and so is what was read from the data files.
+    method: type[Exchange]
+    exchange: MethodConfig
+    data: datasets.Data
+    model: nn.Module
+    flat: FlatParameters
+    steps: int
 
-    Args:
-        resume: `never`, `auto`, or the directory of an earlier run.
-        workers: number of workers to start; `run.workers` by default.
-        here: number of workers on this host; `run.workers` by default.
-        job: shared-memory directory of the job, if it exists already.
+
+def build_components(loaded: Loaded[Run], accelerators: bool) -> Components:
+    """Make the checks of a job that depend neither on its host nor on its run directory.
 
     Raises:
-        UserError: a component cannot be built, an option is out of range, the run directory cannot be used, or the
-            shared memory or the limit of open files is too small.
+        UserError: a component cannot be built, or an option is out of range.
     """
-    loaded = for_resuming(loaded, resume)
     run = loaded.config
-    directory = RunDirectory(run_folder(loaded, resume))
-    if resume not in (NOT_RESUMED, "auto") and not directory.resolved.is_file():
-        raise UserError(f"--resume: got {resume}, expected auto, never, or the directory of an earlier run")
-    directory.check(resume != NOT_RESUMED)
     method, exchange = exchange_options(loaded)
     with locate_errors(loaded, "run"):
         loggers.check(run.run.loggers)
@@ -175,8 +166,6 @@ def make_plan(
         batches = training_batches(run, data, Member(0, 0), run.run.workers)
     with locate_errors(loaded, "train"):
         _check_processes(run, method, exchange, data.batch_size)
-    gpus = torch.accelerator.device_count() if run.run.device == "auto" else 0
-    accelerators = gpus > 0
     with locate_errors(loaded, "task" if run.task else "data"):
         task = tasks.build(run.task, data)
     with locate_errors(loaded, "model"):
@@ -188,8 +177,6 @@ def make_plan(
     with locate_errors(loaded, "regularizers" if run.regularizers else "model"):
         regularizers = regularizer_setup.build(run, model, data)
         flat = FlatParameters(regularizer_setup.exchanged_modules(run, model, regularizers))
-    if resume != NOT_RESUMED:
-        check_size(directory.checkpoints, flat.dimension)
     with locate_errors(loaded):
         steps = step_count(run, batches)
         # Building the optimizer takes a second and cannot fail for built-in components.
@@ -197,6 +184,44 @@ def make_plan(
             LocalTrainer(run, model, model, batches, torch.device("cpu"), regularizers)
     with locate_errors(loaded, "optimizer"):
         check_warmup(run.optimizer.schedule, steps)
+    return Components(method, exchange, data, model, flat, steps)
+
+
+def make_plan(
+    loaded: Loaded[Run],
+    resume: str,
+    workers: int | None = None,
+    here: int | None = None,
+    job: JobDirectory | None = None,
+    components: Components | None = None,
+) -> YamlPlan:
+    """Check a job by building the data, model and regularizers of its workers.
+
+    A job that resumes a run keeps its stored settings, except those that the user has set. These changes are printed,
+    and so is what was read from the data files.
+
+    Args:
+        resume: `never`, `auto`, or the directory of an earlier run.
+        workers: number of workers to start; `run.workers` by default.
+        here: number of workers on this host; `run.workers` by default.
+        job: shared-memory directory of the job, if it exists already.
+        components: the result of `build_components`, if the caller has it.
+
+    Raises:
+        UserError: a component cannot be built, an option is out of range, the run directory cannot be used, or the
+            shared memory or the limit of open files is too small.
+    """
+    loaded = for_resuming(loaded, resume)
+    run = loaded.config
+    directory = RunDirectory(run_folder(loaded, resume))
+    if resume not in (NOT_RESUMED, "auto") and not directory.resolved.is_file():
+        raise UserError(f"--resume: got {resume}, expected auto, never, or the directory of an earlier run")
+    directory.check(resume != NOT_RESUMED)
+    gpus = torch.accelerator.device_count() if run.run.device == "auto" else 0
+    accelerators = gpus > 0
+    method, exchange, data, model, flat, steps = components or build_components(loaded, accelerators)
+    if resume != NOT_RESUMED:
+        check_size(directory.checkpoints, flat.dimension)
     method_kind = method.supervision(run.exchange.method, exchange)
     workers_here = here or run.run.workers
     started = workers or method_kind.members_on_first_host(workers_here, run.run.workers)
