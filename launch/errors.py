@@ -25,6 +25,10 @@ class RunFailedError(Exception):
     """The run cannot continue for a reason other than invalid input or a defect, which the message describes."""
 
 
+class RunDivergedError(RunFailedError):
+    """The weights are no longer finite, so that another attempt would fail too."""
+
+
 @contextlib.contextmanager
 def convert_path_errors() -> Iterator[None]:
     """Raise a `UserError` if the system refuses a path, because paths come from the user."""

@@ -30,7 +30,7 @@ from gosgd.launch.diagnosis.crashes import Crashes
 from gosgd.launch.diagnosis.hang_watch import HangWatch
 from gosgd.launch.diagnosis.local_ranks import StackFiles
 from gosgd.launch.diagnosis.patience import Patience
-from gosgd.launch.errors import DONE, INVALID_INPUT, UNSAVED, RunFailedError, last_message
+from gosgd.launch.errors import DONE, INVALID_INPUT, UNSAVED, RunDivergedError, RunFailedError, last_message
 from gosgd.launch.process_setup import reap_orphans
 from gosgd.launch.supervisor.exit_message import describe_exit, report_end, report_interrupted_start
 from gosgd.launch.supervisor.fork_server import ForkServer
@@ -289,7 +289,7 @@ class Supervisor:
             self._log_event("failure", process, **cause)
         self._check_refusals(failures)
         if divergence := reported_divergence(self._job):  # a restart would diverge again
-            raise RunFailedError(divergence)
+            raise RunDivergedError(divergence)
         for failure in failures:
             if failure.process.rank is not None and self._crashes.has_returned(failure.process.rank):
                 raise self._run_failed(failure, "the same error has returned at the same step, so no restart can help")
