@@ -112,6 +112,12 @@ def dump(config: Config) -> str:
     return yaml.dump(config.model_dump(mode="json"), Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=120)
 
 
+def dump_value(value: Any) -> str:
+    """Plain data as one line of YAML, which an override reads back with the same types."""
+    text = yaml.dump(value, Dumper=_Dumper, sort_keys=False, default_flow_style=True, width=MAX_BYTES)
+    return text.removesuffix("\n...\n").strip()
+
+
 def flatten(value: Any, separator: str = ".", prefix: str = "") -> dict[str, Any]:
     """Nested mappings as one with keys such as `a.b`; lists of mappings are numbered."""
     if isinstance(value, list) and any(isinstance(one, dict) for one in value):

@@ -29,6 +29,12 @@ def free_memory() -> int:
     return min(free)
 
 
+def peak_memory() -> int:
+    """The largest number of bytes that this process has had in memory."""
+    status = Path("/proc/self/status").read_text()
+    return 1024 * int(status.partition("VmHWM:")[2].split()[0])
+
+
 def _entries(path: Path) -> dict[str, int]:
     return {name: int(value) for name, value, *_ in map(str.split, path.read_text().splitlines())}
 

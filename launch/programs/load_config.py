@@ -84,15 +84,24 @@ def _complete(request: _Request, resume: str) -> Loaded[Run]:
     found = request.given if resume == NOT_RESUMED else _load_resumed(request, resume)
     loaded, workers = _Requested(**vars(found), request=request), request.workers
     run = loaded.config
-    for section, path in custom_components(run):
+    import_custom_components(loaded)
+    if workers is not None and workers != run.run.workers:
+        loaded = _with_workers(loaded, workers)
+    return loaded if resume == NOT_RESUMED else _with_stored_whole_batch(loaded, resume)
+
+
+def import_custom_components(loaded: Loaded[Run]) -> None:
+    """Import the user's components.
+
+    Raises:
+        UserError: one is not found.
+    """
+    for section, path in custom_components(loaded.config):
         seed_all(0)  # as in the workers: a module may split its data when it is imported
         try:
             import_object(path)
         except UserError as error:
             raise ConfigError(f"{loaded.places[section.partition('.')[0]]}: {section}: {error}") from error
-    if workers is not None and workers != run.run.workers:
-        loaded = _with_workers(loaded, workers)
-    return loaded if resume == NOT_RESUMED else _with_stored_whole_batch(loaded, resume)
 
 
 def _with_stored_whole_batch(loaded: _Requested, resume: str) -> _Requested:

@@ -57,6 +57,11 @@ def with_replicas(components: dict[str, int], replicate: int) -> dict[str, int]:
     return components | {"further processes": (replicate - 1) * sum(components.get(name, 0) for name in _ON_GPU)}
 
 
+def in_host_memory(components: dict[str, int]) -> dict[str, int]:
+    """Return the components of a worker on a GPU that are in the memory of its host."""
+    return {name: components.get(name, 0) for name in _ON_HOST}
+
+
 def _optimizer_state(run: Run, trained: Iterable[Tensor], model: nn.Module | None = None) -> int:
     """Bytes of the optimizer's state after a step with parameters that have no memory."""
     groups = [{"params": list(trained)}]
@@ -104,7 +109,7 @@ def check_memory(components: dict[str, int], workers: int, on_gpu: bool = False,
     copies, available = elsewhere * components["evaluation"], available_memory()
     evaluator = 2 * components["weights"] + copies
     if on_gpu:
-        components = {name: components.get(name, 0) for name in _ON_HOST}
+        components = in_host_memory(components)
     each = sum(components.values())
     if each and workers * each + evaluator > available:
         fit = (available - evaluator) // each
