@@ -12,6 +12,7 @@ import argparse
 import json
 import os
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
@@ -38,6 +39,8 @@ RUNS = {
     "downpour_sharded": ["digits_downpour", *TRACED, "exchange.server=sharded"],
     "async_diloco": ["digits", *DIGITS, "exchange={method: async_diloco, period: 3}"],
     "balanced_sync": ["digits", *DIGITS, ADAM, "exchange={method: balanced_sync}"],
+    "regularized": ["digits_persyn", *TRACED, "exchange.tau=5", "regularizers=[{name: shade}, {name: vcl}]"],
+    "matrix": ["digits", *DIGITS, "exchange={method: matrix, schedule: 'stored_schedule:pull', trace: updates}"],
     "gpt": ["gpt", *GPT],
 }
 COMMANDS = {name: ["train", *arguments, f"run.dir={name}"] for name, arguments in RUNS.items()}
@@ -47,7 +50,9 @@ STOPPED = {"script_stopped": "split=[3,1]", "script_stopped_with_gossip": "metho
 """Scripts that are stopped inside their third epoch, by their option `--exchange`."""
 for name, option in STOPPED.items():
     COMMANDS[name] = ["run", "--workers", "2", "--exchange", option, "--run-dir", name, "train_in_epochs.py", "20"]
-BALANCED = ("balanced_sync", "script_with_ddp", *STOPPED)
+IN_OPERATION = "script_stopped_in_operation"
+COMMANDS[IN_OPERATION] = ["run", "--workers", "2", "--run-dir", IN_OPERATION, "train_with_average.py", "8"]
+BALANCED = ("balanced_sync", "script_with_ddp", *STOPPED, IN_OPERATION)
 LACKS = {
     "8fae1bd": ("async_diloco", "gpt", "script", *BALANCED),
     "3d812c8": ("async_diloco", "downpour_sharded", "script", *BALANCED),
@@ -55,6 +60,8 @@ LACKS = {
     "52b4b42": ("downpour_sharded", *BALANCED),
 }
 """The runs that a commit cannot make; all others have no sharded server."""
+WITH_PID = ["sh", "-c", 'LAUNCHER_PID=$$ exec "$@"', "sh"]
+"""Starts a command so that its scripts can send it a signal."""
 
 
 def extract(commit, folder):
@@ -87,12 +94,13 @@ def main():
     with tempfile.TemporaryDirectory() as temporary:
         folder = Path(temporary)
         path, program = extract(given.commit, folder / "code")
-        for file in ("text.txt", "train.py", "train_with_ddp.py", "train_in_epochs.py"):
-            shutil.copy(STORED / file, folder)
+        for file in [STORED / "text.txt", *STORED.glob("*.py")]:
+            shutil.copy(file, folder)
         environment = os.environ | {"PYTHONPATH": str(path), "OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": ""}
         environment.pop("PYTHONDONTWRITEBYTECODE", None)
         for name in names:
-            subprocess.run([*program, *COMMANDS[name]], cwd=folder, env=environment, check=True)
+            done = subprocess.run([*WITH_PID, *program, *COMMANDS[name]], cwd=folder, env=environment)
+            assert done.returncode == (128 + signal.SIGTERM if name == IN_OPERATION else 0), name
             keep(folder / name, STORED / (given.into or given.commit) / name)
 
 

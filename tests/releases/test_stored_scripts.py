@@ -96,3 +96,19 @@ def test_a_stopped_script_with_gossip_makes_only_its_remaining_steps(undisturbed
     assert 32 <= after["steps"] < 40  # it repeats at most a part of one epoch of 8 steps
     # A script that began anew would need all its epochs to get below the loss of torchrun's first.
     assert max(losses[1:]) < json_of(undisturbed / "evaluations.json")[0]
+
+
+@pytest.mark.slow
+def test_a_script_that_was_stopped_in_an_operation_replays_its_journal_segments(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    shutil.copy(STORED / "train_with_average.py", tmp_path)
+    words = ["--standalone", "--nproc-per-node=2", "train_with_average.py", "0"]
+    with Command(tmp_path, words, environment(), torchrun) as process:
+        assert process.wait() == 0, process.output(1)
+    expected = torch.load(Path("result.pt").rename("of_torchrun.pt"))
+    run = copy_of("8466932/script_stopped_in_operation")
+    assert any(run.glob("journal/*.segment"))
+    assert main(["run", "--workers", "2", "--resume", str(run), "train_with_average.py", "0"]) == 0
+    assert "the script repeats 8 steps" in capsys.readouterr().err
+    # The stored steps may come from a CPU that rounds differently.
+    torch.testing.assert_close(torch.load("result.pt"), expected, rtol=1e-12, atol=1e-12)

@@ -19,8 +19,9 @@ WITH_SERVER = [name for name in RUNS if (STORED / name / "checkpoints" / "server
 
 
 def copy_of(name: str) -> Path:
-    """Copy a run, and the text that it may train on, to the working directory."""
-    shutil.copy(STORED / "text.txt", Path.cwd())
+    """Copy a run, and the text and the schedule that it may use, to the working directory."""
+    for file in ("text.txt", "stored_schedule.py"):
+        shutil.copy(STORED / file, Path.cwd())
     return Path(shutil.copytree(STORED / name, Path("run")))
 
 
