@@ -13,11 +13,13 @@ import torch
 from gosgd.configs.component_registry import Custom, Registry
 from gosgd.configs.schema_base import Config, Field
 from gosgd.configs.support.errors import UserError
+from gosgd.configs.user_components import import_object, signature
 from gosgd.trainers.data.augmentation import Augment
 from gosgd.trainers.data.batch import Batch, map_tensors, part_of, targets_of
 from gosgd.trainers.data.batch_parts import BatchParts
 from gosgd.trainers.data.sampling.sample_order import Reader, Sampling
 
+_UNLESS_PARAMETER = "as for all data sets; if your function has a parameter of this name, only the function uses it"
 TrainSamples = Annotated[
     int | None,
     Field(
@@ -27,8 +29,39 @@ TrainSamples = Annotated[
 ]
 
 
-class DataConfig(Config):
-    """Options of every registered data set."""
+class SplitConfig(Config):
+    """Options of every data set that say how its samples are divided."""
+
+    held_out: Literal["test", "validation"] = Field(
+        default="test",
+        description="the samples of all evaluations; `validation`: others than the test samples, for tuning, which are"
+        " not trained on either",
+    )
+    validation_fraction: float = Field(
+        default=0.1,
+        gt=0,
+        lt=1,
+        description="fraction of the training set that `held_out: validation` takes, unless the data set has a"
+        " validation split beside its test split",
+    )
+
+    def validation_size(self, size: int) -> int:
+        """Return how many of `size` training samples or tokens become the validation split.
+
+        Raises:
+            UserError: none would be left for training.
+        """
+        count = max(1, round(self.validation_fraction * size))
+        if count >= size:
+            raise UserError(
+                f"got data.validation_fraction {self.validation_fraction} of a training set of {size:,}, expected one"
+                " that leaves something to train on; lower it"
+            )
+        return count
+
+
+class DataConfig(SplitConfig):
+    """Options of the registered data sets with classes."""
 
     batch_size: int = Field(default=16, ge=1, description="samples per step of one worker")
     eval_batch_size: int = Field(default=1000, ge=1, description="samples per forward pass in evaluation")
@@ -82,6 +115,23 @@ class CustomData(Custom):
         lt=1,
         description="fraction of the samples for testing if there is a single Dataset, not a pair (train, test)",
     )
+    # A function may have parameters of these names with any meaning, so `split_options` checks the values.
+    held_out: Any = Field(default=None, description=_UNLESS_PARAMETER)
+    validation_fraction: Any = Field(default=None, description=_UNLESS_PARAMETER)
+
+
+def split_options(config: SplitConfig | CustomData) -> SplitConfig:
+    """Return how the trainer divides a data set. It leaves an option to a custom function that has it as a parameter.
+
+    Raises:
+        UserError: an option of custom data is invalid.
+    """
+    if isinstance(config, SplitConfig):
+        return config
+    given = {name: value for name, value in config if name in SplitConfig.model_fields and value is not None}
+    if given and callable(function := import_object(config.path)):
+        given = {name: value for name, value in given.items() if name not in signature(function).parameters}
+    return SplitConfig.of(**given)
 
 
 DATA: Registry[Callable[[Any], Any]] = Registry("data set", custom=CustomData)

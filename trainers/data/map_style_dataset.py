@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -27,7 +28,8 @@ from gosgd.trainers.data.normalization import normalized
 from gosgd.trainers.data.sampling.loader_process import init_worker
 from gosgd.trainers.data.sampling.sample_order import Order, Reader
 from gosgd.trainers.data.sampling.samples import DatasetSource, RawData, Source, TensorSource, check_classes
-from gosgd.trainers.data.sampling.stratified_split import first_samples
+from gosgd.trainers.data.sampling.stratified_split import first_samples, split_off
+from gosgd.trainers.data.summary_line import counted, validation_note
 from gosgd.trainers.torch_settings.rng_state import seed_cpu
 
 
@@ -42,6 +44,8 @@ class MapStyleData(Data):
     """
 
     def __init__(self, raw: RawData, config: DataConfig) -> None:
+        if config.held_out == "validation" and not raw.is_validation:
+            raw = _with_validation_split(raw, config)
         train, test = first_samples(raw.train, config.train_samples), raw.test
         for half, name in ((train, "training"), (test, "test")):
             if not len(half):
@@ -128,6 +132,13 @@ class MapStyleData(Data):
         own = (source.worker_init_fn, source.dataset) if isinstance(source, DatasetSource) else (None, None)
         for raw in load(batches, keys, workers, pin_memory, partial(init_worker, *own)):
             yield to_device(raw, self.device)
+
+
+def _with_validation_split(raw: RawData, config: DataConfig) -> RawData:
+    """Replace the test samples by a part of the training samples."""
+    train, validation = split_off(raw.train, config.validation_size(len(raw.train)))
+    summary = raw.summary and f"{raw.summary}; {validation_note(counted(len(validation), 'sample'))}"
+    return replace(raw, train=train, test=validation, summary=summary, is_validation=True)
 
 
 class TrainingBatches:

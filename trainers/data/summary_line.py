@@ -30,6 +30,11 @@ def joined(names: Sequence[str]) -> str:
     return f"{', '.join(first)} and {last}" if first else last
 
 
+def validation_note(amount: str) -> str:
+    """Return the statement that a part of the training set is evaluated in place of the held-out data."""
+    return f"evaluated instead, for validation: {amount} of the training set"
+
+
 def summary_line(parts: Sequence[str], skipped: Sequence[str]) -> str:
     """Join the statements about what was read and the list of what was skipped."""
     if skipped:

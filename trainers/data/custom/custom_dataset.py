@@ -13,11 +13,13 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset, Subset, Tenso
 
 from gosgd.configs.support.errors import UserError
 from gosgd.configs.user_components import import_object
-from gosgd.trainers.data.base import DATA, CustomData, Data, DataConfig
+from gosgd.trainers.data.base import DATA, CustomData, Data, DataConfig, split_options
 from gosgd.trainers.data.batch import default_task, reads_token_ids, targets_of
 from gosgd.trainers.data.custom.custom_dataloader import LoaderData, is_plain
+from gosgd.trainers.data.files import split_names
 from gosgd.trainers.data.map_style_dataset import MapStyleData
 from gosgd.trainers.data.sampling.samples import DatasetSource, RawData
+from gosgd.trainers.data.sampling.stratified_split import split_off
 from gosgd.trainers.torch_settings.rng_state import seed_all
 
 # Largest data set whose samples may all be read to determine their classes.
@@ -42,10 +44,18 @@ def build_custom(config: CustomData) -> Data:
         found = DATA.create(config, **{name: value for name, value in ours.items() if value is not None})
     elif config.options():
         raise UserError(f"{path} is not a function, so it takes no options; got {', '.join(sorted(config.options()))}")
+    needs_validation = split_options(config).held_out == "validation"
     if isinstance(found, Data):
+        if needs_validation:
+            raise _without_validation_split(path, "it makes its own batches")
         return found
-    if isinstance(found, Mapping) and {"train", "test"} <= found.keys():  # as `datasets.load_dataset` returns
-        found = found["train"], found["test"]
+    if isinstance(found, Mapping) and "train" in found:  # as `datasets.load_dataset` returns
+        validation = next((name for name in split_names.VALIDATION if name in found), None)
+        if needs_validation and validation is not None:
+            found = found["train"], found[validation]
+            needs_validation = False
+        elif "test" in found:
+            found = found["train"], found["test"]
     train, test = found if isinstance(found, tuple | list) and len(found) == 2 else (found, None)
     for part in (train, test):
         if part is not None and not isinstance(part, Dataset | DataLoader) and not _is_map_style(part):
@@ -60,8 +70,18 @@ def build_custom(config: CustomData) -> Data:
     in_test = getattr(test.batch_sampler, "batch_size", None) if isinstance(test, DataLoader) else None
     sizes = {"batch_size": config.batch_size or own or 16, "eval_batch_size": config.eval_batch_size or in_test}
     config = config.model_copy(update=sizes)
-    random_access = _has_random_access(train) and (test is None or _has_random_access(test))
-    return (_from_datasets if random_access else LoaderData)(train, test, config)
+    if _has_random_access(train) and (test is None or _has_random_access(test)):
+        return _from_datasets(train, test, config, needs_validation)
+    if needs_validation:
+        raise _without_validation_split(path, "it has no random access")
+    return LoaderData(train, test, config)
+
+
+def _without_validation_split(path: str, reason: str) -> UserError:
+    return UserError(
+        f"{path}: data.held_out cannot take a validation split from this data set, because {reason}; return a"
+        " dictionary with the keys train, validation and test, or give the function a parameter held_out"
+    )
 
 
 def _is_map_style(part: Any) -> bool:
@@ -73,7 +93,7 @@ def _has_random_access(part: Any) -> bool:
     return is_plain(part) if isinstance(part, DataLoader) else not isinstance(part, IterableDataset)
 
 
-def _from_datasets(train: Any, test: Any, config: CustomData) -> MapStyleData:
+def _from_datasets(train: Any, test: Any, config: CustomData, needs_validation: bool) -> MapStyleData:
     path, train_source = config.path, _source(train, config.path)
     if test is None:
         order = torch.from_numpy(np.random.RandomState(0).permutation(len(train_source)))
@@ -86,6 +106,10 @@ def _from_datasets(train: Any, test: Any, config: CustomData) -> MapStyleData:
         test_source, train_source = (train_source.subset(part.sort().values) for part in (order[:count], order[count:]))
     else:
         test_source = _source(test, path)
+    if needs_validation:  # before other options cause labels to be read, which would change the split
+        remaining, validation = split_off(train_source, split_options(config).validation_size(len(train_source)))
+        assert isinstance(remaining, DatasetSource) and isinstance(validation, DatasetSource)
+        train_source, test_source = remaining, validation
     has_classes = default_task(train_source[:1]) == "classification"
     if has_classes and train_source.labels is None and (config.classes is None or config.train_samples is not None):
         if len(train_source) > _MOST_SAMPLES_READ:

@@ -17,6 +17,7 @@ from gosgd.trainers.data.images.image_files import SUFFIXES, Background, brighte
 from gosgd.trainers.data.images.image_splits import (
     entered,
     find_splits,
+    find_validation,
     folded,
     has_several_classes,
     look_like_splits,
@@ -94,6 +95,8 @@ def image_folder(config: ImageFolderConfig) -> RawData:
     """
     root = Path(config.root).expanduser()
     train_folder, test_folder = _split_folders(root, config.test_root)
+    validation = find_validation(root, train_folder, test_folder) if config.held_out == "validation" else None
+    test_folder = validation or test_folder
     splits = [_list_split(train_folder)]
     classes = splits[0].classes
     if len(classes) < 2:
@@ -127,7 +130,15 @@ def image_folder(config: ImageFolderConfig) -> RawData:
         warnings.append(
             f"the brightest pixel found is {brightest:g} of {white:g}, so the images are nearly black; set data.white"
         )
-    return RawData(train, test, len(classes), summary=summary, warnings=warnings, class_names=classes)
+    return RawData(
+        train,
+        test,
+        len(classes),
+        summary=summary,
+        warnings=warnings,
+        class_names=classes,
+        is_validation=bool(validation),
+    )
 
 
 def _split_folders(root: Path, test_root: str | None) -> tuple[Path, Path | None]:

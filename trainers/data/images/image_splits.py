@@ -55,6 +55,18 @@ def find_splits(root: Path) -> tuple[Path, Path | None]:
     return train_folder, next((folder for folder in candidates if _has_classes(folder, classes)), None)
 
 
+def find_validation(root: Path, train_folder: Path, test_folder: Path | None) -> Path | None:
+    """Return a folder such as val/ beside the training folder, if it has classes and is not the test folder."""
+    if entered(root) == train_folder or test_folder is None:
+        return None
+    classes = [folder.name for folder in subfolders(train_folder)]
+    for named in _named(subfolders(entered(root)), split_names.VALIDATION):
+        folder = entered(named, classes)
+        if _has_classes(folder, classes) and not folder.samefile(test_folder) and not folder.samefile(train_folder):
+            return folder
+    return None
+
+
 def entered(folder: Path, classes: Sequence[str] = ()) -> Path:
     """Return the innermost of folders that hold only one folder, as unpacked archives do: seg_train/seg_train/.
 

@@ -32,9 +32,6 @@ class MnistMConfig(FilesConfig):
         min_length=1, description="folder of natural images, or an .npz with an array images [N, H, W, 3] of bytes"
     )
     mix_seed: int = Field(default=0, ge=0, lt=2**32, description="seed of the patches behind the digits")
-    held_out: Literal["test", "validation"] = Field(
-        default="test", description="evaluate on the 10,000 test digits, or on the last 5,000 training digits"
-    )
 
 
 @DATA.register(MnistMConfig)
@@ -55,7 +52,7 @@ def mnist_m(config: MnistMConfig) -> RawData:
     own = _mixed(train.x, train.labels, images, np.random.RandomState(config.mix_seed))
     training = TensorSource(own.x[:kept], own.labels[:kept])
     if config.held_out == "validation":
-        return RawData(training, TensorSource(own.x[kept:], own.labels[kept:]), digits.classes)
+        return RawData(training, TensorSource(own.x[kept:], own.labels[kept:]), digits.classes, is_validation=True)
     # With its own generator, the patches of the test digits do not depend on the number of training digits.
     test_generator = np.random.RandomState([config.mix_seed, 1])
     return RawData(training, _mixed(test.x, test.labels, images, test_generator), digits.classes)

@@ -163,6 +163,7 @@ class RawData:
     Args:
         full_scale: raw value of the brightest pixel.
         summary, warnings, class_names, feature_names: see `Data`.
+        is_validation: whether `test` is the data set's own validation split, so that none is taken from `train`.
     """
 
     train: Source
@@ -173,3 +174,4 @@ class RawData:
     warnings: Sequence[str] = ()
     class_names: Sequence[str] = ()
     feature_names: Sequence[str] = ()
+    is_validation: bool = False

@@ -43,6 +43,13 @@ def first_samples(source: Source, count: int | None) -> Source:
     return source.subset(np.sort(stratified_order(labels)[:count]))
 
 
+def split_off(source: Source, count: int) -> tuple[Source, Source]:
+    """Return the remaining samples, and `count` fixed ones with the class proportions of the whole set."""
+    labels = np.zeros(len(source)) if source.labels is None else source.labels.numpy()
+    remaining, chosen = stratified_split(labels, count)
+    return source.subset(remaining), source.subset(chosen)
+
+
 def stratified_split(labels: npt.ArrayLike, test_size: int, seed: int = 0) -> tuple[Indices, Indices]:
     """Fixed (train, test) indices in ascending order, with the class proportions of the whole set.
 

@@ -16,7 +16,7 @@ from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.base import DATA, Data
 from gosgd.trainers.data.files.formats import Format, format_by_name, suffix_of
 from gosgd.trainers.data.files.text_file import Encoding
-from gosgd.trainers.data.summary_line import counted, joined
+from gosgd.trainers.data.summary_line import counted, joined, validation_note
 from gosgd.trainers.data.text.conversations import ConversationData, Conversations
 from gosgd.trainers.data.text.corpus import cache, local_files
 from gosgd.trainers.data.text.corpus.beginning import beginning_of
@@ -169,11 +169,13 @@ def _summary(config: TextConfig, data: Data, train: _Corpus, test: _Corpus | Non
     parts = [train.describe(), sequences]
     if test is not None:
         parts.append(f"held out: {test.describe()}")
-    elif isinstance(data, ConversationData) and not train.account.is_partial:
+    elif isinstance(data, ConversationData) and not train.account.is_partial and config.held_out == "test":
         training, held_out = data.sizes
         parts.append(f"{training:,} for training, the last {held_out:,} held out")
     else:
         parts.append(f"held out: the last {100 * config.test_fraction:g} %")
+    if config.held_out == "validation":
+        parts.append(validation_note(f"the last {100 * config.validation_fraction:g} %"))
     if isinstance(data, ConversationData) and data.too_long:
         parts.append(f"too long: {data.too_long}")
     if train.account.is_partial or (test is not None and test.account.is_partial):
@@ -272,6 +274,9 @@ def _text_data(config: TextConfig, corpus: _Corpus, held_out: _Corpus | None, to
         train, test = train[:cut], train[cut:]
     else:
         test = held_out.arrays["tokens"]
+    if config.held_out == "validation" and not corpus.account.is_partial:
+        cut = len(train) - config.validation_size(len(train))
+        train, test = train[:cut], train[cut:]
     fitting = max(1, (len(train) - 1) // (_LEAST_BATCHES * config.batch_size))
     if corpus.account.is_partial:
         fitting = _TEXT_CONTEXT
@@ -288,6 +293,8 @@ def _conversation_data(config: TextConfig, corpus: _Corpus, held_out: _Corpus | 
         raise UserError(f"{corpus.name}: got 1 conversation, expected more, because some are held out")
     else:
         train, test = train.split(config.test_fraction, context)
+    if config.held_out == "validation":
+        train, test = train.split(config.validation_fraction, context)
     if INSTRUCTION_TEMPLATE in corpus.account.templates:  # it is saved with the model, which needs it for its prompts
         tokenizer.chat_template = tokenizers.instruction_template(tokenizer)
     data = ConversationData(

@@ -12,7 +12,7 @@ from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.base import DATA
 from gosgd.trainers.data.files import split_names
 from gosgd.trainers.data.files.folder_listing import list_folder, matches, skipped_files
-from gosgd.trainers.data.summary_line import counted, listed, summary_line
+from gosgd.trainers.data.summary_line import counted, listed, summary_line, validation_note
 from gosgd.trainers.data.text.token_files import JoinedTokens, inspect_file
 from gosgd.trainers.data.text.token_sequences import MOST_BYTES_CHECKED, NextTokenConfig, NextTokenData
 
@@ -53,7 +53,11 @@ def tokens(config: TokensConfig) -> NextTokenData:
     else:
         train, test = train.split(len(train) - round(config.test_fraction * len(train)))
         held_out = f"held out: the last {len(test):,}"
-    data = NextTokenData(config, train, test, vocab_size=config.vocab_size or _vocabulary(train, test))
+    vocab_size = config.vocab_size or _vocabulary(train, test)
+    if config.held_out == "validation":
+        train, test = train.split(len(train) - config.validation_size(len(train)))
+        held_out += f"; {validation_note(f'the last {len(test):,} tokens')}"
+    data = NextTokenData(config, train, test, vocab_size=vocab_size)
     data.summary = summary_line([read, held_out], skipped)
     return data
 

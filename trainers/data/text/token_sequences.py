@@ -13,9 +13,9 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from gosgd.configs.schema_base import Config, Field
+from gosgd.configs.schema_base import Field
 from gosgd.configs.support.errors import UserError
-from gosgd.trainers.data.base import Batches, Data, LocatedBatch
+from gosgd.trainers.data.base import Batches, Data, LocatedBatch, SplitConfig
 from gosgd.trainers.data.batch import Batch, pinned_for, to_device
 from gosgd.trainers.data.sampling.sample_order import Order, Reader
 
@@ -46,7 +46,7 @@ class TokenArray(Protocol):
     def max(self) -> Any: ...
 
 
-class NextTokenConfig(Config):
+class NextTokenConfig(SplitConfig):
     """Options of text and token files."""
 
     batch_size: int = Field(default=16, ge=1, description="sequences per step of one worker")
