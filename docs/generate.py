@@ -30,6 +30,7 @@ from gosgd.launch.tools.advice import RULES
 from gosgd.regularizers import REGULARIZERS
 from gosgd.trainers.config import Run, RunOptions, Train
 from gosgd.trainers.data import DATA
+from gosgd.trainers.data.sampling.partitions import PARTITIONS
 from gosgd.trainers.models import MODELS
 from gosgd.trainers.optim.learning_rate_schedule import SCHEDULES
 from gosgd.trainers.optim.optimizers import OPTIMIZERS
@@ -39,6 +40,7 @@ HERE = Path(__file__).parent
 WORKERS = 4
 REGISTRIES: dict[str, Registry[Any]] = {
     "data": DATA,
+    "data.partition": PARTITIONS,
     "task": TASKS,
     "model": MODELS,
     "optimizer": OPTIMIZERS,

@@ -17,6 +17,7 @@ from gosgd.configs.user_components import import_object, signature
 from gosgd.trainers.data.augmentation import Augment
 from gosgd.trainers.data.batch import Batch, map_tensors, part_of, targets_of
 from gosgd.trainers.data.batch_parts import BatchParts
+from gosgd.trainers.data.sampling.partitions import AnyPartition, Integers
 from gosgd.trainers.data.sampling.sample_order import Reader, Sampling
 
 _UNLESS_PARAMETER = "as for all data sets; if your function has a parameter of this name, only the function uses it"
@@ -43,6 +44,11 @@ class SplitConfig(Config):
         lt=1,
         description="fraction of the training set that `held_out: validation` takes, unless the data set has a"
         " validation split beside its test split",
+    )
+    partition: AnyPartition | None = Field(
+        default=None,
+        description="gives each worker a fixed shard of the training set, in place of `train.sampling`; null: all"
+        " workers use the whole set",
     )
 
     def validation_size(self, size: int) -> int:
@@ -116,12 +122,15 @@ class CustomData(Custom):
         description="fraction of the samples for testing if there is a single Dataset, not a pair (train, test)",
     )
     # A function may have parameters of these names with any meaning, so `split_options` checks the values.
+    partition: Any = Field(default=None, description=_UNLESS_PARAMETER)
     held_out: Any = Field(default=None, description=_UNLESS_PARAMETER)
     validation_fraction: Any = Field(default=None, description=_UNLESS_PARAMETER)
 
 
 def split_options(config: SplitConfig | CustomData) -> SplitConfig:
     """Return how the trainer divides a data set. It leaves an option to a custom function that has it as a parameter.
+
+    This imports the function. Load the data first, which seeds the generators for that import.
 
     Raises:
         UserError: an option of custom data is invalid.
@@ -198,6 +207,7 @@ class Batches:
         self._start, self._reader, self._steps = start, reader, steps
         self._first_reader = reader
         self._samples = batch_size * parts
+        self._job_epoch: float | None = None
         self._next = (0, 0)
         self._iterator: Iterator[LocatedBatch] | None = None
 
@@ -223,6 +233,15 @@ class Batches:
                 "the data loader has no length, so an epoch has none: set train.steps instead of train.epochs"
             )
         return self._steps
+
+    @property
+    def job_epoch(self) -> float:
+        """Batches of each worker in an epoch of the job. It is `steps_per_epoch` unless the workers have shards."""
+        return self._job_epoch or self.steps_per_epoch
+
+    @job_epoch.setter
+    def job_epoch(self, batches: float) -> None:
+        self._job_epoch = batches
 
     def state_dict(self) -> StreamPosition:
         """Position of the next batch."""
@@ -332,6 +351,18 @@ class Data(ABC):
         data = copy.copy(self)
         data.batch_size = samples
         return data
+
+    def train_size(self) -> int | None:
+        """Number of training samples; None without random access."""
+        return None
+
+    def train_labels(self) -> Integers | None:
+        """Class of each training sample; None if they have none, or would all have to be read."""
+        return None
+
+    def subset(self, indices: Integers) -> Data:
+        """The same data set, whose training batches have only these samples. Every set with a `train_size` has this."""
+        raise NotImplementedError
 
     def batch_parts(self, seed: int) -> BatchParts | None:
         """Access to parts of the batches that a single worker would get; None if only whole ones can be read."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
@@ -26,6 +27,7 @@ from gosgd.trainers.data.batch import (
 from gosgd.trainers.data.batch_parts import BatchParts, PartKey
 from gosgd.trainers.data.normalization import normalized
 from gosgd.trainers.data.sampling.loader_process import init_worker
+from gosgd.trainers.data.sampling.partitions import Integers
 from gosgd.trainers.data.sampling.sample_order import Order, Reader
 from gosgd.trainers.data.sampling.samples import DatasetSource, RawData, Source, TensorSource, check_classes
 from gosgd.trainers.data.sampling.stratified_split import first_samples, split_off
@@ -76,6 +78,18 @@ class MapStyleData(Data):
         if not self._loader_workers:
             self._train = self._train.to(self.device)
         return self
+
+    def train_size(self) -> int:
+        return len(self._train)
+
+    def train_labels(self) -> Integers | None:
+        return None if self._train.labels is None else self._train.labels.cpu().numpy()
+
+    def subset(self, indices: Integers) -> MapStyleData:
+        data = copy.copy(self)
+        data._train = self._train.subset(indices)
+        data._labels = None if self._labels is None else self._labels[indices]
+        return data
 
     def _batches(self, reader: Reader) -> Batches:
         return Batches(self._training, reader, self._order(reader).steps, self.batch_size)

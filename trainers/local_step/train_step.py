@@ -24,8 +24,10 @@ from gosgd.gossip.methods.balanced_sync import BalancedSyncConfig
 from gosgd.regularizers import Regularizer
 from gosgd.trainers import models, tasks
 from gosgd.trainers.config import Run, method_options_of_run
-from gosgd.trainers.data.base import Batches, Data
+from gosgd.trainers.data.base import Batches, Data, split_options
 from gosgd.trainers.data.batch import Batch, map_tensors, part_of, targets_of
+from gosgd.trainers.data.sampling.sample_order import Reader
+from gosgd.trainers.data.shards import shard_batches
 from gosgd.trainers.optim import learning_rate_schedule, optimizers
 from gosgd.trainers.optim.learning_rate_schedule import LearningRate
 from gosgd.trainers.tasks import Classification, LanguageModel, Task
@@ -94,7 +96,7 @@ class LocalTrainer:
         self._clear_figures()
         self.reported: dict[str, float] = {}
         self.steps = step_count(run, batches)
-        self.epoch_steps = None if run.train.epochs is None else batches.steps_per_epoch / self._accumulate
+        self.epoch_steps = None if run.train.epochs is None else batches.job_epoch / self._accumulate
         schedule = learning_rate_schedule.build(run.optimizer.schedule)
         self.learning_rate = LearningRate(self.optimizer, schedule, self.steps)
 
@@ -337,10 +339,18 @@ def worker_batches(run: Run, data: Data, member: Member, workers: int, shard: in
 def training_batches(run: Run, data: Data, member: Member, workers: int) -> Batches:
     """Training batches of one worker. If the method divides batches, all workers get the same whole ones."""
     method = method_options_of_run(run)
+    partition = split_options(run.data).partition
     if isinstance(method, BalancedSyncConfig):
+        if partition is not None:
+            raise UserError(
+                "got data.partition with exchange.method balanced_sync, in which any worker may compute any sample of a"
+                " common batch; expected a method that keeps the shards apart, such as fully_sync"
+            )
         samples = method.batch_size or workers * data.batch_size * run.train.grad_accum_steps
         return data.with_batch_size(samples).batches(rank=0, world_size=1, seed=run.seed, sampling=run.train.sampling)
     rank, generation = member
+    if partition is not None:
+        return shard_batches(data, partition, Reader(rank, workers, run.seed, generation))
     return data.batches(
         rank=rank, world_size=workers, seed=run.seed, incarnation=generation, sampling=run.train.sampling
     )
@@ -356,4 +366,4 @@ def step_count(run: Run, batches: Batches) -> int:
     if run.train.steps is not None:
         return run.train.steps
     assert run.train.epochs is not None
-    return max(1, round(run.train.epochs * batches.steps_per_epoch / batches_per_step(run)))
+    return max(1, round(run.train.epochs * batches.job_epoch / batches_per_step(run)))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
@@ -18,12 +19,26 @@ from gosgd.trainers.data.batch import default_task, reads_token_ids, targets_of
 from gosgd.trainers.data.custom.custom_dataloader import LoaderData, is_plain
 from gosgd.trainers.data.files import split_names
 from gosgd.trainers.data.map_style_dataset import MapStyleData
+from gosgd.trainers.data.sampling.partitions import OwnConfig
 from gosgd.trainers.data.sampling.samples import DatasetSource, RawData
 from gosgd.trainers.data.sampling.stratified_split import split_off
 from gosgd.trainers.torch_settings.rng_state import seed_all
 
 # Largest data set whose samples may all be read to determine their classes.
 _MOST_SAMPLES_READ = 10_000
+
+
+def build_own_shard(config: CustomData, rank: int, workers: int) -> Data:
+    """Load the data of one worker with `data.partition.name=own` in another process, such as the launcher."""
+    place = {"RANK": str(rank), "WORLD_SIZE": str(workers)}
+    before = {name: os.environ[name] for name in place if name in os.environ}
+    os.environ.update(place)
+    try:
+        return build_custom(config)
+    finally:
+        for name in place:
+            del os.environ[name]
+        os.environ.update(before)
 
 
 def build_custom(config: CustomData) -> Data:
@@ -62,6 +77,15 @@ def build_custom(config: CustomData) -> Data:
             raise UserError(
                 f"{path}: got {type(part).__name__}, expected a Dataset, a DataLoader, or a pair (train, test) of them"
             )
+    if isinstance(split_options(config).partition, OwnConfig):
+        if test is None:
+            raise UserError(
+                f"{path}: got one data set with data.partition own, expected a pair (train, test) with the same test"
+                " set in all workers"
+            )
+        if needs_validation:
+            raise _without_validation_split(path, "each worker has only its own shard")
+        config = config.model_copy(update={"shard": False})
     own = getattr(train.batch_sampler, "batch_size", None) if isinstance(train, DataLoader) else None
     if own is not None and config.batch_size not in (None, own):
         raise UserError(
@@ -111,7 +135,9 @@ def _from_datasets(train: Any, test: Any, config: CustomData, needs_validation: 
         assert isinstance(remaining, DatasetSource) and isinstance(validation, DatasetSource)
         train_source, test_source = remaining, validation
     has_classes = default_task(train_source[:1]) == "classification"
-    if has_classes and train_source.labels is None and (config.classes is None or config.train_samples is not None):
+    needs_labels = config.classes is None or config.train_samples is not None
+    labels_for_shards = split_options(config).partition is not None and len(train_source) <= _MOST_SAMPLES_READ
+    if has_classes and train_source.labels is None and (needs_labels or labels_for_shards):
         if len(train_source) > _MOST_SAMPLES_READ:
             raise UserError(
                 f"{path}: cannot determine the classes of {len(train_source)} samples without reading them all;"

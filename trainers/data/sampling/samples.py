@@ -84,7 +84,7 @@ class TensorSource:
 
     def subset(self, indices: npt.ArrayLike) -> TensorSource:
         """The samples at `indices`."""
-        return TensorSource(*self[torch.as_tensor(indices)])
+        return TensorSource(*self[torch.as_tensor(indices, device=self.device)])
 
     def padded(self, pixels: int) -> TensorSource:
         """The images with black pixels added on each side."""

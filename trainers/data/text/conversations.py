@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
@@ -41,7 +42,7 @@ class Conversations:
     def __len__(self) -> int:
         return len(self.index)
 
-    def __getitem__(self, chosen: slice | npt.NDArray[np.bool_]) -> Conversations:
+    def __getitem__(self, chosen: slice | npt.NDArray[np.bool_ | np.int64]) -> Conversations:
         return replace(self, index=self.index[chosen])
 
     @property
@@ -127,6 +128,14 @@ class ConversationData(Data):
                 f"{cut + skipped:,} of {total:,} conversations are longer than data.context = {context} tokens"
                 f"{result}; raise it"
             ]
+
+    def train_size(self) -> int:
+        return len(self._train)
+
+    def subset(self, indices: npt.NDArray[np.int64]) -> ConversationData:
+        data = copy.copy(self)
+        data._train = self._train[indices]
+        return data
 
     def _batches(self, reader: Reader) -> Batches:
         return Batches(self._training, reader, Order(len(self._train), self.batch_size, reader).steps, self.batch_size)

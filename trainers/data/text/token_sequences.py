@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import math
 import mmap
 from collections.abc import Iterator
@@ -78,6 +79,7 @@ class NextTokenData(Data):
     """
 
     task = "language_model"
+    _subset: npt.NDArray[np.int64] | None = None
 
     def __init__(self, config: NextTokenConfig, train: TokenArray, test: TokenArray, vocab_size: int) -> None:
         super().__init__((config.context,), vocab_size, batch_size=config.batch_size)
@@ -99,13 +101,22 @@ class NextTokenData(Data):
                 " or use a longer text"
             )
 
+    def train_size(self) -> int:
+        return (len(self._train) - 1) // self.shape[0] if self._subset is None else len(self._subset)
+
+    def subset(self, indices: npt.NDArray[np.int64]) -> NextTokenData:
+        """Some sequences of the first epoch. Later epochs do not shift them, which would reach into other shards."""
+        data = copy.copy(self)
+        data._subset = indices if self._subset is None else self._subset[indices]
+        return data
+
     def _batches(self, reader: Reader) -> Batches:
         order, parts = self._order(reader)
         return Batches(self._training, reader, order.steps * parts, self.batch_size)
 
     def _order(self, reader: Reader) -> tuple[Order, int]:
         """Order of the sequences in a part of an epoch, and number of parts."""
-        sequences = (len(self._train) - 1) // self.shape[0]
+        sequences = self.train_size()
         parts = -(-sequences // _MOST_SHUFFLED)
         return Order(sequences // parts, self.batch_size, reader), parts
 
@@ -124,7 +135,10 @@ class NextTokenData(Data):
                 shuffled, indices = number, order.permutation(number)
                 first = order.parts(epoch, parts)[part]
             sequences = indices[at * size : (at + 1) * size] * parts + first
-            starts = sequences * context + int(epoch * _SHIFT % 1 * context)
+            if self._subset is None:
+                starts = sequences * context + int(epoch * _SHIFT % 1 * context)
+            else:
+                starts = self._subset[sequences] * context
             yield (epoch, position), self._batch(self._train, starts % (len(self._train) - context))
 
     def _evaluation(self, tokens: TokenArray, most: int | None = None) -> Iterator[Batch]:

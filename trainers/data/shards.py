@@ -1,0 +1,61 @@
+"""The shards of a data set with `data.partition`: their batches, their sizes and their classes."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import numpy as np
+
+from gosgd.configs.support.errors import UserError
+from gosgd.trainers.data.base import Batches, Data
+from gosgd.trainers.data.sampling.partitions import AnyPartition, Integers, OwnConfig, divide
+from gosgd.trainers.data.sampling.sample_order import Reader
+
+
+@dataclass(frozen=True)
+class ShardContents:
+    """The number of samples in a shard, and in each of its classes. Either is None if it is unknown."""
+
+    samples: int | None
+    classes: list[int] | None
+
+
+def contents_of(data: Data, indices: Integers | None = None) -> ShardContents:
+    """Count some training samples, or all of them."""
+    labels = data.train_labels()
+    if labels is not None and indices is not None:
+        labels = labels[indices]
+    classes = None if labels is None else np.bincount(labels, minlength=data.classes).tolist()
+    return ShardContents(data.train_size() if indices is None else len(indices), classes)
+
+
+def shard_indices(data: Data, partition: AnyPartition, workers: int, seed: int) -> list[Integers]:
+    """Return the indices of each worker's training samples.
+
+    Raises:
+        UserError: the partition does not exist for this data set.
+    """
+    size = data.train_size()
+    if size is None:
+        raise UserError(
+            "got data.partition for a data set that draws its own order, expected one with random access; return a"
+            " map-style Dataset, or return each worker's part and set data.partition.name=own"
+        )
+    return divide(partition, size, data.train_labels(), workers, seed)
+
+
+def shard_batches(data: Data, partition: AnyPartition, reader: Reader) -> Batches:
+    """Return the batches of one worker's shard, in a new order in each pass.
+
+    An epoch of the job has as many samples as all shards together. With `own`, the shards count as equal until the
+    workers have compared them.
+    """
+    rank, workers, seed, incarnation, _ = reader
+    if isinstance(partition, OwnConfig) and data.train_size() is None:
+        return data.batches(rank=rank, world_size=workers, seed=seed, incarnation=incarnation)
+    shards = shard_indices(data, partition, workers, seed)
+    copies = -(-data.batch_size // len(shards[rank]))  # a shard may be smaller than a batch
+    shard = data.subset(np.tile(np.sort(shards[rank]), copies))
+    batches = shard.batches(rank=rank, world_size=workers, seed=seed, incarnation=incarnation)
+    batches.job_epoch = sum(map(len, shards)) / (workers * data.batch_size)
+    return batches
