@@ -10,11 +10,11 @@ examples:
 
 from __future__ import annotations
 
-import math
 from argparse import ArgumentParser, Namespace
 from typing import Any
 
-from gosgd.launch.argument_parser import Parser, add_script_choices, add_value, duration
+from gosgd.launch.argument_parser import Parser, add_script_choices, duration
+from gosgd.launch.cli.slurm_options import add_slurm_options
 
 
 class _TargetParser(Parser):
@@ -65,11 +65,6 @@ def _add_script(parser: ArgumentParser) -> None:
     add("--log-every", type=int, metavar="N", help="steps between lines of metrics")
 
 
-def _whole_seconds(text: str) -> int:
-    """A duration rounded up to whole seconds, as sbatch requires."""
-    return math.ceil(duration(text))
-
-
 def _add_slurm(parser: ArgumentParser) -> None:
     parser.epilog = (
         "examples:\n"
@@ -79,25 +74,10 @@ def _add_slurm(parser: ArgumentParser) -> None:
         "The script goes to the run directory (run.dir, or runs/NAME), which every node must see under the same path.\n"
         "The job saves before its time limit and is queued again until the run is finished."
     )
-    parser.add_argument("--time", metavar="T", help="time limit of a job: minutes, hours:minutes:seconds, days-hours")
-    parser.add_argument("--partition", metavar="NAME", help="partition to run in")
-    parser.add_argument("--account", metavar="NAME", help="account to charge")
-    parser.add_argument("--cpus-per-task", type=int, metavar="N", help="CPUs of a node (default: the workers' threads)")
-    parser.add_argument("--mem", metavar="SIZE", help="memory of a node, such as 64G")
-    early = "how long before the time limit the workers save, such as 90s or 5m"
-    add_value(parser, "--signal-before", "2m", "T", early, type=_whole_seconds)
+    add_slurm_options(parser)
     parser.add_argument(
         "--port", type=int, metavar="P", help="port of torchrun on the first node (default: from the job's id)"
     )
-    parser.add_argument(
-        "--setup",
-        action="append",
-        default=[],
-        metavar="FILE|LINE",
-        help="a file to source, or a line to run, so that `python` is the one with gosgd; can be given several times"
-        " (default: the Python of this command)",
-    )
-    parser.add_argument("--submit", action="store_true", help="submit the script with sbatch")
 
 
 def _add_kubernetes(parser: ArgumentParser) -> None:
@@ -118,8 +98,10 @@ def _add_kubernetes(parser: ArgumentParser) -> None:
         " lost pod alone (default: statefulset if the method survives the loss of a pod, else trainjob)",
     )
     parser.add_argument("--namespace", metavar="NAME", help="namespace (default: that of kubectl)")
-    parser.add_argument("--memory", metavar="SIZE", help="memory of a pod, such as 64Gi, including shared memory")
-    parser.add_argument("--cpus", type=int, metavar="N", help="CPUs of a pod (default: the workers' threads)")
+    parser.add_argument(
+        "--memory", metavar="SIZE", help="memory of a pod with shared memory, such as 64Gi (default: estimated)"
+    )
+    parser.add_argument("--cpus", type=int, metavar="N", help="CPUs of a pod (default: estimated)")
     parser.add_argument(
         "--storage-claim",
         metavar="NAME",

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from argparse import Namespace
+from dataclasses import replace
 
 from gosgd.configs.support.errors import UserError
 from gosgd.launch.cluster.elastic import check_elastic
 from gosgd.launch.cluster.node_job import NodeJob
 from gosgd.launch.cluster.script_job import check_script_job
 from gosgd.launch.cluster.yaml_job import check_job
+from gosgd.launch.programs.resources import with_periodic_checkpoints
 from gosgd.launch.programs.script_plan import OPTIONS, script_choices
 from gosgd.trainers.user_scripts.config import Script
 
@@ -33,7 +35,8 @@ def _job(given: Namespace) -> NodeJob:
                 f"{OPTIONS[field]}: got it with the configuration {given.config}, expected it only with a script;"
                 " set the keys under `run` instead, as in run.dir=DIR"
             )
-        return check_job(given.config, given.overrides, given.nodes, given.workers_per_node, given.gpus_per_node)
+        job = check_job(given.config, given.overrides, given.nodes, given.workers_per_node, given.gpus_per_node)
+        return replace(job, run=with_periodic_checkpoints(job.run))
     if given.overrides:
         raise UserError(f"got {given.overrides[0]} after a script, expected its arguments at the end, after --")
     options |= script_choices(given)

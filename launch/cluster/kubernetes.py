@@ -19,8 +19,6 @@ from gosgd.launch.cluster.node_job import NodeJob
 from gosgd.launch.cluster.yaml_job import PORT, YamlJob
 from gosgd.launch.errors import DONE
 from gosgd.launch.output import fill_template
-from gosgd.launch.programs.load_config import exchanged_weights, locate_errors
-from gosgd.trainers import data as datasets
 
 MANIFEST = "kubernetes.yaml"
 _CONFIGURATION = "/etc/gosgd/launch.yaml"
@@ -42,7 +40,7 @@ _NODES = {
 
 
 def run(given: argparse.Namespace) -> int:
-    """Write the manifest and print its path and the kubectl command.
+    """Write the manifest and print its path and the commands that start it.
 
     Raises:
         UserError: the configuration or an option is invalid.
@@ -62,8 +60,33 @@ def run(given: argparse.Namespace) -> int:
     if getattr(given, "elastic", False):
         explain_length(job)
     print(path)
-    print(f"kubectl apply -f {shlex.quote(str(path))}")
+    print("\n".join(_first_commands(job, given, path)))
     return DONE
+
+
+def _first_commands(job: NodeJob, given: argparse.Namespace, path: Path) -> list[str]:
+    """Return the lines for a shell that build the image, create the secret and start the job."""
+    image = shlex.quote(given.image)
+    namespace = f" --namespace {given.namespace}" if given.namespace else ""
+    return [
+        "# Unless the image exists, build it with the Dockerfile in a clone of gosgd:",
+        f"docker build -t {image} . && docker push {image}",
+        "# Once, create the secret with which the nodes sign their messages:",
+        f"openssl rand -hex 32 | tr -d '\\n' | kubectl create secret generic {_secret(job, given)}{namespace}"
+        " --from-file=secret=/dev/stdin",
+        "# Start the job:",
+        f"kubectl apply -f {shlex.quote(str(path))}",
+    ]
+
+
+def _requested_memory(job: NodeJob, given: argparse.Namespace, shared_mib: int) -> str:
+    """Return the estimate for a pod. It includes the shared memory that follows from the model, but no other."""
+    further_mib = 0 if given.shared_memory is None else shared_mib
+    return f"{job.memory('--memory') // MIB + further_mib}Mi"
+
+
+def _secret(job: NodeJob, given: argparse.Namespace) -> str:
+    return given.secret or f"{name_of(job.name)}-secret"
 
 
 def manifest(job: NodeJob, kind: str, given: argparse.Namespace, shared_mib: int, path: Path) -> str:
@@ -88,7 +111,9 @@ def manifest(job: NodeJob, kind: str, given: argparse.Namespace, shared_mib: int
         shared_mib=shared_mib,
         path=str(path),
         name=name,
-        secret=given.secret or f"{name}-secret",
+        secret=_secret(job, given),
+        first_commands=_first_commands(job, given, path),
+        memory=given.memory or _requested_memory(job, given, shared_mib),
         cpus=given.cpus or job.cpus,
         grace_s=math.ceil(job.limits.grace_s),
         port=PORT,
@@ -140,14 +165,11 @@ def node_memory(job: NodeJob) -> int:
             "got a script, whose model is unknown here; expected --shared-memory, such as 8Gi (about 10 copies of the"
             " trained weights for each worker of a pod)"
         )
-    run, loaded = job.run, job.loaded
-    with locate_errors(loaded, "data"):
-        try:
-            data = datasets.build(run.data)
-        except UserError as error:
-            raise UserError(f"{error}; without data here, give --shared-memory") from error
-    with locate_errors(loaded, "model"):
-        vector = exchanged_weights(run, data)[0].vector
+    run = job.run
+    try:
+        vector = job.components.flat.vector
+    except UserError as error:
+        raise UserError(f"{error}; without data here, give --shared-memory") from error
     slots = job.exchange.message_slots(len(vector))
     # The pod of the server has a buffer for each worker of the job. All pods have the same size.
     workers = job.method_kind.members_on_first_host(job.workers_per_node, job.workers_per_node * job.nodes)

@@ -1,10 +1,14 @@
 {# Manifests for each --kind. API versions: core/v1 and apps/v1, trainer.kubeflow.org/v1alpha1 (Kubeflow Trainer), and
 kubeflow.org/v1 (Kubeflow Training Operator). #}
-# {{ job.describe() }}. Start it with: kubectl apply -f {{ path | quote }}
+# {{ job.describe() }}.
 #
-# Before the first start, create the secret with which the nodes sign their messages at the start:
+{% for line in first_commands %}
+{{ line if line.startswith("#") else "#   " ~ line }}
+{% endfor %}
 {% set namespace = " --namespace " ~ given.namespace if given.namespace else "" %}
-#   openssl rand -hex 32 | tr -d '\n' | kubectl create secret generic {{ secret }}{{ namespace }} --from-file=secret=/dev/stdin
+# Follow it, and remove its pods at the end:
+#   kubectl get pods{{ namespace }} && kubectl logs -f POD{{ namespace }}
+#   kubectl delete -f {{ path | quote }}
 #
 # The image needs gosgd and all packages that the job imports.
 {% if job.network == "nixl" or elastic %}
@@ -63,8 +67,9 @@ containers:
 {% for amounts in ("requests", "limits") %}
     {{ amounts }}:
       cpu: "{{ cpus }}"
-{% if given.memory %}
-      memory: "{{ given.memory }}"
+{# An estimate is no limit, at which the pod would be killed. #}
+{% if given.memory or amounts == "requests" %}
+      memory: "{{ memory }}"
 {% endif %}
 {% endfor %}
 {% if job.gpus %}

@@ -18,6 +18,7 @@ from gosgd.gossip.kinds.base import Kind
 from gosgd.launch.cluster.control_characters import refuse_control_characters
 from gosgd.launch.errors import say
 from gosgd.launch.programs.program import with_directory
+from gosgd.launch.programs.resources import GIB
 from gosgd.launch.supervisor.job_spec import Limits
 from gosgd.trainers.config import Run
 from gosgd.trainers.run_files.run_directory import RunDirectory
@@ -25,6 +26,8 @@ from gosgd.trainers.user_scripts.config import ScriptRun
 
 JOIN_S = 600
 """Seconds for which torchrun waits for the other nodes."""
+_MEMORY_WITH_GPU, _MEMORY_ON_CPU = 16 * GIB, 4 * GIB
+"""Of a process whose model and data are unknown."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -72,6 +75,12 @@ class NodeJob(ABC):
     @abstractmethod
     def _repeats(self, directory: RunDirectory) -> bool:
         """Return whether this job has the length of the last one in a run directory."""
+
+    def memory(self, option: str) -> int:
+        """Return the bytes of memory to ask for on each node. With `option` the user can choose another size."""
+        size = self.processes_per_node * (_MEMORY_WITH_GPU if self.gpus else _MEMORY_ON_CPU)
+        say(f"the job asks for {size // GIB} GiB on each node without knowing its model and data; {option} sets that")
+        return size
 
     def prepare_directory(self) -> RunDirectory:
         """Create the run directory, to which the launch files are written.

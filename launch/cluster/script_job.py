@@ -11,14 +11,12 @@ from typing import Any
 from gosgd.configs.support.errors import UserError
 from gosgd.launch.cluster.control_characters import refuse_control_characters
 from gosgd.launch.cluster.node_job import NodeJob, check_count
+from gosgd.launch.programs.resources import CPUS_PER_GPU
 from gosgd.launch.programs.script_method import method_kind_of, with_method
 from gosgd.launch.programs.script_plan import OPTIONS, stored_method, stored_run
 from gosgd.launch.supervisor.job_spec import limits_of
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.user_scripts.config import Script, ScriptOptions, ScriptRun, SharedSettings
-
-_CPUS_PER_GPU = 4
-"""One for the training loop, and three for the device's driver and the script's data loader."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -94,7 +92,5 @@ def check_script_job(
         workers_per_node=workers_per_node,
         processes_per_node=workers_per_node * group_size,
         gpus=gpus,
-        cpus=workers_per_node
-        * group_size
-        * (_CPUS_PER_GPU if gpus else 1),  # an estimate: threads and loaders are unknown
+        cpus=workers_per_node * group_size * (CPUS_PER_GPU if gpus else 1),  # threads and loaders are unknown
     )

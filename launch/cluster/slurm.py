@@ -10,6 +10,7 @@ with an error. If only the workers receive the signal, they save and end with ex
 from __future__ import annotations
 
 import argparse
+import math
 import re
 import secrets
 import shlex
@@ -18,6 +19,7 @@ import subprocess
 import sys
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from gosgd.configs.support.atomic_files import write_atomically
 from gosgd.configs.support.errors import UserError
@@ -28,6 +30,7 @@ from gosgd.launch.cluster.node_job import NodeJob
 from gosgd.launch.cluster.script_job import ScriptJob
 from gosgd.launch.errors import DONE, RunFailedError
 from gosgd.launch.output import fill_template
+from gosgd.launch.programs.resources import GIB
 from gosgd.launch.programs.script_plan import check_script
 
 SCRIPT, CONFIGURATION = "slurm.sh", "launch.yaml"
@@ -57,16 +60,14 @@ def run(given: argparse.Namespace) -> int:
     elastic = ElasticCommands(job, str(waiting), str(path)) if getattr(given, "elastic", False) else None
     fill = partial(
         fill_template,
+        **allocation(given, job.name, directory.logs.absolute(), "slurm-%j.log"),
         elastic=elastic,
         job=job,
-        given=given,
         cpus=given.cpus_per_task or job.cpus,
-        files={line: str(Path(line).absolute()) for line in given.setup if Path(line).is_file()},
-        interpreter="python" if given.setup else shlex.quote(sys.executable),
-        folder=str(Path.cwd()),
+        memory=given.mem or memory_option(job.memory("--mem")),
+        gpus=job.processes_per_node if job.gpus else 0,
         run=str(path),
         command=shlex.join(job.command(str(waiting), str(path))),
-        job_name=re.sub(r"[^\w.-]", "_", job.name),
     )
     scripts = {SCRIPT: fill(Path(__file__).with_name("slurm_job.sh"))}
     if elastic is not None:
@@ -81,13 +82,38 @@ def run(given: argparse.Namespace) -> int:
         (path / name).chmod(0o700)
         print(directory.path / name)
     if given.submit:
-        submitted = subprocess.run(
-            ["sbatch", str(path / SCRIPT)], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False
-        )
-        if submitted.returncode:
-            raise RunFailedError(f"sbatch ended with {submitted.returncode}: {submitted.stdout.strip()}")
-        print(submitted.stdout, end="")
+        submit(path / SCRIPT)
     return DONE
+
+
+def allocation(given: argparse.Namespace, name: str, logs: Path, log_pattern: str) -> dict[str, Any]:
+    """Return the values for the template slurm_allocation.sh, except for the resources."""
+    return {
+        "given": given,
+        "job_name": re.sub(r"[^\w.-]", "_", name),
+        "output": f"{str(logs).replace('%', '%%')}/{log_pattern}",  # sbatch replaces %j and its like
+        "folder": str(Path.cwd()),
+        "files": {line: str(Path(line).absolute()) for line in given.setup if Path(line).is_file()},
+        "interpreter": "python" if given.setup else shlex.quote(sys.executable),
+    }
+
+
+def memory_option(size: int) -> str:
+    """Return the value of `--mem` for a number of bytes."""
+    return f"{math.ceil(size / GIB)}G"
+
+
+def submit(script: Path) -> None:
+    """Submit a script, and print the answer.
+
+    Raises:
+        RunFailedError: sbatch refused the script.
+    """
+    command = ["sbatch", str(script.absolute())]
+    submitted = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
+    if submitted.returncode:
+        raise RunFailedError(f"sbatch ended with {submitted.returncode}: {submitted.stdout.strip()}")
+    print(submitted.stdout, end="")
 
 
 def seconds(time: str) -> int | None:
@@ -102,10 +128,21 @@ def seconds(time: str) -> int | None:
 
 
 def _check(given: argparse.Namespace, job: NodeJob) -> None:
-    refuse_control_characters("working directory", Path.cwd())
-    refuse_control_characters("path of Python", sys.executable)
+    check_options(given, job.limits.grace_s, job.setting("grace_s"))
     if isinstance(job, ScriptJob) and not (job.run.script.is_module and given.setup):  # --setup may provide a module
         check_script(job.run.script)
+    if given.port is not None and not 1024 <= given.port < 65536:
+        raise UserError(f"--port: got {given.port}, expected 1024 to 65535")
+
+
+def check_options(given: argparse.Namespace, grace_s: float, grace_setting: str) -> None:
+    """Check the options that a job and a job array share.
+
+    Raises:
+        UserError: one is invalid, or sbatch is not installed.
+    """
+    refuse_control_characters("working directory", Path.cwd())
+    refuse_control_characters("path of Python", sys.executable)
     for option in _WORDS:
         value = getattr(given, option)
         if value is not None and not _WORD.fullmatch(value):
@@ -114,11 +151,9 @@ def _check(given: argparse.Namespace, job: NodeJob) -> None:
         value = getattr(given, option)
         if value is not None and value < 1:
             raise UserError(f"--{option.replace('_', '-')}: got {value}, expected 1 or more")
-    if given.port is not None and not 1024 <= given.port < 65536:
-        raise UserError(f"--port: got {given.port}, expected 1024 to 65535")
-    if given.signal_before < (grace := job.limits.grace_s):
+    if given.signal_before < grace_s:
         raise UserError(
-            f"--signal-before: got {given.signal_before}, expected at least {job.setting('grace_s')} = {grace:g},"
+            f"--signal-before: got {given.signal_before}, expected at least {grace_setting} = {grace_s:g},"
             " which the workers may take to save"
         )
     if given.time is not None:

@@ -6,12 +6,7 @@ export PYTHONSAFEPATH=1  # folders in the working directory hide no modules
 GOSGD_SECRET=$(< "$run/secret")
 export GOSGD_SECRET
 
-# A signal interrupts `wait`: repeat it until the process has ended. The last call returns the exit code, also if the
-# process ended right after an interrupted one.
-wait_for() {
-    while wait "$1"; kill -0 "$1" 2> /dev/null; do :; done
-    wait "$1"
-}
+{% include "slurm_wait_for.sh" %}
 
 run_is_finished() {
     local summary=$run/final/summary.json

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 
 from gosgd.configs import Loaded, load
-from gosgd.configs.support.errors import UserError
+from gosgd.configs.support.errors import UserError, one_line
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.launch.cluster.node_job import NodeJob, check_count
+from gosgd.launch.errors import say
 from gosgd.launch.programs.load_config import exchange_options, read, run_folder
+from gosgd.launch.programs.resources import cpus_of, memory_of
+from gosgd.launch.programs.yaml_plan import Components, build_components
 from gosgd.launch.supervisor.job_spec import limits_of
 from gosgd.trainers.config import Run
 from gosgd.trainers.run_files.run_directory import RunDirectory
@@ -35,6 +39,24 @@ class YamlJob(NodeJob):
     def setting(self, name: str) -> str:
         """Return the key of the configuration."""
         return f"run.{name}"
+
+    @cached_property
+    def components(self) -> Components:
+        """The data and the model, built on this machine.
+
+        Raises:
+            UserError: they cannot be built.
+        """
+        return build_components(self.loaded, self.gpus)
+
+    def memory(self, option: str) -> int:
+        """Estimate the memory from the model and the data, if this machine can build them."""
+        try:
+            components = self.components
+        except Exception as error:  # the user's code may need files or GPUs that only the nodes have
+            say(f"warning: the job cannot be built on this machine: {one_line(str(error))}")
+            return super().memory(option)
+        return memory_of(self.run, components, self.workers_per_node, self.gpus)
 
     def _folder_here(self) -> Path:
         return run_folder(self.loaded, "auto")
@@ -85,9 +107,6 @@ def check_job(
     loaded = read(config, overrides, nodes * workers_per_node, resume)
     run = loaded.config
     method, exchange = exchange_options(loaded)
-    processes = workers_per_node * run.train.processes
-    loader_processes = getattr(run.data, "loader_workers", 0) or 0
-    has_gpus = gpus is not None
     return YamlJob(
         run=run,
         loaded=loaded,
@@ -96,7 +115,7 @@ def check_job(
         limits=limits_of(run.run, run.train.threads),
         nodes=nodes,
         workers_per_node=workers_per_node,
-        processes_per_node=processes,
-        gpus=has_gpus,
-        cpus=processes * (run.train.threads + loader_processes + has_gpus),  # the driver of a GPU needs one
+        processes_per_node=workers_per_node * run.train.processes,
+        gpus=gpus is not None,
+        cpus=cpus_of(run, workers_per_node, gpus or 0),
     )

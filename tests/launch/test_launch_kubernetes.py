@@ -13,6 +13,7 @@ import subprocess
 import pytest
 import yaml
 from kubeflow_trainer_api import models
+from launching import ROOT
 
 from gosgd import configs
 from gosgd.configs.support.atomic_files import write_atomically
@@ -103,15 +104,17 @@ def pods(manifests):
 @pytest.mark.parametrize("kind", KINDS)
 def test_all_manifests_of_a_kind_are_written_with_the_same_name_and_namespace(job, capsys, kind):
     found = write(job, "small.yaml", "--kind", kind, "--namespace", "lab", "--storage-claim", "shared")
-    out = "runs/small/kubernetes.yaml\nkubectl apply -f runs/small/kubernetes.yaml\n"
-    assert capsys.readouterr().out == out
+    path, image, secret, start = (line for line in capsys.readouterr().out.splitlines() if not line.startswith("#"))
+    assert (path, start) == ("runs/small/kubernetes.yaml", "kubectl apply -f runs/small/kubernetes.yaml")
+    assert image == "docker build -t lab/train:1 . && docker push lab/train:1"
+    assert "kubectl create secret generic small-secret --namespace lab " in secret
     assert [*found] == KINDS[kind]
     assert {document["metadata"]["namespace"] for document in found.values()} == {"lab"}
     assert {document["metadata"]["name"] for document in found.values()} == {"small"}
     configuration = found["ConfigMap"]["data"]["launch.yaml"]
     write_atomically(job / "inside.yaml", lambda draft: draft.write_text(configuration))
     run = configs.load(job / "inside.yaml", [], Run).config.run
-    assert (run.workers, run.dir) == (6, "runs/small")
+    assert (run.workers, run.dir, run.checkpoint_every) == (6, "runs/small", 10)
     for pod in pods(found):
         (container,) = pod["containers"]
         volumes = {volume["name"]: volume for volume in pod["volumes"]}
@@ -123,6 +126,7 @@ def test_all_manifests_of_a_kind_are_written_with_the_same_name_and_namespace(jo
         assert container["workingDir"] == "/storage"
         assert container["image"] == "lab/train:1"
         assert container["resources"]["limits"] == {"cpu": "2"}
+        assert size("", container["resources"]["requests"]["memory"]) >= 1 << 30
         assert pod["terminationGracePeriodSeconds"] > run.grace_s == 30
         env = {entry["name"]: entry for entry in container["env"]}
         assert env["GOSGD_SECRET"]["valueFrom"]["secretKeyRef"] == {"name": "small-secret", "key": "secret"}
@@ -180,7 +184,7 @@ def test_a_train_job_refers_to_the_runtime_that_comes_with_it(job):
     (pod,) = pods(found)
     (container,) = pod["containers"]
     assert (replicated["name"], container["name"]) == ("node", "node")
-    assert container["resources"]["limits"] == {"cpu": "16", "nvidia.com/gpu": 8}
+    assert container["resources"]["limits"] == {"cpu": "32", "nvidia.com/gpu": 8}
     assert {"--nnodes=3", "--nproc-per-node=8", "--rdzv-backend=c10d"} < {*container["command"]}
     assert "--rdzv-endpoint=$(PET_MASTER_ADDR):$(PET_MASTER_PORT)" in container["command"]
     assert not any(entry["name"].startswith("PET_") for entry in container["env"])  # reserved
@@ -251,6 +255,12 @@ def test_invalid_options_are_refused_in_one_line_and_nothing_is_written(job, cap
     assert re.search(said, err), err
     assert err.count("\n") == 1
     assert sorted(path for path in job.rglob("*") if "__pycache__" not in path.parts) == before
+
+
+def test_the_context_of_the_image_has_all_folders_of_the_package():
+    included = {line[1:] for line in (ROOT / ".dockerignore").read_text().splitlines() if line.startswith("!")}
+    assert {path.resolve().name for path in (ROOT / "gosgd").iterdir() if path.is_symlink()} < included
+    assert all((ROOT / name).exists() for name in included)
 
 
 def test_names_are_converted_to_valid_kubernetes_names():

@@ -123,7 +123,7 @@ def test_a_job_saves_before_its_time_is_up_is_queued_again_and_goes_on_to_the_en
         )
 
     (slurm / "slowly").touch()
-    given = ["own.yaml", "train.steps=400", "--nodes", "1", "--workers-per-node", "2"]
+    given = ["own.yaml", "train.steps=400", "run.checkpoint_every=0", "--nodes", "1", "--workers-per-node", "2"]
     assert main(["launch", "slurm", *given, "--setup", "true"]) == 0  # with it the script runs `python`, not this one
     assert capsys.readouterr().out == "runs/own/slurm.sh\n"
     checkpoints = slurm / "runs" / "own" / "checkpoints"
@@ -257,7 +257,7 @@ def test_the_script_is_shell_that_bash_can_read_and_asks_for_what_was_asked_for(
     if shellcheck := shutil.which("shellcheck") or shutil.which(beside):
         assert subprocess.run([shellcheck, "--severity=warning", script], check=False).returncode == 0
     found = directives(script)
-    assert {"--nodes=4", "--ntasks-per-node=1", "--gpus-per-node=8", "--cpus-per-task=16", "--time=1-12"} < {*found}
+    assert {"--nodes=4", "--ntasks-per-node=1", "--gpus-per-node=8", "--cpus-per-task=32", "--time=1-12"} < {*found}
     assert {"--signal=B:USR2@300", "--requeue", "--mem=64G", "--partition=gpu", "--account=lab"} < {*found}
     assert f"--output='{slurm}/my run/logs/slurm-%j.log'" in found
     text = script.read_text()
@@ -281,6 +281,39 @@ def test_sharded_workers_get_as_many_gpus_as_they_have_processes(slurm, capsys):
     assert "--gpus-per-node=8" in directives(script) and "--nproc-per-node=2" in script.read_text()
     assert main([*job, "6"]) == 2
     assert "got 6 GPUs on a node, expected a multiple of train.shard = 4" in capsys.readouterr().err
+
+
+def requested_gib(script):
+    (option,) = (option for option in directives(Path(script)) if option.startswith("--mem="))
+    return int(option.removeprefix("--mem=").removesuffix("G"))
+
+
+@pytest.mark.parametrize(
+    ("settings", "least_gib"),
+    [
+        (["model.hidden=[32768, 32768]", "optimizer={name: adamw, lr: 0.1}"], 4 * 4),  # with gradients and moments
+        (["model.hidden=[1048576]", "data.batch_size=1024"], 2 * 4),  # the hidden layer, before and after ReLU
+    ],
+)
+def test_the_memory_covers_the_state_and_the_activations_of_all_workers(slurm, settings, least_gib):
+    launch = ["launch", "slurm", "small.yaml", "exchange.method=none", "--nodes", "1", "--workers-per-node", "4"]
+    assert main([*launch, "run.dir=small"]) == main([*launch, "run.dir=large", *settings]) == 0
+    assert 4 * least_gib < requested_gib("large/slurm.sh") - requested_gib("small/slurm.sh") < 5 * 4 * least_gib
+
+
+def test_a_job_whose_data_is_elsewhere_asks_for_a_fixed_memory_and_says_so(slurm, capsys):
+    assert main(["launch", "slurm", "mnist", "data.root=nowhere", "--nodes", "1", "--gpus-per-node", "2"]) == 0
+    assert requested_gib("runs/mnist/slurm.sh") == 32
+    assert "32 GiB on each node without knowing its model and data; --mem sets that" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("setting", "every"),
+    [("train.steps=2000", 200), ("train.steps=900000", 1000), ("train.epochs=3", 500), ("run.checkpoint_every=0", 0)],
+)
+def test_a_job_has_periodic_checkpoints_unless_the_user_decides(slurm, setting, every):
+    assert main(["launch", "slurm", "small.yaml", setting, "--nodes", "1", "--gpus-per-node", "2", "--mem", "8G"]) == 0
+    assert configs.load("runs/small/launch.yaml", [], Run).config.run.checkpoint_every == every
 
 
 def test_a_job_is_submitted_only_when_asked_for(slurm, capsys, monkeypatch):

@@ -1,0 +1,40 @@
+"""The options for sbatch that `gosgd launch slurm` and `gosgd sweep --slurm` share."""
+
+from __future__ import annotations
+
+import argparse
+import math
+
+from gosgd.launch.argument_parser import duration
+
+
+def add_slurm_options(parser: argparse._ActionsContainer) -> None:
+    parser.add_argument("--time", metavar="T", help="time limit of a job: minutes, hours:minutes:seconds, days-hours")
+    parser.add_argument("--partition", metavar="NAME", help="partition to run in")
+    parser.add_argument("--account", metavar="NAME", help="account to charge")
+    parser.add_argument("--cpus-per-task", type=int, metavar="N", help="CPUs of a node (default: estimated)")
+    parser.add_argument("--mem", metavar="SIZE", help="memory of a node, such as 64G (default: estimated)")
+    early = "how long before the time limit the workers save, such as 90s or 5m (default: %(default)s)"
+    parser.add_argument("--signal-before", type=_whole_seconds, default="2m", metavar="T", help=early)
+    parser.add_argument(
+        "--setup",
+        action="append",
+        default=[],
+        metavar="FILE|LINE",
+        help="a file to source, or a line to run, so that `python` is the one with gosgd; can be given several times"
+        " (default: the Python of this command)",
+    )
+    parser.add_argument("--submit", action="store_true", help="submit the script with sbatch")
+
+
+def given_slurm_options(given: argparse.Namespace) -> list[str]:
+    """Return the names of those options that differ from their defaults."""
+    parser = argparse.ArgumentParser()
+    add_slurm_options(parser)
+    defaults = vars(parser.parse_args([]))
+    return [f"--{name.replace('_', '-')}" for name, value in defaults.items() if getattr(given, name) != value]
+
+
+def _whole_seconds(text: str) -> int:
+    """A duration rounded up to whole seconds, as sbatch requires."""
+    return math.ceil(duration(text))

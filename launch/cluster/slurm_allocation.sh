@@ -1,0 +1,20 @@
+{# The options of sbatch and the set-up, which all scripts share. #}
+#SBATCH --job-name={{ job_name }}
+#SBATCH --ntasks-per-node=1
+#SBATCH --cpus-per-task={{ cpus }}
+#SBATCH --mem={{ memory }}
+{% if gpus %}
+#SBATCH --gpus-per-node={{ gpus }}
+{% endif %}
+{% for option in ("time", "partition", "account") if given[option] is not none %}
+#SBATCH --{{ option }}={{ given[option] }}
+{% endfor %}
+#SBATCH --signal=B:USR2@{{ given.signal_before }}
+#SBATCH --requeue
+#SBATCH --open-mode=append
+#SBATCH --output={{ output | quote }}
+#SBATCH --chdir={{ folder | quote }}
+
+{% for line in given.setup %}
+{{ "source " ~ files[line] | quote if line in files else line }}
+{% endfor %}
