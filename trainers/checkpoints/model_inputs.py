@@ -1,18 +1,18 @@
-"""What a final language model reads. It is stored with the weights, so that they can be used without the run."""
+"""What a final model reads. It is stored with the weights, so that they can be used without the data."""
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from typing import Annotated
 
-from pydantic import ConfigDict, Field, ValidationError
+from pydantic import Field
 from safetensors import SafetensorError, safe_open
 
-from gosgd.configs.schema_base import Config
 from gosgd.configs.support.errors import UserError
 from gosgd.trainers.config import Run
 from gosgd.trainers.data.base import Data
-from gosgd.trainers.data.batch import targets_of
+from gosgd.trainers.data.preprocessing import Preprocessing, StoredEntry
 from gosgd.trainers.models.gpt import GptConfig
 from gosgd.trainers.models.pretrained import PretrainedConfig
 from gosgd.trainers.torch_settings.precision import PrecisionName
@@ -20,19 +20,18 @@ from gosgd.trainers.torch_settings.precision import PrecisionName
 _KEY = "gosgd_inputs"
 
 
-class ModelInputs(Config):
+class ModelInputs(StoredEntry):
     """An entry in the metadata of the weights. It cannot name code: a safetensors file must be safe to open.
 
     Attributes:
-        model: the options of a built-in model; None for a model of the user.
+        model: the options of `gpt` or `pretrained`; None for others, which need the configuration of the run.
+        task, class_names, preprocessing: those of the data. Up to gosgd 0.5 only language models had the entry.
         shape, classes: those of the data, with which the model was built.
-        context: number of tokens that the model has read at once.
+        context: number of tokens that the model has read at once; 0 if it is unknown or reads no tokens.
         is_bytes: whether each byte is a token.
         has_tokenizer: whether the tokenizer beside the weights has made the ids.
         is_chat: whether the tokenizer's chat template has formatted the samples.
     """
-
-    model_config = ConfigDict(extra="ignore")  # a later release may add entries
 
     model: Annotated[GptConfig | PretrainedConfig, Field(discriminator="name")] | None
     shape: tuple[int, ...]
@@ -42,25 +41,33 @@ class ModelInputs(Config):
     has_tokenizer: bool = True
     is_chat: bool = False
     precision: PrecisionName = "auto"
+    task: str | None = "language_model"
+    class_names: tuple[str, ...] = ()
+    preprocessing: Preprocessing = Preprocessing()
+
+    def names_or_numbers(self) -> list[str]:
+        """Return the names of the classes, or their numbers as text if they have none."""
+        return list(self.class_names) or [str(number) for number in range(self.classes)]
 
     def metadata(self) -> dict[str, str]:
         """Return the entry for a safetensors file."""
-        return {_KEY: self.model_dump_json()}
+        return {_KEY: json.dumps(self.model_dump())}  # pydantic refuses names of folders that are not UTF-8
 
 
-def inputs_of_run(run: Run, data: Data) -> ModelInputs | None:
-    """Describe the inputs of a run's model; None if it is no language model."""
-    if data.task != "language_model":
-        return None
+def inputs_of_run(run: Run, data: Data) -> ModelInputs:
+    """Describe the inputs of a run's model. This reads no batch, because the user's loader may fail."""
     return ModelInputs(
         model=run.model if isinstance(run.model, GptConfig | PretrainedConfig) else None,
         shape=tuple(data.shape),
         classes=data.classes,
-        context=data.shape[0] if data.shape else targets_of(data.example()).shape[1],
+        context=data.shape[0] if data.shape and data.task == "language_model" else 0,
         is_bytes=data.tokenizer is None and data.bytes_per_token == 1,
         has_tokenizer=data.tokenizer is not None,
         is_chat=data.is_chat,
         precision=run.train.precision,
+        task=data.task,
+        class_names=tuple(data.class_names),
+        preprocessing=data.preprocessing,
     )
 
 
@@ -75,7 +82,7 @@ def stored_inputs(weights: Path) -> ModelInputs | None:
     try:
         with safe_open(weights, "pt") as file:
             entry = (file.metadata() or {}).get(_KEY)
-        return None if entry is None else ModelInputs.model_validate_json(entry)
-    except (SafetensorError, ValidationError) as error:
+        return None if entry is None else ModelInputs.model_validate(json.loads(entry), strict=False)
+    except (SafetensorError, ValueError) as error:
         reason = " ".join(str(error).split())[:300]
         raise UserError(f"{weights}: the file is damaged ({reason}); copy it again") from error

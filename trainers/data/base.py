@@ -17,6 +17,7 @@ from gosgd.configs.user_components import import_object, signature
 from gosgd.trainers.data.augmentation import Augment
 from gosgd.trainers.data.batch import Batch, map_tensors, part_of, targets_of
 from gosgd.trainers.data.batch_parts import BatchParts
+from gosgd.trainers.data.preprocessing import Preprocessing
 from gosgd.trainers.data.sampling.partitions import AnyPartition, Integers
 from gosgd.trainers.data.sampling.sample_order import Reader, Sampling
 
@@ -317,6 +318,8 @@ class Data(ABC):
     """Names of the classes in the user's files; empty if they have none."""
     feature_names: Sequence[str] = ()
     """Names of the inputs of a table; empty for other data."""
+    preprocessing: Preprocessing = Preprocessing()
+    """How raw samples have become the held-out inputs. It is stored with the final model."""
     _train: Any
     _test: Any
 

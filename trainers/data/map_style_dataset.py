@@ -19,13 +19,15 @@ from gosgd.trainers.data.batch import (
     Batch,
     default_task,
     input_shape,
+    inputs_of,
     map_numbers,
     pinned_for,
     start_method,
     to_device,
 )
 from gosgd.trainers.data.batch_parts import BatchParts, PartKey
-from gosgd.trainers.data.normalization import normalized
+from gosgd.trainers.data.normalization import normalized_table, scaling_of, statistics
+from gosgd.trainers.data.preprocessing import ImageFormat, Preprocessing
 from gosgd.trainers.data.sampling.loader_process import init_worker
 from gosgd.trainers.data.sampling.partitions import Integers
 from gosgd.trainers.data.sampling.sample_order import Order, Reader
@@ -40,12 +42,13 @@ class MapStyleData(Data):
 
     Args:
         config: with augmentation if it is an `ImageConfig`.
+        preprocessing: of a trained model; by default it is derived from the training samples.
 
     Raises:
         UserError: `train_samples` or the crop is too large, or a label is out of range.
     """
 
-    def __init__(self, raw: RawData, config: DataConfig) -> None:
+    def __init__(self, raw: RawData, config: DataConfig, preprocessing: Preprocessing | None = None) -> None:
         if config.held_out == "validation" and not raw.is_validation:
             raw = _with_validation_split(raw, config)
         train, test = first_samples(raw.train, config.train_samples), raw.test
@@ -59,6 +62,8 @@ class MapStyleData(Data):
         if one_shape and test_shape != shape:
             raise UserError(f"got test samples of shape {list(test_shape)}, expected {list(shape)} as in training")
         augment = config.augment if isinstance(config, ImageConfig) else Augment()
+        if preprocessing is not None:
+            augment = Augment(crop=preprocessing.crop, padding=preprocessing.padding)
         self._crops = Crops(shape, augment)
         super().__init__(self._crops.shape, raw.classes, batch_size=config.batch_size)
         self.task = default_task(train[:1])
@@ -68,7 +73,9 @@ class MapStyleData(Data):
         self.feature_names = raw.feature_names
         self._eval_batch_size, self._loader_workers = config.eval_batch_size, config.loader_workers
         self._labels = train.labels.numpy() if config.balanced and train.labels is not None else None
-        train, test, self._scaling = normalized(train, test, config.normalize, raw.full_scale)
+        self.preprocessing = preprocessing or _derived(raw, train, shape if one_shape else (), config, augment)
+        self._scaling = scaling_of(self.preprocessing)
+        train, test = (normalized_table(half, self.preprocessing) for half in (train, test))
         self._train, self._test = train.padded(augment.padding), test.padded(augment.padding)
 
     def to(self, device: torch.device | str) -> MapStyleData:
@@ -153,6 +160,29 @@ def _with_validation_split(raw: RawData, config: DataConfig) -> RawData:
     train, validation = split_off(raw.train, config.validation_size(len(raw.train)))
     summary = raw.summary and f"{raw.summary}; {validation_note(counted(len(validation), 'sample'))}"
     return replace(raw, train=train, test=validation, summary=summary, is_validation=True)
+
+
+def _derived(
+    raw: RawData, train: Source, shape: tuple[int, ...], config: DataConfig, augment: Augment
+) -> Preprocessing:
+    """Return the preprocessing for the samples that are trained on."""
+    first = inputs_of(train[:1])
+    full_scale = raw.full_scale if isinstance(first, Tensor) and first.dtype == torch.uint8 else None
+    mean, std = statistics(train, config.normalize, full_scale)
+    images = raw.images
+    if images is None and isinstance(config, ImageConfig):
+        images = ImageFormat(size=shape[-1], grayscale=shape[0] == 1)
+    return Preprocessing(
+        raw_shape=shape,
+        padding=augment.padding,
+        crop=augment.crop,
+        full_scale=full_scale,
+        mean=mean,
+        std=std,
+        feature_names=tuple(raw.feature_names),
+        images=images,
+        table=raw.table,
+    )
 
 
 class TrainingBatches:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Literal
 
@@ -11,10 +12,12 @@ from torch import Tensor
 
 from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.batch import inputs_of
-from gosgd.trainers.data.sampling.samples import DatasetSource, Source, TensorSource
+from gosgd.trainers.data.preprocessing import Preprocessing
+from gosgd.trainers.data.sampling.samples import Source, TensorSource
 
 # Number of samples for mean and standard deviation if samples are read one by one; sufficient for two digits.
 _SAMPLES_FOR_MOMENTS = 2000
+_SAMPLES_AT_ONCE = 32
 _CELLS_AT_ONCE = 2**14
 
 
@@ -43,57 +46,80 @@ def moments(x: Tensor) -> tuple[Tensor, Tensor]:
 
     A channel without variance gets standard deviation 1, so that it is only centred.
     """
-    channels = [x[:, channel].flatten() for channel in range(x.shape[1])]
     if x.dtype == torch.uint8:
-        values = torch.arange(256, dtype=torch.float64)
-        shares = torch.stack([torch.bincount(channel, minlength=256).double() / len(channel) for channel in channels])
-        mean = shares @ values
-        variance = (shares * (values - mean[:, None]) ** 2).sum(1)
-    else:
-        pairs = [torch.var_mean(channel.double(), correction=0) for channel in channels]
-        variance, mean = (torch.stack(part) for part in zip(*pairs, strict=True))
+        return _moments_of_bytes([x])
+    pairs = [torch.var_mean(channel.flatten().double(), correction=0) for channel in x.unbind(1)]
+    variance, mean = (torch.stack(part) for part in zip(*pairs, strict=True))
+    return _with_std(mean, variance)
+
+
+def _moments_of_bytes(batches: Iterable[Tensor]) -> tuple[Tensor, Tensor]:
+    histograms = [torch.stack([channel.flatten().bincount(minlength=256) for channel in x.unbind(1)]) for x in batches]
+    counts = torch.stack(histograms).sum(0).double()
+    shares = counts / counts[0].sum().item()
+    values = torch.arange(256, dtype=torch.float64)
+    mean = shares @ values
+    return _with_std(mean, (shares * (values - mean[:, None]) ** 2).sum(1))
+
+
+def _with_std(mean: Tensor, variance: Tensor) -> tuple[Tensor, Tensor]:
     std = variance.sqrt()
     return mean, torch.where(std > 1e-12 * mean.abs(), std, 1.0)
 
 
-def eight_bit(x: Tensor, full_scale: float = 255.0) -> Scaling:
+def eight_bit(x: Tensor) -> Scaling:
     """Scaling of uint8 samples to 0 ... 1; for others see `Scaling`."""
-    return Scaling(torch.tensor(1 / full_scale, device=x.device)) if x.dtype == torch.uint8 else Scaling()
+    return Scaling(torch.tensor(1 / 255, device=x.device)) if x.dtype == torch.uint8 else Scaling()
 
 
-def normalized(
-    train: Source, test: Source, normalize: bool | Literal["symmetric"], full_scale: float
-) -> tuple[Source, Source, Scaling]:
-    """Normalize samples; returns training samples, test samples, and the scaling to apply to each batch.
+def statistics(
+    train: Source, normalize: bool | Literal["symmetric"], full_scale: float | None
+) -> tuple[list[float], list[float]] | tuple[None, None]:
+    """Return `mean` and `std` of a `Preprocessing`.
 
-    8-bit images are scaled for each batch. Tables of floating-point numbers are normalized here, in float64.
+    Args:
+        full_scale: None if the samples are no 8-bit images.
 
     Raises:
-        UserError: `symmetric` for samples other than 8-bit images.
+        UserError: the option needs 8-bit images.
     """
-    if isinstance(train, DatasetSource):
-        count = min(len(train), _SAMPLES_FOR_MOMENTS if normalize else 1)
-        x = inputs_of(train[torch.arange(count) * len(train) // count])
-        if not isinstance(x, Tensor):
-            return train, test, Scaling()
-    else:
-        x = train.x
-    if normalize == "symmetric" and x.dtype != torch.uint8:
-        raise UserError(f"data.normalize: got symmetric for samples of {x.dtype}, expected 8-bit images; use true")
     if normalize is False:
-        return train, test, eight_bit(x, full_scale)
-    if normalize == "symmetric":
-        return train, test, Scaling(torch.tensor(2 / full_scale), -1.0)
-    mean, std = moments(x)
-    if x.dtype == torch.uint8:
-        shape = (-1, *[1] * (x.dim() - 2))
-        return train, test, Scaling((1 / std).float().view(shape), (-mean / std).float().view(shape))
-    assert isinstance(train, TensorSource) and isinstance(test, TensorSource) and x.dim() == 2, x.shape
-    train, test = (TensorSource(_standardized(half.x, mean, std), half.labels) for half in (train, test))
-    return train, test, Scaling()
+        return (None, None) if full_scale is None else ([0.0], [full_scale])
+    if normalize is True:
+        mean, std = _moments_of_source(train)
+        return mean.tolist(), std.tolist()
+    if full_scale is None:
+        dtype = inputs_of(train[:1]).dtype
+        raise UserError(f"data.normalize: got {normalize} for samples of {dtype}, expected 8-bit images; use true")
+    return [full_scale / 2], [full_scale / 2]
 
 
-def _standardized(x: Tensor, mean: Tensor, std: Tensor) -> Tensor:
+def _moments_of_source(source: Source) -> tuple[Tensor, Tensor]:
+    if isinstance(source, TensorSource):
+        return moments(source.x)
+    count = min(len(source), _SAMPLES_FOR_MOMENTS)
+    parts = torch.split(torch.arange(count) * len(source) // count, _SAMPLES_AT_ONCE)
+    return _moments_of_bytes(inputs_of(source[part]) for part in parts)
+
+
+def scaling_of(preprocessing: Preprocessing) -> Scaling:
+    """Return what normalizes each batch of 8-bit images. Tables are normalized once; see `normalized_table`."""
+    if preprocessing.full_scale is None:
+        return Scaling()
+    mean, std = torch.tensor([preprocessing.mean, preprocessing.std], dtype=torch.float64)
+    shape = () if len(mean) == 1 else (-1, *[1] * (len(preprocessing.raw_shape) - 1))
+    return Scaling((1 / std).float().view(shape), (-mean / std).float().view(shape))
+
+
+def normalized_table(source: Source, preprocessing: Preprocessing) -> Source:
+    """Normalize floating-point samples in float64, and leave others as they are."""
+    if preprocessing.mean is None or preprocessing.full_scale is not None:
+        return source
+    assert isinstance(source, TensorSource) and source.x.dim() == 2, source
+    return TensorSource(standardized(source.x, preprocessing), source.labels)
+
+
+def standardized(x: Tensor, preprocessing: Preprocessing) -> Tensor:
     """Return (x - mean) / std as float32 [N, F]. It is computed in blocks, so that a large table is not copied.
 
     Raises:
@@ -103,6 +129,7 @@ def _standardized(x: Tensor, mean: Tensor, std: Tensor) -> Tensor:
         result = torch.from_numpy(np.empty(x.shape, np.float32))  # torch has no exception of its own for this case
     except MemoryError as error:
         raise UserError(f"the table does not fit into memory ({error}); use fewer rows or columns") from error
+    mean, std = torch.tensor([preprocessing.mean, preprocessing.std], dtype=torch.float64)
     rows = max(1, _CELLS_AT_ONCE // x.shape[1])
     for start in range(0, len(x), rows):
         block = slice(start, start + rows)

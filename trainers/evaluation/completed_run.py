@@ -4,24 +4,29 @@ from __future__ import annotations
 
 import copy
 from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from gosgd.configs import load
+from gosgd.configs import Custom, load
 from gosgd.configs.support.errors import UserError
 from gosgd.configs.support.format_versions import NewerFormatError
+from gosgd.configs.user_components import import_object
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.trainers import data as datasets
-from gosgd.trainers import tasks
+from gosgd.trainers import models, tasks
 from gosgd.trainers.checkpoints.file_format import read
 from gosgd.trainers.checkpoints.final_model import TENSORS, load_model, weights_file
+from gosgd.trainers.checkpoints.model_inputs import ModelInputs
 from gosgd.trainers.config import Run
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.local_step import regularizer_setup
 from gosgd.trainers.local_step.train_step import initial_model
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.tasks import Task
+from gosgd.trainers.torch_settings.rng_state import seed_cpu
 
 
 @dataclass
@@ -47,6 +52,32 @@ def load_config(directory: RunDirectory) -> Run:
     return load(directory.resolved, [], Run).config
 
 
+def final_weights(directory: RunDirectory) -> Path:
+    """Return the file with the final weights.
+
+    Raises:
+        UserError: it does not exist.
+    """
+    if not (file := weights_file(directory.final)).is_file():
+        raise UserError(f"got {directory.path} without final/{TENSORS}, expected a finished run")
+    return file
+
+
+def rebuilt_model(config: Any, inputs: ModelInputs, folder: Path, seed: int) -> nn.Module:
+    """Build a model on the CPU without its data, and load the weights in a folder.
+
+    Args:
+        seed: of the run. The user's model may have random constants that it does not save; see `initial_model`.
+    """
+    if isinstance(config, Custom):
+        seed_cpu(0)
+        import_object(config.path)
+    seed_cpu(seed)
+    model = models.build(config, inputs.shape, inputs.classes)
+    load_model(model, folder)
+    return model
+
+
 def load_completed_run(directory: RunDirectory, device: torch.device | None = None) -> CompletedRun:
     """Load the consensus model and the data of a run.
 
@@ -58,8 +89,7 @@ def load_completed_run(directory: RunDirectory, device: torch.device | None = No
     """
     run = load_config(directory)
     steps = directory.stored_summary().get("steps", 0)
-    if not weights_file(directory.final).is_file():
-        raise UserError(f"got {directory.path} without final/{TENSORS}, expected a finished run")
+    final_weights(directory)
     data = datasets.build(run.data)
     model = initial_model(run, data, device or torch.device("cpu"))
     load_model(model, directory.final)

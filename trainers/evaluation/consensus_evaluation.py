@@ -232,9 +232,7 @@ class ConsensusEvaluation:
         model = self._local.bare
         folder = self._directory.final
         with_base = not isinstance(self._run.model, PretrainedConfig)
-        # Without a shape, the context is known only from a batch of the user's loader, which may fail.
-        inputs = inputs_of_run(self._run, self._data) if self._data.shape else None
-        save_model(model, folder, self._writers, with_base, None if inputs is None else inputs.metadata())
+        save_model(model, folder, self._writers, with_base, inputs_of_run(self._run, self._data).metadata())
         if self._shard.index == 0:
             save_descriptions(model, self._data.tokenizer, self._data.bytes_per_token == 1, folder)
 

@@ -10,16 +10,16 @@ from torch import nn
 
 from gosgd.configs.support.errors import UserError
 from gosgd.trainers import models
-from gosgd.trainers.checkpoints.final_model import TENSORS, load_model, weights_file
+from gosgd.trainers.checkpoints.final_model import TENSORS, weights_file
 from gosgd.trainers.checkpoints.model_folder import has_adapter, is_of_transformers
 from gosgd.trainers.checkpoints.model_inputs import ModelInputs, inputs_of_run, stored_inputs
 from gosgd.trainers.config import Run
-from gosgd.trainers.evaluation.completed_run import load_completed_run, load_config
+from gosgd.trainers.data.batch import targets_of
+from gosgd.trainers.evaluation.completed_run import load_completed_run, load_config, rebuilt_model
 from gosgd.trainers.hub.tokenizer import Tokenizer, load_tokenizer, longest_sequence
 from gosgd.trainers.models.gpt import GptConfig
 from gosgd.trainers.models.pretrained import PretrainedConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
-from gosgd.trainers.torch_settings.rng_state import seed_all
 
 
 @dataclass
@@ -70,7 +70,14 @@ class ModelFolder:
             raise UserError(
                 f"got {path} without {TENSORS} or final/{TENSORS}, expected a finished run or the folder of a model"
             )
-        self._inputs = stored_inputs(weights_file(self.path))
+        stored = stored_inputs(weights_file(self.path))
+        if stored is not None:
+            self._check_task(stored)
+        self._inputs = stored if stored is not None and stored.context else None
+
+    def _check_task(self, inputs: ModelInputs) -> None:
+        if inputs.task != "language_model":
+            raise UserError(f"{self._directory.path}: got a run with data for {inputs.task}, expected a language model")
 
     def load(self, **options: Any) -> TextModel:
         """Load the model.
@@ -97,20 +104,16 @@ class ModelFolder:
         return self._of_transformers(options)
 
     def _built(self, config: Any, inputs: ModelInputs) -> TextModel:
-        if self.run is not None:
-            seed_all(self.run.seed)  # the user's model may have random constants that it does not save
-        model = models.build(config, inputs.shape, inputs.classes)
-        load_model(model, self.path)
+        model = rebuilt_model(config, inputs, self.path, 0 if self.run is None else self.run.seed)
         return TextModel(model, inputs, self._tokenizer() if inputs.has_tokenizer else None)
 
     def _with_data(self) -> TextModel:
         """Load weights that do not describe their inputs, as those of gosgd 0.2."""
         completed = load_completed_run(self._directory)
         inputs = inputs_of_run(completed.run, completed.data)
-        if inputs is None:
-            raise UserError(
-                f"{self._directory.path}: got a run with data for {completed.data.task}, expected a language model"
-            )
+        self._check_task(inputs)
+        if not inputs.context:
+            inputs = inputs.model_copy(update={"context": targets_of(completed.data.example()).shape[1]})
         return TextModel(completed.model, inputs, completed.data.tokenizer)
 
     def _of_transformers(self, options: dict[str, Any]) -> TextModel:

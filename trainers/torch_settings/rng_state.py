@@ -40,6 +40,16 @@ def remember(device: torch.device) -> Callable[[], None]:
 
 
 @contextlib.contextmanager
+def generators_kept() -> Iterator[None]:
+    """Give the generators of the host their states back after a block that seeds them or draws numbers."""
+    restore = remember(torch.device("cpu"))
+    try:
+        yield
+    finally:
+        restore()
+
+
+@contextlib.contextmanager
 def seeded(seed: int, device: torch.device) -> Iterator[None]:
     """Let a block draw the numbers of a seed, on the host and on a device, and leave no trace."""
     restore = remember(device)

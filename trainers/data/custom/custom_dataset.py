@@ -160,9 +160,10 @@ def _from_datasets(train: Any, test: Any, config: CustomData, needs_validation: 
         normalize=False,
         loader_workers=workers,
     )
-    return MapStyleData(
-        RawData(replace(train_source, classes=classes), replace(test_source, classes=classes), classes), options
-    )
+    raw = RawData(replace(train_source, classes=classes), replace(test_source, classes=classes), classes)
+    if has_classes and isinstance(names, list | tuple) and len(names) == classes:
+        raw.class_names = [str(name) for name in names]
+    return MapStyleData(raw, options)
 
 
 def _source(part: Any, path: str) -> DatasetSource:

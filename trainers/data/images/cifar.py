@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import pickle
 import re
 import shutil
 import tarfile
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Literal
@@ -21,6 +23,7 @@ from gosgd.trainers.data.files.read_errors import damaged
 from gosgd.trainers.data.sampling.samples import RawData, TensorSource
 
 _PIXELS = 3 * 32 * 32
+_CIFAR10_NAMES = ("airplane", "automobile", "bird", "cat", "deer", "dog", "frog", "horse", "ship", "truck")
 _HOME = "https://www.cs.toronto.edu/~kriz/"
 
 
@@ -68,13 +71,16 @@ CIFAR100 = PublishedDataset(
 @DATA.register(Cifar10Config)
 def cifar10(config: Cifar10Config) -> RawData:
     """Reads CIFAR-10."""
-    return _read(CIFAR10, config, "labels", classes=10)
+    return replace(_read(CIFAR10, config, "labels", classes=10), class_names=_CIFAR10_NAMES)
 
 
 @DATA.register(Cifar100Config)
 def cifar100(config: Cifar100Config) -> RawData:
-    """Reads CIFAR-100."""
-    return _read(CIFAR100, config, f"{config.labels}_labels", classes=100 if config.labels == "fine" else 20)
+    """Reads CIFAR-100, with the names of the classes if its file `meta` is there."""
+    raw = _read(CIFAR100, config, f"{config.labels}_labels", classes=100 if config.labels == "fine" else 20)
+    meta = CIFAR100.locate(config.root, False)["train"].with_name("meta")
+    names = read_arrays(meta).get(f"{config.labels}_label_names", []) if meta.is_file() else []
+    return replace(raw, class_names=list(map(os.fsdecode, names))) if len(names) == raw.classes else raw
 
 
 def _read(published: PublishedDataset, config: FilesConfig, label_key: str, classes: int) -> RawData:

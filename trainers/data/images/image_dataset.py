@@ -6,13 +6,18 @@ import logging
 from collections.abc import Iterable
 from itertools import chain
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
 from torch.utils.data import Dataset
 
 from gosgd.configs.support.errors import UserError
-from gosgd.trainers.data.images.image_files import Background, UnreadableImageError, read_image
+from gosgd.trainers.data.images.image_files import UnreadableImageError, read_image
+from gosgd.trainers.data.preprocessing import ImageFormat
+
+if TYPE_CHECKING:
+    from PIL.Image import Image
 
 _log = logging.getLogger("gosgd")
 NEEDED_BY = "data set 'image_folder'"
@@ -21,24 +26,20 @@ _MOST_REPLACEMENTS = 100
 _GREY = 128
 
 
+def decode(image: Path | Image, form: ImageFormat) -> Tensor:
+    """Return the pixels of a file or an image of Pillow, uint8 [1 or 3, size, size]."""
+    mode = "L" if form.grayscale else "RGB"
+    pixels = read_image(image, mode, NEEDED_BY, form.size, white=form.white, background=form.background)
+    return torch.from_numpy(pixels).view(form.size, form.size, -1).permute(2, 0, 1).contiguous()
+
+
 class ImageFiles(Dataset[tuple[Tensor, int]]):
     """Image files as (uint8 [1 or 3, size, size], class), decoded at each access."""
 
-    def __init__(
-        self,
-        paths: list[Path],
-        labels: list[int],
-        size: int,
-        grayscale: bool,
-        white: float | None = None,
-        background: Background | None = None,
-    ) -> None:
+    def __init__(self, paths: list[Path], labels: list[int], form: ImageFormat) -> None:
         self.paths = paths
         self.targets = labels
-        self._size = size
-        self._grayscale = grayscale
-        self._white = white
-        self._background = background
+        self._form = form
         self._reported: set[int] = set()
 
     def __len__(self) -> int:
@@ -62,7 +63,7 @@ class ImageFiles(Dataset[tuple[Tensor, int]]):
 
     @property
     def _shape(self) -> tuple[int, int, int]:
-        return 1 if self._grayscale else 3, self._size, self._size
+        return 1 if self._form.grayscale else 3, self._form.size, self._form.size
 
     def decode_all(self) -> tuple[Tensor, dict[int, str]]:
         """Return the readable images, uint8 [N, 1 or 3, size, size], and the problem of each other one by its index."""
@@ -87,7 +88,4 @@ class ImageFiles(Dataset[tuple[Tensor, int]]):
         return unreadable
 
     def _decode(self, index: int) -> Tensor:
-        mode = "L" if self._grayscale else "RGB"
-        path = self.paths[index]
-        pixels = read_image(path, mode, NEEDED_BY, self._size, white=self._white, background=self._background)
-        return torch.from_numpy(pixels).view(self._size, self._size, -1).permute(2, 0, 1).contiguous()
+        return decode(self.paths[index], self._form)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
@@ -40,7 +40,7 @@ def image_files(folder: Path) -> list[Path]:
 
 
 def read_image(
-    path: Path,
+    path: Path | Image,
     mode: str,
     needed_by: str,
     size: int | None = None,
@@ -51,6 +51,7 @@ def read_image(
     """Read the pixels of an image, [H, W, 3] or [H, W], turned as its EXIF tag says.
 
     Args:
+        path: a file, or an image of Pillow.
         mode: `RGB`, or `L` for grey.
         needed_by: feature that needs Pillow, for the error message if it is missing.
         size: side of the square to which the image is resized and cropped; None: keep the size.
@@ -61,7 +62,7 @@ def read_image(
         UnreadableImageError: the file is empty, damaged, or no image.
         UserError: Pillow is missing, the system cannot read the file, or a pixel is outside 0 ... `white`.
     """
-    with _opened(path, needed_by) as image:
+    with _opened(path, needed_by) if isinstance(path, Path) else nullcontext(path) as image:
         from PIL import Image, ImageOps
 
         upright = ImageOps.exif_transpose(image)
@@ -120,7 +121,7 @@ def _is_deep(image: Image) -> bool:
     return image.mode.startswith(("I", "F"))
 
 
-def _eight_bits(pixels: npt.NDArray[np.generic], white: float | None, path: Path) -> npt.NDArray[np.uint8]:
+def _eight_bits(pixels: npt.NDArray[np.generic], white: float | None, path: Path | Image) -> npt.NDArray[np.uint8]:
     values = pixels.astype(np.float64)
     darkest, brightest = values.min(), values.max()
     white = white or usual_white(brightest)

@@ -23,6 +23,7 @@ from gosgd.trainers.data.images.image_splits import (
     look_like_splits,
     subfolders,
 )
+from gosgd.trainers.data.preprocessing import ImageFormat
 from gosgd.trainers.data.sampling.samples import DatasetSource, RawData, Source, TensorSource
 from gosgd.trainers.data.sampling.stratified_split import stratified_split
 from gosgd.trainers.data.summary_line import counted, listed, summary_line
@@ -87,8 +88,11 @@ class _Split:
 
 
 @DATA.register(ImageFolderConfig)
-def image_folder(config: ImageFolderConfig) -> RawData:
+def image_folder(config: ImageFolderConfig, classes: list[str] | None = None) -> RawData:
     """Read a folder of images; the classes are the folder names in alphabetical order.
+
+    Args:
+        classes: those of a trained model, in place of the folder names.
 
     Raises:
         UserError: folders are missing or empty, or the test set has other classes than the training set.
@@ -97,7 +101,7 @@ def image_folder(config: ImageFolderConfig) -> RawData:
     train_folder, test_folder = _split_folders(root, config.test_root)
     validation = find_validation(root, train_folder, test_folder) if config.held_out == "validation" else None
     test_folder = validation or test_folder
-    splits = [_list_split(train_folder)]
+    splits = [_list_split(train_folder, classes)]
     classes = splits[0].classes
     if len(classes) < 2:
         raise UserError(
@@ -112,7 +116,8 @@ def image_folder(config: ImageFolderConfig) -> RawData:
     if white is None and brightest is not None:
         white = usual_white(brightest)
 
-    sources = [_source(split, config, white) for split in splits]
+    form = ImageFormat(size=config.size, grayscale=config.grayscale, white=white, background=config.background)
+    sources = [_source(split, config, form) for split in splits]
     if test_folder is None:
         test_size = max(1, round(config.test_fraction * len(sources[0])))
         sources = [sources[0].subset(part) for part in stratified_split(splits[0].labels, test_size, config.split_seed)]
@@ -137,8 +142,32 @@ def image_folder(config: ImageFolderConfig) -> RawData:
         summary=summary,
         warnings=warnings,
         class_names=classes,
+        images=form,
         is_validation=bool(validation),
     )
+
+
+def images_for_model(config: ImageFolderConfig, form: ImageFormat, classes: list[str]) -> RawData:
+    """Read the held-out images for a trained model. The others are read only if they are needed to find these."""
+    form = form.model_copy(update={"white": config.white or form.white, "background": config.background})
+    folder = None
+    if config.held_out == "test" and config.test_root is not None:
+        folder = _named_test_folder(config.test_root, classes)
+    elif config.held_out == "test":
+        _, folder = _split_folders(Path(config.root).expanduser(), None)
+    if folder is None:
+        return image_folder(config.model_copy(update=dict(form)), classes)
+    split = _list_split(folder, classes)
+    images = _source(split, config, form)
+    summary = summary_line([f"{folder}: {counted(len(images), 'image')}"], _skipped([split]))
+    return RawData(images, images, len(classes), summary=summary, warnings=_doubts(folder, [split]))
+
+
+def _named_test_folder(test_root: str, classes: list[str]) -> Path:
+    folder = Path(test_root).expanduser()
+    if not folder.is_dir():
+        raise UserError(f"data.test_root: found no folder {folder}, expected one with a folder for each class")
+    return entered(folder, classes)
 
 
 def _split_folders(root: Path, test_root: str | None) -> tuple[Path, Path | None]:
@@ -148,10 +177,7 @@ def _split_folders(root: Path, test_root: str | None) -> tuple[Path, Path | None
         )
     train_folder, test_folder = find_splits(root)
     if test_root is not None:
-        test_folder = Path(test_root).expanduser()
-        if not test_folder.is_dir():
-            raise UserError(f"data.test_root: found no folder {test_folder}, expected one with a folder for each class")
-        test_folder = entered(test_folder, [folder.name for folder in subfolders(train_folder)])
+        test_folder = _named_test_folder(test_root, [folder.name for folder in subfolders(train_folder)])
     return train_folder, test_folder
 
 
@@ -194,13 +220,13 @@ def _class_number(folder: Path, classes: list[str]) -> int:
     return names.index(folded(folder.name))
 
 
-def _source(split: _Split, config: ImageFolderConfig, white: float | None) -> Source:
+def _source(split: _Split, config: ImageFolderConfig, form: ImageFormat) -> Source:
     """Return the images of a split, and move those that cannot be read to `split.unreadable`.
 
     Raises:
         UserError: no image of a class can be read.
     """
-    files = ImageFiles(split.paths, split.labels, config.size, config.grayscale, white, config.background)
+    files = ImageFiles(split.paths, split.labels, form)
     if config.in_memory:
         pixels, unreadable = files.decode_all()
     else:
@@ -214,7 +240,7 @@ def _source(split: _Split, config: ImageFolderConfig, white: float | None) -> So
     split.labels = [split.labels[at] for at in kept]
     if config.in_memory:
         return TensorSource(pixels, torch.tensor(split.labels))
-    files = ImageFiles(split.paths, split.labels, config.size, config.grayscale, white, config.background)
+    files = ImageFiles(split.paths, split.labels, form)
     return DatasetSource(files, torch.tensor(split.labels))
 
 
@@ -252,7 +278,7 @@ def _doubts(train_folder: Path, splits: list[_Split]) -> list[str]:
     if unreadable := [problem for split in splits for problem in split.unreadable]:
         doubts.append(f"skipped {counted(len(unreadable), 'damaged image')}; the first is {unreadable[0]}")
     classes = splits[0].classes
-    if look_like_splits([train_folder / name for name in classes]):
+    if len(folders := subfolders(train_folder)) > 1 and look_like_splits(folders):
         doubts.append(
             f"the classes {listed(classes)} hold folders of the same names; if those are the classes, set data.root to"
             " the folder for training and data.test_root to the held-out one"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 from pathlib import Path
 from typing import Literal
 
@@ -17,6 +18,7 @@ from gosgd.trainers.data.files.downloads import PublishedDataset, RemoteFile
 from gosgd.trainers.data.files.read_errors import damaged
 from gosgd.trainers.data.sampling.samples import RawData, TensorSource
 
+_CLOTHES = ("T-shirt/top", "Trouser", "Pullover", "Dress", "Coat", "Sandal", "Shirt", "Sneaker", "Bag", "Ankle boot")
 _UINT8 = 8
 _FIRST_LABELS = {"mnist": [5, 0, 4, 1, 9, 2, 1, 3, 1, 4], "fashion_mnist": [9, 0, 0, 3, 0, 2, 7, 2, 5, 5]}
 """First training labels; the files of both data sets have the same names."""
@@ -78,7 +80,7 @@ def mnist(config: MnistConfig) -> RawData:
 @DATA.register(FashionMnistConfig)
 def fashion_mnist(config: FashionMnistConfig) -> RawData:
     """Reads Fashion-MNIST (articles of clothing)."""
-    return _read(FASHION_MNIST, config)
+    return replace(_read(FASHION_MNIST, config), class_names=_CLOTHES)
 
 
 def _read(published: PublishedDataset, config: FilesConfig) -> RawData:

@@ -14,6 +14,7 @@ from torch.utils.data import default_collate
 
 from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.batch import Batch, default_task, map_numbers, targets_of, with_targets
+from gosgd.trainers.data.preprocessing import ImageFormat, TableLayout
 
 Indices = Tensor | slice
 
@@ -163,6 +164,7 @@ class RawData:
     Args:
         full_scale: raw value of the brightest pixel.
         summary, warnings, class_names, feature_names: see `Data`.
+        images, table: see `Preprocessing`.
         is_validation: whether `test` is the data set's own validation split, so that none is taken from `train`.
     """
 
@@ -175,3 +177,5 @@ class RawData:
     class_names: Sequence[str] = ()
     feature_names: Sequence[str] = ()
     is_validation: bool = False
+    images: ImageFormat | None = None
+    table: TableLayout | None = None

@@ -31,6 +31,7 @@ class TableFile(ABC):
         skipped: the parts of the file that are not data.
     """
 
+    format: str
     names: list[str] | None
     preview: list[Cells]
     most_rows: int

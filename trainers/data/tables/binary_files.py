@@ -1,8 +1,8 @@
-"""Tables in Parquet, Arrow and .npz files."""
+"""Tables in Parquet, Arrow and .npz files, and in memory."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -35,6 +35,8 @@ class ColumnarTable(TableFile):
         UserError: the file is damaged or has no rows.
     """
 
+    format = "columnar"
+
     def __init__(self, path: Path, file: ColumnarFile) -> None:
         super().__init__(path)
         self._file = file
@@ -63,6 +65,36 @@ class ColumnarTable(TableFile):
             yield [batch.column(column) for column in columns]
 
 
+class MemoryTable(TableFile):
+    """A DataFrame, a dictionary of columns, or one dictionary for each row.
+
+    Raises:
+        UserError: there are no rows, or a column has values of several types.
+    """
+
+    format = "columnar"
+
+    def __init__(self, rows: Any) -> None:
+        super().__init__(Path("samples"))
+        if isinstance(rows, Mapping) and not any(map(np.ndim, rows.values())):
+            rows = [rows]
+        try:
+            self._table = pa.Table.from_pylist(rows) if isinstance(rows, list | tuple) else pa.table(rows)
+        except (TypeError, ValueError) as error:
+            raise UserError(f"got samples that are no table ({error}), expected rows with equal columns") from error
+        self.most_rows = self._table.num_rows
+        if not self.most_rows:
+            raise UserError("got no samples, expected at least one")
+        # pyarrow appends the index of a DataFrame.
+        self.names = [name.strip() for name in self._table.column_names if not name.startswith("__index_level_")]
+        self.preview = _as_text(self._table[: preview_rows(len(self.names))].columns[: len(self.names)])
+
+    def blocks(self, columns: Sequence[int]) -> Iterator[list[pa.Array]]:
+        """Return the columns in their own types."""
+        for batch in self._table.to_batches(_rows_in_block(self.width)):
+            yield [batch.column(column) for column in columns]
+
+
 class NpzTable(TableFile):
     """The arrays `x` [N, F] and `y` [N] of an .npz file, as a table whose last column is `y`.
 
@@ -70,6 +102,7 @@ class NpzTable(TableFile):
         UserError: the file is damaged, or lacks such arrays.
     """
 
+    format = "npz"
     names = None
 
     def __init__(self, path: Path) -> None:

@@ -12,6 +12,7 @@ import pyarrow.compute as pc
 from gosgd.configs.support.errors import UserError, clip
 from gosgd.trainers.data.files.column_names import folded
 from gosgd.trainers.data.files.numbers import TRUTH_VALUES, Decimal, decimal_separator, is_number, number
+from gosgd.trainers.data.preprocessing import TableLayout
 from gosgd.trainers.data.tables.base import TableFile
 from gosgd.trainers.data.tables.categories import Categories, as_text
 from gosgd.trainers.data.tables.classes import MISSING
@@ -57,6 +58,28 @@ class CellReader:
             else:
                 names.append(title)
         return names
+
+    def layout(self) -> TableLayout:
+        """Return what is needed to read other files like this one."""
+        return TableLayout(
+            path=str(self.file.path),
+            format=self.file.format,
+            names=self.file.names,
+            width=self.file.width,
+            target=self.columns.target,
+            features=self.columns.features,
+            empty=self.columns.empty,
+            categories={column: found.values for column, found in self.categories.items()},
+            decimal=self.decimal,
+        )
+
+    def read_features(self) -> npt.NDArray[np.float64]:
+        """Read the features of all rows, [N, F], without the target."""
+        blocks = []
+        for arrays in self.file.blocks(self.columns.features):
+            blocks.append(self._features(arrays))
+            self.rows += len(arrays[0])
+        return np.concatenate(blocks, dtype=np.float64)
 
     def read_into(self, x: npt.NDArray[np.float64], codes: npt.NDArray[np.int32], values: dict[str, int]) -> None:
         """Read all rows into the first rows of two arrays.

@@ -8,6 +8,7 @@ from gosgd.configs.support.errors import UserError, clip, suggestion
 from gosgd.trainers.data.files.column_names import TARGET_NAMES, folded
 from gosgd.trainers.data.files.numbers import TRUTH_VALUES, counts_rows, is_number, is_whole, whole_value
 from gosgd.trainers.data.files.split_names import words
+from gosgd.trainers.data.preprocessing import TableLayout
 from gosgd.trainers.data.summary_line import listed
 from gosgd.trainers.data.tables.base import TableFile
 from gosgd.trainers.data.tables.options import TableConfig
@@ -68,44 +69,65 @@ def choose_columns(file: TableFile, config: TableConfig) -> Columns:
     return columns
 
 
-def match_columns(file: TableFile, train: TableFile, of_train: Columns, config: TableConfig) -> Columns:
+def match_columns(file: TableFile, train: TableLayout, config: TableConfig) -> Columns:
     """Find the columns of the training file in the test file: by name if both have a header, else by position.
 
     Raises:
         UserError: a column is missing.
     """
     if file.names is None or train.names is None:
-        return _by_position(file, train, of_train, config)
-    used = [of_train.target, *of_train.features]
+        return _by_position(file, train, config)
+    target, *features = _by_name(file, train, [train.target, *train.features])
+    return Columns(target, features, _empty_columns(file))
+
+
+def match_features(file: TableFile, train: TableLayout) -> Columns:
+    """Like `match_columns`, for rows that need no class. The result has no valid `target`."""
+    if file.names is not None and train.names is not None:
+        features = _by_name(file, train, train.features)
+    elif file.width == len(train.features):
+        features = list(range(file.width))
+    elif file.width == train.width:
+        features = train.features
+    else:
+        raise UserError(
+            f"{file.path} has {file.width} columns, expected the {len(train.features)} features of {train.path}, or all"
+            f" of its {train.width} columns"
+        )
+    return Columns(-1, features, [])
+
+
+def _by_name(file: TableFile, train: TableLayout, used: list[int]) -> list[int]:
+    assert file.names is not None and train.names is not None
     if file.names == train.names:  # these names may be empty or repeated
-        return Columns(of_train.target, of_train.features, _empty_columns(file))
+        return used
     matches = [_named(file, train.names[column]) for column in used]
     found = [match[0] for match in matches if len(match) == 1]
     if len(set(found)) == len(used):
-        empty = _empty_columns(file)
-        _note_skipped(file, sorted(set(range(file.width)) - {*found, *empty}), "not used in training")
-        return Columns(found[0], found[1:], empty)
+        _note_skipped(file, sorted(set(range(file.width)) - {*found, *_empty_columns(file)}), "not used in training")
+        return found
     missing = next((column for column, match in zip(used, matches, strict=True) if len(match) != 1), used[0])
+    name = repr(train.names[missing] or missing)
     has_moved = any(match and column not in match for column, match in zip(used, matches, strict=True))
     if file.width != train.width or has_moved:
         raise UserError(
-            f"{file.path}: has the columns {listed(file.names)}, expected one called {train.name(missing)} as in"
+            f"{file.path}: has the columns {listed(file.names)}, expected one called {name} as in"
             f" {train.path}{suggestion(train.names[missing], file.names)}"
         )
     file.warnings.append(
-        f"{file.path} has {file.name(missing)} where {train.path} has {train.name(missing)}, so the columns were"
-        " matched by position; give them the same names"
+        f"{file.path} has {file.name(missing)} where {train.path} has {name}, so the columns were matched by position;"
+        " give them the same names"
     )
-    return Columns(of_train.target, of_train.features, _empty_columns(file))
+    return used
 
 
-def _by_position(file: TableFile, train: TableFile, of_train: Columns, config: TableConfig) -> Columns:
-    if file.width == train.width and _empty_columns(file) == of_train.empty and type(file) is type(train):
-        return of_train
+def _by_position(file: TableFile, train: TableLayout, config: TableConfig) -> Columns:
+    if file.width == train.width and _empty_columns(file) == train.empty and file.format == train.format:
+        return Columns(train.target, train.features, train.empty)
     columns = choose_columns(file, config)
-    if len(columns.features) != len(of_train.features):
+    if len(columns.features) != len(train.features):
         raise UserError(
-            f"{file.path} has {len(columns.features)} features, expected {len(of_train.features)} as in {train.path}"
+            f"{file.path} has {len(columns.features)} features, expected {len(train.features)} as in {train.path}"
         )
     return columns
 

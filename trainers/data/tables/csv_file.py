@@ -40,6 +40,8 @@ class CsvTable(TableFile):
         UserError: the file cannot be decoded, has no rows, or has rows of different widths.
     """
 
+    format = "csv"
+
     def __init__(self, file: DataFile, config: TableConfig, expected: Sequence[str]) -> None:
         super().__init__(file.path)
         # A wrong guess garbles only the names of columns and classes.

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import os
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -16,13 +18,14 @@ from gosgd.configs.support.usable_memory import available_memory
 from gosgd.trainers.data.files.columnar_file import ColumnarFile
 from gosgd.trainers.data.files.data_file import DataFile
 from gosgd.trainers.data.files.formats import ARROW, PARQUET, describe_format, format_by_name
+from gosgd.trainers.data.preprocessing import TableLayout
 from gosgd.trainers.data.summary_line import counted, listed, summary_line
 from gosgd.trainers.data.tables.base import TableFile
-from gosgd.trainers.data.tables.binary_files import ColumnarTable, NpzTable
-from gosgd.trainers.data.tables.categories import find_categories
+from gosgd.trainers.data.tables.binary_files import ColumnarTable, MemoryTable, NpzTable
+from gosgd.trainers.data.tables.categories import Categories, find_categories
 from gosgd.trainers.data.tables.cell_reader import CellReader
 from gosgd.trainers.data.tables.classes import doubts_about_classes, number_classes
-from gosgd.trainers.data.tables.columns import choose_columns, likely_target, match_columns
+from gosgd.trainers.data.tables.columns import Columns, choose_columns, likely_target, match_columns, match_features
 from gosgd.trainers.data.tables.csv_file import CsvTable
 from gosgd.trainers.data.tables.options import TableConfig
 
@@ -48,6 +51,7 @@ class Table:
     first_rows: int
     summary: str
     warnings: list[str]
+    layout: TableLayout
 
 
 @contextmanager
@@ -63,18 +67,21 @@ def _system_allocator() -> Iterator[None]:
 
 
 @_system_allocator()
-def read_table(config: TableConfig) -> Table:
+def read_table(config: TableConfig, layout: TableLayout | None = None, class_names: Sequence[str] = ()) -> Table:
     """Read `path` and `test_path`.
+
+    Args:
+        layout, class_names: of a trained model; by default they are determined from the files.
 
     Raises:
         UserError: a file is missing, damaged or ambiguous, a cell is not a number, or the table is too large.
     """
-    readers = _readers(config)
+    readers = _readers(config, layout)
     train = readers[0]
     feature_names = train.feature_names()
     x = _allocate(train.file.path, sum(reader.file.most_rows for reader in readers), len(feature_names))
     codes = np.empty(len(x), np.int32)
-    values: dict[str, int] = {}
+    values = {name: at for at, name in enumerate(class_names)}
     rows = 0
     for reader in readers:
         reader.read_into(x[rows:], codes[rows:], values)
@@ -84,6 +91,9 @@ def read_table(config: TableConfig) -> Table:
     if other := likely_target(train.file, train.columns):
         fix += f", such as {other!r}"
     class_of_value, names = number_classes(list(values), train.decimal, config.path, fix)
+    if class_names and names != list(class_names):
+        unknown = next(name for name in names if name not in class_names)
+        raise UserError(f"{config.path}: got the class {unknown!r}, expected those of the model: {listed(class_names)}")
     y = class_of_value[codes[:rows]]
 
     features = counted(x.shape[1], "feature")
@@ -99,22 +109,41 @@ def read_table(config: TableConfig) -> Table:
         read.append(f"held out: {counted(test.rows, 'row')} of {config.test_path}{test.notes()}")
         skipped += [f"{part} in {test.file.path.name}" for part in test.file.skipped]
     warnings = [warning for reader in readers for warning in reader.file.warnings]
-    warnings += doubts_about_classes(names, np.bincount(y), np.bincount(y[: train.rows], minlength=len(names)))
-    return Table(x[:rows], y, names, feature_names, train.rows, summary_line(read, skipped), warnings)
+    if layout is None:
+        warnings += doubts_about_classes(names, np.bincount(y), np.bincount(y[: train.rows], minlength=len(names)))
+    return Table(x[:rows], y, names, feature_names, train.rows, summary_line(read, skipped), warnings, train.layout())
 
 
-def _readers(config: TableConfig) -> list[CellReader]:
-    train = _open(config, "data.path", config.path, [])
-    columns = choose_columns(train, _options_for(train, config))
-    categories = find_categories(train, columns)
-    readers = [CellReader(train, columns, categories, config.decimal)]
-    if config.test_path is not None:
-        test = _open(config, "data.test_path", config.test_path, train.names or [])
-        matched = match_columns(test, train, columns, _options_for(test, config))
-        in_test = dict(zip(columns.features, matched.features, strict=True))
-        categories = {in_test[column]: found for column, found in categories.items()}
-        readers.append(CellReader(test, matched, categories, config.decimal, readers[0].decimal))
-    return readers
+def read_features(rows: Any, config: TableConfig, layout: TableLayout) -> tuple[npt.NDArray[np.float64], list[str]]:
+    """Return the features [N, F] of a file or a `MemoryTable`, which need no classes, and the warnings about them."""
+    if isinstance(rows, str | os.PathLike):
+        file = _open(config, "the argument", str(rows), layout.names or [])
+    else:
+        file = MemoryTable(rows)
+    return _reader_like(layout, file, match_features(file, layout), config).read_features(), file.warnings
+
+
+def _readers(config: TableConfig, layout: TableLayout | None) -> list[CellReader]:
+    if layout is None:
+        train = _open(config, "data.path", config.path, [])
+        columns = choose_columns(train, _options_for(train, config))
+        first = CellReader(train, columns, find_categories(train, columns), config.decimal)
+    else:
+        first = _open_like(layout, config, "data.path", config.path)
+    if config.test_path is None:
+        return [first]
+    return [first, _open_like(first.layout(), config, "data.test_path", config.test_path)]
+
+
+def _open_like(train: TableLayout, config: TableConfig, key: str, name: str) -> CellReader:
+    file = _open(config, key, name, train.names or [])
+    return _reader_like(train, file, match_columns(file, train, _options_for(file, config)), config)
+
+
+def _reader_like(train: TableLayout, file: TableFile, columns: Columns, config: TableConfig) -> CellReader:
+    in_file = dict(zip(train.features, columns.features, strict=True))
+    categories = {in_file[column]: Categories(values) for column, values in train.categories.items()}
+    return CellReader(file, columns, categories, config.decimal, train.decimal)
 
 
 def _options_for(file: TableFile, config: TableConfig) -> TableConfig:

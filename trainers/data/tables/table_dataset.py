@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from pathlib import Path
+
 import numpy as np
 import numpy.typing as npt
 import torch
@@ -9,6 +12,7 @@ import torch
 from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.base import DATA
 from gosgd.trainers.data.files.read_errors import require_pyarrow
+from gosgd.trainers.data.preprocessing import TableLayout
 from gosgd.trainers.data.sampling.samples import RawData, TensorSource
 from gosgd.trainers.data.sampling.stratified_split import Indices, stratified_split
 from gosgd.trainers.data.tables.options import TableConfig as TableConfig
@@ -17,15 +21,18 @@ _CELLS_AT_ONCE = 2**14
 
 
 @DATA.register(TableConfig)
-def table(config: TableConfig) -> RawData:
+def table(config: TableConfig, layout: TableLayout | None = None, class_names: Sequence[str] = ()) -> RawData:
     """Read a table; the classes are the values of the target in ascending order.
+
+    Args:
+        layout, class_names: see `read_table`.
 
     Raises:
         UserError: a file is missing, damaged or ambiguous, a cell is not a number, or the table is too large.
     """
     require_pyarrow(config.path)
     try:
-        return _read_and_split(config)
+        return _read_and_split(config, layout, class_names)
     except MemoryError as error:
         raise UserError(
             f"{config.path}: the table does not fit into the memory that this process may use; use fewer rows, or fewer"
@@ -33,10 +40,22 @@ def table(config: TableConfig) -> RawData:
         ) from error
 
 
-def _read_and_split(config: TableConfig) -> RawData:
+def whole_table(config: TableConfig, path: str, layout: TableLayout, class_names: Sequence[str]) -> RawData:
+    """Read one file for a trained model. All its rows are the test samples."""
+    require_pyarrow(path)
+    from gosgd.trainers.data.tables.reading import read_table
+
+    if not Path(path).expanduser().is_file():
+        raise UserError(f"data.test_path: found no file {path} (in {Path.cwd()})")
+    found = read_table(config.model_copy(update={"path": path, "test_path": None}), layout, class_names)
+    rows = TensorSource(torch.from_numpy(found.x), torch.from_numpy(found.y))
+    return RawData(rows, rows, len(class_names), summary=found.summary, warnings=found.warnings)
+
+
+def _read_and_split(config: TableConfig, layout: TableLayout | None, class_names: Sequence[str]) -> RawData:
     from gosgd.trainers.data.tables.reading import read_table  # other data sets start without pyarrow
 
-    found = read_table(config)
+    found = read_table(config, layout, class_names)
     x, y, cut = found.x, found.y, found.first_rows
     if config.test_path is None:
         train, test = stratified_split(y, max(1, round(config.test_fraction * len(y))), config.split_seed)
@@ -52,6 +71,7 @@ def _read_and_split(config: TableConfig) -> RawData:
         warnings=found.warnings,
         class_names=found.class_names,
         feature_names=found.feature_names,
+        table=found.layout,
     )
 
 

@@ -1,0 +1,98 @@
+"""Turns images, rows and arrays without classes into inputs of a trained model."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.nn.functional import pad
+
+from gosgd.configs.support.errors import UserError
+from gosgd.trainers.data.augmentation import Augment, Crops
+from gosgd.trainers.data.files.read_errors import require_pyarrow
+from gosgd.trainers.data.images.image_dataset import decode
+from gosgd.trainers.data.normalization import eight_bit, scaling_of, standardized
+from gosgd.trainers.data.preprocessing import Preprocessing, TableLayout
+from gosgd.trainers.data.tables.options import TableConfig
+
+_log = logging.getLogger("gosgd")
+
+
+def inputs_of_samples(samples: Any, preprocessing: Preprocessing, config: Any) -> Tensor:
+    """Return a batch of inputs; see `Run.preprocess`.
+
+    Args:
+        config: the options of the run's data.
+
+    Raises:
+        UserError: the samples do not have the form of those in training.
+    """
+    several = list(samples) if isinstance(samples, list | tuple) else [samples]
+    if not several:
+        raise UserError("got no samples, expected at least one")
+    if preprocessing.table is not None and _has_columns(several[0]):
+        raw = _read_rows(samples, config, preprocessing.table)
+    elif all(map(_is_image, several)):
+        raw = _read_images(several, preprocessing)
+    else:
+        raw = _as_batch(samples, preprocessing)
+    if preprocessing.mean is None:
+        return eight_bit(raw)(raw)
+    if preprocessing.full_scale is None:
+        return standardized(raw, preprocessing)
+    crops = Crops(tuple(raw.shape[1:]), Augment(crop=preprocessing.crop, padding=preprocessing.padding))
+    padded = pad(raw, [preprocessing.padding] * 4)
+    return scaling_of(preprocessing)(crops.centre(padded)).contiguous()
+
+
+def _has_columns(sample: Any) -> bool:
+    return isinstance(sample, str | os.PathLike | Mapping) or hasattr(sample, "columns")
+
+
+def _is_image(sample: Any) -> bool:
+    return isinstance(sample, str | os.PathLike) or hasattr(sample, "getpixel")  # Pillow may be missing
+
+
+def _read_rows(rows: Any, config: TableConfig, layout: TableLayout) -> Tensor:
+    require_pyarrow(layout.path)
+    from gosgd.trainers.data.tables.reading import read_features  # other data sets work without pyarrow
+
+    features, warnings = read_features(rows, config, layout)
+    for warning in warnings:
+        _log.warning("%s", warning)
+    return torch.from_numpy(features)
+
+
+def _read_images(images: list[Any], preprocessing: Preprocessing) -> Tensor:
+    image_format = preprocessing.images
+    if image_format is None or preprocessing.full_scale is None:
+        raise UserError("got a file or an image, expected an array or a tensor, as the run's data set returns them")
+    opened = [Path(image).expanduser() if isinstance(image, str | os.PathLike) else image for image in images]
+    pixels = torch.stack([decode(image, image_format) for image in opened])
+    return (pixels * (preprocessing.full_scale / 255)).round()
+
+
+def _as_batch(samples: Any, preprocessing: Preprocessing) -> Tensor:
+    try:
+        raw = samples.detach().cpu() if isinstance(samples, Tensor) else torch.from_numpy(np.array(samples))
+    except (TypeError, ValueError) as error:
+        raise UserError(f"got a {type(samples).__name__}, expected samples of numbers with one shape") from error
+    full_scale = preprocessing.full_scale
+    if full_scale is not None and not torch.equal(raw.double(), raw.double().round().clamp(0, full_scale)):
+        raise UserError(
+            f"got pixels from {raw.min():g} to {raw.max():g}, expected whole numbers from 0 to {full_scale:g}; pass"
+            " the images before any scaling"
+        )
+    shape = preprocessing.raw_shape
+    if not shape:
+        return raw
+    accepted = [shape, shape[1:]] if len(shape) == 3 and shape[0] == 1 else [shape]
+    if raw.shape not in accepted and raw.shape[1:] not in accepted:
+        raise UserError(f"got an array of shape {list(raw.shape)}, expected one or more samples of shape {list(shape)}")
+    return raw.reshape(-1, *shape)
