@@ -30,6 +30,7 @@ if TYPE_CHECKING:
         consensus_error,
         consensus_of,
     )
+    from gosgd.trainers.evaluation.stored_run import Run, open_run
     from gosgd.trainers.optim.muon import MuonAdamW
     from gosgd.trainers.user_scripts.job_sampler import JobSampler
 
@@ -52,10 +53,12 @@ __all__ = [
     "NoExchange",
     "PerSyn",
     "ReplicatedExchange",
+    "Run",
     "attach",
     "build",
     "consensus_error",
     "consensus_of",
+    "open_run",
     "regularizers",
 ]
 
@@ -67,6 +70,8 @@ def __getattr__(name: str) -> Any:
         return importlib.import_module("gosgd.regularizers")
     if name == "JobSampler":
         return importlib.import_module("gosgd.trainers.user_scripts.job_sampler").JobSampler
+    if name in ("Run", "open_run"):
+        return getattr(importlib.import_module("gosgd.trainers.evaluation.stored_run"), name)
     if name == "MuonAdamW":
         return importlib.import_module("gosgd.trainers.optim").MuonAdamW
     return getattr(importlib.import_module("gosgd.gossip"), name)

@@ -23,8 +23,6 @@ from gosgd.launch.errors import DONE, say
 from gosgd.launch.process_setup import add_working_directory_to_path
 
 if TYPE_CHECKING:
-    from torch import nn
-
     from gosgd.trainers.evaluation.text_model import TextModel
 
 
@@ -63,6 +61,7 @@ def run(given: Namespace) -> int:
     from gosgd.trainers.data.text.token_coding import Coding, choose_coding
     from gosgd.trainers.evaluation.text_generation import generate
     from gosgd.trainers.evaluation.text_model import ModelFolder
+    from gosgd.trainers.evaluation.trained_model import move_to_gpu
     from gosgd.trainers.hub.tokenizer import added_tokens, end_ids, prompt_ids
     from gosgd.trainers.torch_settings.precision import Precision
 
@@ -90,7 +89,7 @@ def run(given: Namespace) -> int:
     if not tokens or min(tokens) < 0 or max(tokens) > most:
         raise UserError(f"TEXT: got token ids {tokens[:5]}, expected at least one, each from 0 to {most}")
     if folder.run is None or folder.run.run.device == "auto":
-        _move_to_gpu(loaded.model)
+        move_to_gpu(loaded.model)
     options = given.length, inputs.context, given.temperature, given.seed, inputs.classes or None, ends
 
     def is_complete(added: list[int]) -> bool:
@@ -123,16 +122,3 @@ def _is_chat(given: Namespace, loaded: TextModel) -> bool:
     if given.text_as is None and loaded.is_guessed and loaded.inputs.is_chat:
         say("TEXT is taken as a chat message, because the tokenizer has a template; `--as beginning` continues it")
     return loaded.inputs.is_chat if given.text_as is None else bool(given.text_as == "message")
-
-
-def _move_to_gpu(model: nn.Module) -> None:
-    """Move the model to a GPU if there is one that has room for it."""
-    import torch
-
-    from gosgd.gossip.devices.device_assignment import own_device
-
-    try:
-        model.to(own_device(0, workers=1))
-    except RuntimeError:  # another job fills the GPU, or the model needs several
-        model.to("cpu")
-        torch.cuda.empty_cache()  # the other job may need it

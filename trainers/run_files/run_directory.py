@@ -37,6 +37,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
+import yaml
 
 from gosgd.configs.loader import Loaded, dump
 from gosgd.configs.support import format_versions
@@ -223,6 +224,28 @@ class RunDirectory:
                 " directory that you own"
             )
 
+    def read_config(self) -> dict[str, Any]:
+        """The configuration with all defaults as plain values, of a YAML job or a script.
+
+        Raises:
+            UserError: the folder is not a run directory, the file is damaged, or a later release wrote it.
+        """
+        if not self.resolved.is_file():
+            raise UserError(f"got {self.path} without {self.resolved.name}, expected a run directory")
+        self.check_version()
+        try:
+            config = yaml.safe_load(self.resolved.read_text())
+        except (yaml.YAMLError, UnicodeDecodeError) as error:
+            raise UserError(f"{self.resolved}: cannot be read: {error}") from None
+        if not isinstance(config, dict):
+            raise UserError(f"{self.resolved}: cannot be read: it has no keys")
+        return config
+
+    def read_worker_metrics(self) -> dict[int, list[dict[str, Any]]]:
+        """The lines of each rank that has written metrics."""
+        metrics = {int(file.parent.name): read_lines(file) for file in self.path.glob("workers/[0-9]*/metrics.jsonl")}
+        return {rank: metrics[rank] for rank in sorted(metrics) if metrics[rank]}
+
     def given_config(self) -> str:
         """Text of the file or recipe with which the last job was started; empty if it cannot be read."""
         try:
@@ -388,6 +411,12 @@ def timed_objects(text: str) -> Iterator[dict[str, Any]]:
             continue
         if isinstance(found, dict) and isinstance(found.get("time"), int | float):
             yield found
+
+
+def read_lines(path: Path) -> list[dict[str, Any]]:
+    """The objects with a time in a file of JSON lines, sorted by time; damaged lines are skipped."""
+    text = path.read_text(errors="replace") if path.is_file() else ""
+    return sorted(timed_objects(text), key=lambda one: one["time"])
 
 
 def environment() -> dict[str, Any]:

@@ -1,0 +1,20 @@
+"""A YAML job with one worker in this process."""
+
+import gosgd
+from gosgd.configs import load
+from gosgd.gossip.job import Job
+from gosgd.trainers.config import Run
+from gosgd.trainers.run_files.run_directory import RunDirectory
+from gosgd.trainers.trainer import Worker
+
+
+def train(recipe, *overrides):
+    """Train for three steps into the folder `run`, and open it."""
+    small = ["train.steps=3", "optimizer={name: sgd, lr: 0.1}", "run={workers: 1, tensorboard: false}"]
+    loaded, directory = load(recipe, [*small, *overrides], Run), RunDirectory("run")
+    directory.prepare(loaded, workers=1)
+    try:
+        Worker(loaded.config, directory, Job.from_environment(), resume=False).work()
+    finally:
+        directory.release()
+    return gosgd.open_run("run")

@@ -1,0 +1,97 @@
+"""Reads held-out data for a trained model, with the preprocessing and the classes of its training."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from gosgd.configs.support.errors import UserError
+from gosgd.trainers import data as datasets
+from gosgd.trainers.checkpoints.model_inputs import ModelInputs
+from gosgd.trainers.data.base import DATA, CustomData, Data, DataConfig, ImageConfig
+from gosgd.trainers.data.images.image_folder import ImageFolderConfig, images_for_model
+from gosgd.trainers.data.map_style_dataset import MapStyleData
+from gosgd.trainers.data.sampling.samples import RawData
+from gosgd.trainers.data.summary_line import listed
+from gosgd.trainers.data.tables.table_dataset import TableConfig, table, whole_table
+from gosgd.trainers.data.text.text_dataset import TextConfig
+from gosgd.trainers.data.text.token_dataset import TokensConfig
+from gosgd.trainers.evaluation.trained_model import TrainedModel
+
+_KINDS = {ImageConfig: "images", TableConfig: "a table", TextConfig: "text", TokensConfig: "token ids"}
+
+
+def evaluation_data(config: Any, trained: TrainedModel) -> Data:
+    """Return a data set of which only the test batches may be used.
+
+    If the configuration names a test file or folder, the training data is not read.
+
+    Raises:
+        UserError: the data cannot be read, or does not fit the model.
+    """
+    if _kind(config) != (expected := _kind(trained.run.data)):
+        raise UserError(f"data.name: got {config.name}, expected {expected} as in training")
+    if isinstance(config, TextConfig | TokensConfig):
+        return _tokens(config, trained)
+    inputs = trained.inputs
+    if isinstance(config, CustomData):
+        data = datasets.build(config)
+    else:
+        data = MapStyleData(
+            _raw(config, inputs), config.model_copy(update={"train_samples": None}), inputs.preprocessing
+        )
+    _check_classes(data, inputs, may_have_fewer=isinstance(config, CustomData))
+    data.classes = inputs.classes
+    return data
+
+
+def _kind(config: Any) -> str:
+    return next((name for kind, name in _KINDS.items() if isinstance(config, kind)), "custom data")
+
+
+def _raw(config: DataConfig, inputs: ModelInputs) -> RawData:
+    preprocessing = inputs.preprocessing
+    if isinstance(config, TableConfig):
+        assert preprocessing.table is not None
+        if config.test_path is not None and config.held_out == "test":
+            return whole_table(config, config.test_path, preprocessing.table, inputs.class_names)
+        return table(config, preprocessing.table, inputs.class_names)
+    if isinstance(config, ImageFolderConfig):
+        assert preprocessing.images is not None
+        raw = images_for_model(config, preprocessing.images, inputs.names_or_numbers())
+    else:
+        raw = DATA.get(config.name)(config)  # type: ignore[attr-defined]
+    shape = raw.test[:1][0].shape[1:]
+    if (shape, raw.full_scale) != (preprocessing.raw_shape, preprocessing.full_scale):
+        raise UserError(
+            f"got images of shape {list(shape)} with pixels up to {raw.full_scale:g}, expected"
+            f" {list(preprocessing.raw_shape)} up to {preprocessing.full_scale:g} as in training"
+        )
+    return raw
+
+
+def _check_classes(data: Data, inputs: ModelInputs, may_have_fewer: bool) -> None:
+    """Refuse other classes. Those of custom data may be counted from its labels, among which some may be missing."""
+    if data.class_names and inputs.class_names and tuple(data.class_names) != inputs.class_names:
+        raise UserError(
+            f"got the classes {listed(data.class_names)}, expected {listed(inputs.class_names)} as in training"
+        )
+    if data.classes > inputs.classes or (data.classes < inputs.classes and not may_have_fewer):
+        raise UserError(f"got data with {data.classes:,} classes, expected the {inputs.classes:,} of the model")
+
+
+def _tokens(config: TextConfig | TokensConfig, trained: TrainedModel) -> Data:
+    inputs = trained.inputs
+    is_given = config.context is not None and "context" in config.model_fields_set
+    changes: dict[str, Any] = {"context": config.context if is_given else inputs.context}
+    if changes["context"] > inputs.context:
+        raise UserError(f"data.context: got {config.context}, expected at most {inputs.context} as in training")
+    if config.test_path is not None and config.held_out == "test":
+        changes["path"] = config.test_path
+    if isinstance(config, TokensConfig):
+        changes["vocab_size"] = inputs.classes
+    else:
+        changes["tokenizer"] = trained.run.data.tokenizer
+    data = datasets.build(config.model_copy(update=changes))  # type: ignore[arg-type]
+    if trained.tokenizer is not None and data.tokenizer.get_vocab() != trained.tokenizer.get_vocab():
+        raise UserError(f"the tokenizer {changes['tokenizer']} has other ids than in training; restore its files")
+    return data

@@ -1,0 +1,109 @@
+"""Evaluates the final model of a run again, on its own held-out data or on other data."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+from gosgd.configs import load
+from gosgd.configs.support.errors import UserError
+from gosgd.trainers import tasks
+from gosgd.trainers.config import Run
+from gosgd.trainers.data.base import CustomData
+from gosgd.trainers.data.batch import Batch, targets_of, to_device
+from gosgd.trainers.evaluation.evaluation_data import evaluation_data
+from gosgd.trainers.evaluation.held_out_metrics import evaluate
+from gosgd.trainers.evaluation.trained_model import TrainedModel, move_to_gpu
+from gosgd.trainers.torch_settings.precision import Precision
+from gosgd.trainers.torch_settings.rng_state import generators_kept
+
+_PREPROCESSING = (
+    "normalize",
+    "augment",
+    "size",
+    "grayscale",
+    "tokenizer",
+    "vocab_size",
+    "target",
+    "ignore",
+    "categorical",
+)
+"""Options of data sets whose effect is stored with the model."""
+_LOCATIONS = ("path", "root")
+_TEST_LOCATIONS = ("test_path", "test_root")
+_SPLIT = ("test_fraction", "validation_fraction", "split_seed")
+
+
+@dataclass
+class Evaluation:
+    """The metrics of a model on a number of samples or sequences, and what the user should know about them."""
+
+    metrics: dict[str, float]
+    samples: int
+    data_summary: str | None
+    warnings: list[str]
+
+
+@generators_kept()
+def evaluate_final_model(trained: TrainedModel, overrides: Sequence[str]) -> Evaluation:
+    """Evaluate on the held-out data of the run's configuration with overrides.
+
+    Raises:
+        UserError: an override would have no effect, or the data cannot be read or does not fit the model.
+    """
+    run = _with_overrides(trained, overrides)
+    data = evaluation_data(run.data, trained)
+    task = tasks.build(run.task, data)
+    model = trained.load()
+    device = move_to_gpu(model) if run.run.device == "auto" else torch.device("cpu")
+    sizes = []
+
+    def batches() -> Iterator[Batch]:
+        for batch in data.test_batches():
+            sizes.append(len(targets_of(batch)))
+            yield to_device(batch, device)
+
+    metrics = evaluate(task, model, batches(), Precision(run.train.precision, device))
+    warnings = [*trained.warnings(), *data.warnings, *_doubts(run.data, trained.run.data)]
+    stored = trained.directory.summary_of_last_job().get("loss")
+    if not overrides and stored is not None and not math.isclose(metrics["loss"], stored, rel_tol=0.01, abs_tol=1e-4):
+        warnings.append("the loss differs from that of the summary; the data or the code may have changed since")
+    return Evaluation(metrics, sum(sizes), data.summary, warnings)
+
+
+def _with_overrides(trained: TrainedModel, overrides: Sequence[str]) -> Run:
+    run = load(trained.directory.resolved, overrides, Run).config
+    keys = [override.partition("=")[0].strip() for override in overrides]
+    for key in keys:
+        if key.partition(".")[0] not in ("data", "task") and key not in ("train.precision", "run.device"):
+            raise UserError(f"got {key}, expected a key of data or task, train.precision or run.device")
+    if isinstance(run.data, CustomData):
+        return run
+    if fixed := _changed(run.data, trained.run.data, _PREPROCESSING):
+        raise UserError(f"data.{fixed} cannot change, because the model needs the inputs of its training; remove it")
+    if "data.held_out" not in keys and any(f"data.{name}" in keys for name in _TEST_LOCATIONS):
+        return load(trained.directory.resolved, [*overrides, "data.held_out=test"], Run).config
+    return run
+
+
+def _changed(data: Any, stored: Any, options: Sequence[str]) -> str | None:
+    """Return the first of some options to which the user has given another value than it had in training."""
+    given = [name for name in options if name in data.model_fields_set and hasattr(stored, name)]
+    return next((name for name in given if getattr(data, name) != getattr(stored, name)), None)
+
+
+def _doubts(data: Any, stored: Any) -> Iterator[str]:
+    if data.held_out == "validation" and stored.held_out != "validation":
+        yield "the run has held out no validation samples, so the model may have been trained on these"
+    elif option := _changed(data, stored, _SPLIT):
+        yield f"data.{option} differs from that of the run, so the model may have been trained on these samples"
+    for location, of_test in zip(_LOCATIONS, _TEST_LOCATIONS, strict=True):
+        if hasattr(data, of_test) and _changed(data, stored, [location]) and not _changed(data, stored, [of_test]):
+            yield (
+                f"data.{location} names the training data, and only the held-out samples were evaluated; for all of"
+                f" {getattr(data, location)}, set data.{of_test} instead"
+            )

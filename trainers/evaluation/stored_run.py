@@ -1,0 +1,126 @@
+"""`gosgd.open_run`: the results of a run, and its final model with all that is needed to use it."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor, nn
+
+from gosgd.trainers.evaluation.final_evaluation import evaluate_final_model
+from gosgd.trainers.evaluation.trained_model import TrainedModel
+from gosgd.trainers.run_files.run_directory import RunDirectory, read_lines
+
+if TYPE_CHECKING:
+    from gosgd.trainers.data.preprocessing import Preprocessing
+    from gosgd.trainers.hub.tokenizer import Tokenizer
+
+_log = logging.getLogger("gosgd")
+
+
+def open_run(path: str | os.PathLike[str]) -> Run:
+    """Open a run directory of any release. This imports none of the components that its configuration names.
+
+    Raises:
+        ValueError: the folder is not a run directory, or a later release wrote it.
+    """
+    return Run(path)
+
+
+class Run:
+    """A run directory, which may still be in use: `summary` and `metrics` are read at each access.
+
+    Attributes:
+        path: the directory.
+        config: the configuration with all defaults, as nested dictionaries.
+    """
+
+    def __init__(self, path: str | os.PathLike[str]) -> None:
+        self.path = Path(path).expanduser().absolute()
+        self._directory = RunDirectory(self.path)
+        self.config = self._directory.read_config()
+        self._opened: TrainedModel | None = None
+        self._job: int | None = None
+
+    def __repr__(self) -> str:
+        return f"Run({str(self.path)!r})"
+
+    @property
+    def summary(self) -> dict[str, Any]:
+        """The entries of final/summary.json, such as `loss` and `accuracy`; empty until the job has ended."""
+        return self._directory.summary_of_last_job()
+
+    @property
+    def metrics(self) -> list[dict[str, Any]]:
+        """The evaluations of the consensus model, oldest first, with entries such as `step` and `test_loss`."""
+        return read_lines(self._directory.metrics)
+
+    @property
+    def worker_metrics(self) -> dict[int, list[dict[str, Any]]]:
+        """The measurements of each rank during training, oldest first, with entries such as `step` and `loss`."""
+        return self._directory.read_worker_metrics()
+
+    @property
+    def class_names(self) -> list[str]:
+        """The name of each class in the order of the logits, or its number as text; empty without classes."""
+        inputs = self._trained.inputs
+        return [] if inputs.task == "language_model" else inputs.names_or_numbers()
+
+    @property
+    def preprocessing(self) -> Preprocessing:
+        """The values that `preprocess` applies, such as `mean` and `std`."""
+        return self._trained.inputs.preprocessing
+
+    @property
+    def tokenizer(self) -> Tokenizer | None:
+        """The tokenizer of transformers that has made a language model's ids; None for bytes and other data."""
+        return self._trained.tokenizer
+
+    def load_model(self, device: torch.device | str = "cpu") -> nn.Module:
+        """Return a new module with the final weights, in evaluation mode. A custom model's code is imported.
+
+        Raises:
+            ValueError: the run has no final model, or the model cannot be built.
+        """
+        for warning in self._trained.warnings():
+            _log.warning("%s", warning)
+        return self._trained.load().to(device)
+
+    def preprocess(self, samples: Any) -> Tensor:
+        """Return a batch of inputs for the model, on the CPU, made as for the run's held-out samples.
+
+        Args:
+            samples: one sample or several. Images are files, images of Pillow, or raw pixels [N, C, H, W]. Rows of a
+                table are a file, a DataFrame, dictionaries, or features [N, F]. A language model takes one text, which
+                is a user's message after training on chats.
+
+        Raises:
+            ValueError: the samples do not have the form of those in training.
+        """
+        return self._trained.preprocess(samples)
+
+    def evaluate(self, overrides: Sequence[str] = ()) -> dict[str, float]:
+        """Return the metrics of the final model, with the names of the summary.
+
+        Args:
+            overrides: `KEY=VALUE` texts that select other data, as for `gosgd evaluate`.
+
+        Raises:
+            ValueError: the data cannot be read, or does not fit the model.
+        """
+        result = evaluate_final_model(self._trained, [overrides] if isinstance(overrides, str) else overrides)
+        for warning in result.warnings:
+            _log.warning("%s", warning)
+        return result.metrics
+
+    @property
+    def _trained(self) -> TrainedModel:
+        # A job that resumes the run may train on other data.
+        job = self._directory.stored_summary().get("job")
+        if self._opened is None or job != self._job:
+            self._opened, self._job = TrainedModel(self._directory), job
+        return self._opened

@@ -1,0 +1,102 @@
+"""The final model of a run of any kind, without its training data."""
+
+from __future__ import annotations
+
+from functools import cached_property
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from gosgd.configs.support.errors import UserError
+from gosgd.gossip.devices.device_assignment import own_device
+from gosgd.trainers import data as datasets
+from gosgd.trainers.checkpoints.model_inputs import ModelInputs, inputs_of_run, stored_inputs
+from gosgd.trainers.data.new_samples import inputs_of_samples
+from gosgd.trainers.data.text.token_coding import choose_coding
+from gosgd.trainers.evaluation.completed_run import final_weights, load_config, rebuilt_model
+from gosgd.trainers.evaluation.text_model import ModelFolder
+from gosgd.trainers.hub.tokenizer import Tokenizer, load_tokenizer, prompt_ids
+from gosgd.trainers.models.pretrained import PretrainedConfig
+from gosgd.trainers.run_files.run_directory import RunDirectory
+from gosgd.trainers.torch_settings.rng_state import generators_kept
+
+
+class TrainedModel:
+    """The files in final/, with the configuration that has trained them.
+
+    Raises:
+        UserError: the folder is no run of `gosgd train`, or has no final model.
+    """
+
+    def __init__(self, directory: RunDirectory) -> None:
+        if "script" in directory.read_config():
+            raise UserError(
+                f"got {directory.path}, a run of a script, expected one of `gosgd train`; load the files that the"
+                " script has saved"
+            )
+        self.directory = directory
+        self.run = load_config(directory)
+        self._weights = final_weights(directory)
+
+    @cached_property
+    def inputs(self) -> ModelInputs:
+        """What the model reads. Up to gosgd 0.5 this was stored only for language models, so the data is read."""
+        if (stored := stored_inputs(self._weights)) is not None:
+            return stored
+        try:
+            with generators_kept():
+                return inputs_of_run(self.run, datasets.build(self.run.data))
+        except UserError as error:
+            raise UserError(
+                f"an earlier release did not store the preprocessing, so the training data must be where"
+                f" {self.directory.resolved} says: {error}"
+            ) from error
+
+    @cached_property
+    def tokenizer(self) -> Tokenizer | None:
+        """The tokenizer that has made the ids, if it is known."""
+        if not self.inputs.has_tokenizer:
+            return None
+        return load_tokenizer(str(self.directory.final), getattr(self.run.data, "trust_remote_code", False))
+
+    def warnings(self) -> list[str]:
+        """Return the reasons for which the weights may not be those that the user expects."""
+        path, summary = self.directory.path, self.directory.summary_of_last_job()
+        if not summary:
+            return [f"the last job of {path} has not ended, so final/ may have the model of an earlier one"]
+        if summary.get("interrupted"):
+            return [f"{path} was stopped at step {summary['steps']:,}, so its model is not fully trained"]
+        return [f"the training of {path} has diverged"] if summary.get("diverged") else []
+
+    def load(self) -> nn.Module:
+        """Return the model on the CPU, in evaluation mode."""
+        with generators_kept():
+            if isinstance(self.run.model, PretrainedConfig):
+                return ModelFolder(self.directory.path, trust_remote_code=False).load().model.eval()
+            return rebuilt_model(self.run.model, self.inputs, self.directory.final, self.run.seed).eval()
+
+    def preprocess(self, samples: Any) -> Tensor:
+        """See `Run.preprocess`."""
+        inputs = self.inputs
+        if inputs.task != "language_model":
+            return inputs_of_samples(samples, inputs.preprocessing, self.run.data)
+        if self.tokenizer is None and not inputs.is_bytes:
+            raise UserError("the run has read token ids, and knows no tokenizer; give the model the ids of your own")
+        if not isinstance(samples, str) or not samples:
+            raise UserError(f"got {samples!r:.60}, expected one text that is not empty")
+        if self.tokenizer is None:
+            return torch.tensor([choose_coding(None, None, is_bytes=True).encode(samples)])
+        return torch.tensor([prompt_ids(self.tokenizer, samples, inputs.is_chat)])
+
+
+def move_to_gpu(model: nn.Module) -> torch.device:
+    """Move a model to a GPU if there is one that has room for it, and return its device."""
+    try:
+        device = own_device(0, workers=1)
+        model.to(device)
+    except RuntimeError:  # another job fills the GPU, or the model needs several
+        device = torch.device("cpu")
+        model.to(device)
+        torch.cuda.empty_cache()  # the other job may need it
+    return device
