@@ -106,5 +106,5 @@ def _activations(run: Run, components: Components) -> int:
         with contextlib.suppress(RuntimeError):  # a layer reads values, which weights without memory do not have
             tasks.build(run.task, data).forward(model, example)
     at_a_time = 4 * max(sizes)
-    evaluated: int = run.data.eval_batch_size or data.batch_size
+    evaluated: int = getattr(run.data, "eval_batch_size", None) or data.batch_size
     return max(data.batch_size * (sum(sizes) + at_a_time), evaluated * at_a_time)

@@ -301,6 +301,13 @@ def test_the_memory_covers_the_state_and_the_activations_of_all_workers(slurm, s
     assert 4 * least_gib < requested_gib("large/slurm.sh") - requested_gib("small/slurm.sh") < 5 * 4 * least_gib
 
 
+def test_the_memory_of_a_language_model_covers_its_logits(slurm):
+    (slurm / "text.txt").write_text("It was a dark and stormy night. " * 9000)
+    settings = ["data.path=text.txt", "data.context=256", "data.batch_size=512", "model.layers=1"]
+    assert main(["launch", "slurm", "gpt", *settings, "--nodes", "1", "--workers-per-node", "64"]) == 0
+    assert requested_gib("runs/gpt/slurm.sh") << 30 > 64 * 4 * (512 * 256 * 256 * 4)
+
+
 def test_a_job_whose_data_is_elsewhere_asks_for_a_fixed_memory_and_says_so(slurm, capsys):
     assert main(["launch", "slurm", "mnist", "data.root=nowhere", "--nodes", "1", "--gpus-per-node", "2"]) == 0
     assert requested_gib("runs/mnist/slurm.sh") == 32
