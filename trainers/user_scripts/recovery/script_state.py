@@ -5,6 +5,8 @@ from __future__ import annotations
 import functools
 import gc
 import hashlib
+import itertools
+import operator
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -164,8 +166,8 @@ def _only_copy_of(parameters: Sequence[Tensor]) -> Any:
     layouts = [[one.shape for one in parameters], [one.shape for one in parameters if one.requires_grad]]
     lengths, addresses = {len(layout) for layout in layouts} - {0}, {one.data_ptr() for one in parameters}
     found = {}
-    for candidate in gc.get_objects():
-        if type(candidate) in (list, dict) and len(candidate) in lengths:
+    for candidate in _objects_of_types([list, dict]):
+        if len(candidate) in lengths:
             tensors = _values(candidate)
             if all(map(_may_be_average, tensors)) and [one.shape for one in tensors] in layouts:
                 found[tensors[0].data_ptr()] = candidate
@@ -175,8 +177,32 @@ def _only_copy_of(parameters: Sequence[Tensor]) -> Any:
 
 def _new_scalers(known: Sequence[Any]) -> list[torch.amp.GradScaler]:
     """Return the instances of `GradScaler` in the process that are not among some objects."""
-    scalers = (one for one in gc.get_objects() if issubclass(type(one), torch.amp.GradScaler))
+    scalers = _objects_of_types(_with_subclasses(torch.amp.GradScaler))
     return [one for one in scalers if not any(one is other for other in known)]
+
+
+def _with_subclasses(kind: type) -> list[type]:
+    return [kind, *(one for subclass in kind.__subclasses__() for one in _with_subclasses(subclass))]
+
+
+def _objects_of_types(types: Iterable[type]) -> list[Any]:
+    """Return all objects of the process that have one of some types.
+
+    `gc.get_objects` also returns the tuples that other threads are still building, and such a thread gets a
+    `SystemError` if it goes on while anybody refers to its tuple. So the objects are fetched, filtered and released in
+    one call that runs no Python code, and during which no other thread gets the GIL.
+    """
+    objects: list[Any] = []
+    found: list[Any] = []
+    fetched_later = itertools.chain.from_iterable(itertools.starmap(gc.get_objects, [()]))
+    filtered_later = itertools.compress(objects, map(set(types).__contains__, map(type, objects)))
+    stages = [
+        functools.partial(objects.extend, fetched_later),
+        functools.partial(found.extend, filtered_later),
+        objects.clear,
+    ]
+    list(map(operator.methodcaller("__call__"), stages))
+    return found
 
 
 def _values(container: Any) -> list[Any]:
