@@ -32,6 +32,7 @@ from gosgd.launch.diagnosis.patience import Patience
 from gosgd.launch.diagnosis.rank_state import DUMP_SIGNAL, Activity, DiagnosisFiles, RankState, Report
 from gosgd.launch.diagnosis.stacks import (
     Stack,
+    current_stacks,
     format_stack,
     in_loader_process,
     place_in,
@@ -118,7 +119,7 @@ class Reporter:
             if state.progress != self._progress:
                 self._progress = state.progress
                 self._samples.clear()
-            self._samples.append(stack_of(sys._current_frames().get(self._watched_thread())))
+            self._samples.append(current_stacks().get(self._watched_thread(), ()))
             self._add_activity(state)
             if state.wait is None or state.wait != self._wait[0] or len(self._samples) == 1:
                 self._wait = state.wait, state.time
@@ -191,7 +192,7 @@ class Reporter:
         return stack[-1].function == "synchronize" or bool(_WAITS_FOR_GPU.search(lines))
 
     def _all_stacks(self) -> str:
-        stacks = {number: stack_of(frame) for number, frame in sys._current_frames().items()}
+        stacks = current_stacks()
         threads = (one for one in threading.enumerate() if one is not self._thread and one.ident in stacks)
         return "".join(f"Thread {one.name}:\n{format_stack(stacks[one.ident or 0], self._folder)}" for one in threads)
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import gc
 import linecache
 import re
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 from types import FrameType
@@ -53,6 +55,19 @@ def stack_of(frame: FrameType | None) -> Stack:
         frames.append(Frame(frame.f_code.co_filename, frame.f_lineno or 0, frame.f_code.co_name))
         frame = frame.f_back
     return _of_worker(frames[::-1])
+
+
+def current_stacks() -> dict[int, Stack]:
+    """Return the stack of each thread of this process, by its identifier."""
+    # CPython 3.11 can deadlock if it collects garbage in `_current_frames`.
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        frames = sys._current_frames()
+    finally:
+        if was_enabled:
+            gc.enable()
+    return {thread: stack_of(frames.pop(thread)) for thread in list(frames)}  # it has this frame, and would be a cycle
 
 
 def dumped_stacks(text: str) -> dict[str, Stack]:

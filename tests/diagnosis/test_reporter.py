@@ -1,6 +1,10 @@
 """What a process says of its own main thread."""
 
 import os
+import subprocess
+import sys
+
+import pytest
 
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_directory import JobDirectory
@@ -31,3 +35,23 @@ def test_the_time_of_a_wait_that_has_ended_does_not_count_as_standing_still():
         directory.remove()
     assert activities[39:42] == [Activity.WAITS, Activity.WORKS, Activity.WORKS]
     assert activities[-1] is Activity.STANDS
+
+
+COLLECTS_THREAD_LOCALS = """
+import gc, threading
+from gosgd.launch.diagnosis.stacks import current_stacks
+
+for threshold in range(1, 50):
+    gc.collect(0)
+    gc.set_threshold(threshold)
+    cycle = [threading.local()]
+    cycle.append(cycle)
+    del cycle
+    assert current_stacks() and gc.isenabled()
+"""
+
+
+@pytest.mark.slow
+def test_a_garbage_collection_does_not_deadlock_the_reading_of_stacks():
+    """To free a `threading.local` needs the lock that `sys._current_frames` holds."""
+    subprocess.run([sys.executable, "-c", COLLECTS_THREAD_LOCALS], check=True, timeout=60)
