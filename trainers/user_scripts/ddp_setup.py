@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import zlib
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed.distributed_c10d import _get_object_coll_device
 
 from gosgd.configs.support.errors import UserError
 from gosgd.gossip.weights.tensor_pieces import checksum
@@ -22,16 +24,23 @@ def is_data_parallel(module: nn.Module, group: Any, mesh: Any) -> bool:
     return size == dist.get_world_size() and not is_sharded
 
 
+def all_gather_integers(own: list[int]) -> list[list[int]]:
+    """Return equally many integers of each rank. `all_gather_object` would unpickle data that nobody has signed."""
+    tensor = torch.tensor(own, dtype=torch.int64, device=_get_object_coll_device())
+    found = [torch.empty_like(tensor) for _ in range(dist.get_world_size())]
+    dist.all_gather(found, tensor)
+    return [one.tolist() for one in found]
+
+
 def take_weights_of_rank_0(module: nn.Module, with_buffers: bool = True) -> None:
     """Broadcast the tensors that differ between ranks. Pretrained weights are equal, and may be very large."""
     ignored = getattr(module, IGNORED, ())
     named = (*module.named_parameters(), *(module.named_buffers() if with_buffers else ()))
     tensors = [one for name, one in named if name not in ignored and one.numel() and one.layout == torch.strided]
-    own = [(tuple(tensor.shape), int(checksum(tensor))) for tensor in tensors]
-    found: list[Any] = [None] * dist.get_world_size()
-    dist.all_gather_object(found, own)
-    if any([shape for shape, _ in other] != [shape for shape, _ in own] for other in found):
+    shapes = [len(tensors), zlib.crc32(repr([tuple(tensor.shape) for tensor in tensors]).encode())]
+    if any(other != shapes for other in all_gather_integers(shapes)):
         raise UserError("got models with different shapes on the ranks, expected the same one, as DDP does")
+    found = all_gather_integers([int(checksum(tensor)) for tensor in tensors])
     for index, tensor in enumerate(tensors):
         # A restarted process may have other random weights than its predecessor, and gets those of a peer later.
         if any(other[index] != found[0][index] for other in found):

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import zlib
 from collections.abc import Iterator
-from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -13,7 +13,7 @@ from torch import nn
 
 from gosgd.gossip.devices.sharded_replicas import GROUP_TIMEOUT
 from gosgd.trainers.user_scripts.collectives.script_group import new_script_group
-from gosgd.trainers.user_scripts.ddp_setup import IGNORED
+from gosgd.trainers.user_scripts.ddp_setup import IGNORED, all_gather_integers
 from gosgd.trainers.user_scripts.process import ScriptProcess
 
 _log = logging.getLogger("gosgd")
@@ -42,9 +42,9 @@ def group_of_worker(process: ScriptProcess, module: nn.Module) -> dist.ProcessGr
     device = next(module.parameters()).device
     backend = "gloo"
     if device.type != "cpu":
-        gpus: list[Any] = [None] * dist.get_world_size()  # a process may see only its own, as under SLURM
-        is_cuda = device.type == "cuda"
-        dist.all_gather_object(gpus, str(torch.cuda.get_device_properties(device).uuid if is_cuda else device))
+        # A process may see only its own GPU, as under SLURM.
+        name = str(torch.cuda.get_device_properties(device).uuid if device.type == "cuda" else device)
+        gpus = [number for (number,) in all_gather_integers([zlib.crc32(name.encode())])]
         if len(set(gpus[rank - group.index :][: group.size])) == group.size:
             backend = f"cpu:gloo,{device.type}:{dist.get_default_backend_for_device(device)}"
         else:

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import hashlib
 import itertools
+import json
 import logging
-import pickle
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any, NamedTuple
 
@@ -41,6 +41,11 @@ class Entry(NamedTuple):
     is_own: bool
     model: int | None
     redo: Callable[[float], Any]
+
+    @property
+    def signed_number(self) -> int:
+        """The number for the owner, and its negative for the helper."""
+        return self.number if self.is_own else -self.number
 
 
 class Ledger:
@@ -77,7 +82,7 @@ class Ledger:
 
     def checksum(self, models: Collection[int]) -> int:
         """Return this rank's term of a sum that is 0 if all work for some models has its counterpart."""
-        return sum(one.number if one.is_own else -one.number for one in self._of(models)) % _MODULUS
+        return sum(one.signed_number for one in self._of(models)) % _MODULUS
 
     def settle(self, models: Collection[int], parameters: Sequence[Tensor], reports: Iterable[Report]) -> None:
         """Forget the work for some models after their sum, and correct their gradients if that is needed."""
@@ -88,7 +93,7 @@ class Ledger:
 
     def _correct(self, entries: Sequence[Entry], parameters: Sequence[Tensor]) -> None:
         group, size = self._group, self._ranks.size
-        noted = self._union({(one.number, one.is_own) for one in entries})
+        noted = self._union({one.signed_number for one in entries})
         members = dict(group.members)
         if not members:
             return
@@ -98,7 +103,7 @@ class Ledger:
             if parameter.grad is not None:
                 parameter.grad.mul_(founders / (size * len(members)))
         for one in entries:
-            if (one.number, not one.is_own) not in noted:
+            if -one.signed_number not in noted:
                 one.redo((1 if one.is_own else -1) / size)
         for index in sorted(self._union({index for index, one in enumerate(parameters) if one.grad is not None})):
             parameter = parameters[index]
@@ -108,5 +113,5 @@ class Ledger:
         if group.members != members:
             _log.warning("a further rank has died while the gradient of a step was corrected, which is not exact")
 
-    def _union(self, own: set[Any]) -> set[Any]:
-        return own.union(*map(pickle.loads, self._group.gather_bytes(pickle.dumps(own)).values()))
+    def _union(self, own: set[int]) -> set[int]:
+        return own.union(*map(json.loads, self._group.gather_bytes(json.dumps(list(own)).encode()).values()))

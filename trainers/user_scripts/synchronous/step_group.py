@@ -12,6 +12,7 @@ GPU needs no further memory, and its inputs are restored before they are used ag
 from __future__ import annotations
 
 import hashlib
+import json
 import math
 import pickle
 import time
@@ -211,12 +212,12 @@ class StepGroup:
         return self.begin(call, is_deferred, prepare_restore)
 
     def gather(self, value: Any) -> list[Any]:
-        """Return a small value of each member."""
-        own = pickle.dumps(value)
+        """Return a small value of each member. It travels as JSON, because gloo does not authenticate the sender."""
+        own = json.dumps(value).encode()
         rows = torch.zeros(max(self.members, default=self._ranks.rank) + 1, 1024, dtype=torch.uint8, device=CPU)
         rows[self._ranks.rank, : len(own)] = torch.frombuffer(bytearray(own), dtype=torch.uint8)
         self.begin(sum_of(rows, dist.ReduceOp.MAX)).wait()
-        return [pickle.loads(row.numpy().tobytes()) for row in rows if row.any()]
+        return [json.loads(row.numpy().tobytes().rstrip(b"\0")) for row in rows if row.any()]
 
     def gather_bytes(self, own: bytes) -> dict[int, bytearray]:
         """Return the bytes of each member, however many they are."""

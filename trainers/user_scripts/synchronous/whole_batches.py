@@ -8,14 +8,17 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
+
+import safetensors.torch
+from torch import Tensor
 
 from gosgd.configs.support.errors import UserError
 from gosgd.gossip.weights.state_tree import from_tree, to_tree
 from gosgd.trainers.user_scripts.collectives.call import Call
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
-from gosgd.trainers.user_scripts.ranks.tensor_records import decode, encode
 from gosgd.trainers.user_scripts.synchronous.division import Division, Mode, MovedWorkError
 from gosgd.trainers.user_scripts.synchronous.ledger import Entry, Ledger
 from gosgd.trainers.user_scripts.synchronous.step_group import Seat, StepGroup
@@ -150,11 +153,12 @@ def _packed(batches: list[WholeBatch] | None) -> bytes:
         tree, tensors = to_tree(None if batches is None else [list(batch) for batch in batches])
     except UserError:
         tree, tensors = to_tree(None)
-    _, parts = encode((tree, list(tensors)), list(tensors.values()))  # type: ignore[arg-type]
-    return b"".join(parts)
+    # gloo does not authenticate the sender, so this is no pickle. safetensors refuses tensors that share memory.
+    copies = {name: cast(Tensor, one).detach().to("cpu", copy=True).contiguous() for name, one in tensors.items()}
+    return json.dumps(tree).encode() + b"\n" + safetensors.torch.save(copies)
 
 
 def _unpacked(record: bytearray) -> list[WholeBatch] | None:
-    (tree, names), tensors = decode(record)
-    batches = from_tree(tree, dict(zip(names, tensors, strict=True)))
+    tree, _, tensors = bytes(record).partition(b"\n")
+    batches = from_tree(json.loads(tree), safetensors.torch.load(tensors))
     return None if batches is None else [WholeBatch(*batch) for batch in batches]
