@@ -54,6 +54,7 @@ class HostStatus(BaseModel):
         given_up: ranks of founders of this host that will not start.
         ending: whether a worker of this host has made all its steps.
         diagnosis: where its ranks are.
+        running: see `RunningRanks.find_local`.
     """
 
     beat: int
@@ -67,6 +68,7 @@ class HostStatus(BaseModel):
     ending: bool
     workers: list[WorkerStatus]
     diagnosis: HostDiagnosis = HostDiagnosis()
+    running: list[str] = []
 
 
 class WorkerWatch:

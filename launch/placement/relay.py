@@ -28,6 +28,7 @@ from gosgd.launch.placement.host_status import HostStatus, WorkerWatch
 from gosgd.launch.placement.roster import Roster
 from gosgd.launch.placement.tcp_store import StoreClient, StoreLostError
 from gosgd.launch.supervisor.exit_message import describe_ranks
+from gosgd.trainers.user_scripts.ranks.running_ranks import RunningRanks
 
 ROSTER = "roster"
 CHALLENGES = "challenges"
@@ -131,6 +132,7 @@ class Relay:
         self._view = JobView(self._members, directory)
         self._watch = WorkerWatch(self._members, self._view)
         self._files = RelayedStore(directory)
+        self._running = RunningRanks(directory)
         self._thread.start()
 
     def ranks_elsewhere(self) -> list[int]:
@@ -193,6 +195,7 @@ class Relay:
             self._lost = False
         others = [*self._others.values()]
         self._files.deliver({key: value for other in others for key, value in other.records.items()})
+        self._running.write_remote({name: one.read_at for one in others if one.status for name in one.status.running})
         with contextlib.suppress(FileNotFoundError):  # the job has ended
             for other_status in (other.status for other in others if other.status):
                 self._tell_workers(other_status)
@@ -226,6 +229,7 @@ class Relay:
             ending=self._view.is_ending(),
             workers=self._watch.statuses(),
             diagnosis=DiagnosisFiles(self._directory).diagnoses().get(min(self._ranks), HostDiagnosis()),
+            running=self._running.find_local(),
         )
 
     def _exchange(self, records: Records, status: HostStatus) -> None:

@@ -1,16 +1,21 @@
 """The failure detector tells the states of a script's processes apart."""
 
 import os
+import pickle
 import signal
 import subprocess
 import sys
+import time
 
 import pytest
 from support.remote_objects import until
 
 from gosgd.gossip.membership.failure_detector import FailureDetector, Liveness
-from gosgd.trainers.user_scripts.ranks.board import Board
+from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.trainers.user_scripts.ranks.board import BOARD_FOLDER, Board
+from gosgd.trainers.user_scripts.ranks.running_ranks import RunningRanks
 from gosgd.trainers.user_scripts.ranks.signs_of_life import RankProcess, SignsOnBoard
+from gosgd.trainers.user_scripts.ranks.status import Status
 
 HOLDS_LOCK = "import fcntl, sys; fcntl.lockf(file := open(sys.argv[1], 'w'), fcntl.LOCK_EX); print(flush=True); input()"
 
@@ -49,3 +54,22 @@ def test_a_process_of_another_host_responds_only_while_its_heartbeat_arrives(boa
     finally:
         theirs.close()
     until(lambda: detector.liveness(process) is Liveness.UNREACHABLE)
+
+
+def test_a_supervisor_reports_a_process_only_while_it_runs(request):
+    directory = JobDirectory.create(2, 2)
+    request.addfinalizer(directory.remove)
+    board, running = Board(directory.path / BOARD_FOLDER), RunningRanks(directory)
+    command = [sys.executable, "-c", HOLDS_LOCK, SignsOnBoard(board, 1, directory.host()).lock_of(1, 0)]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
+        try:
+            child.stdout.readline()
+            board.replace("rank-1", pickle.dumps(status := Status(0, child.pid, directory.host())))
+            for age_s in (0, 60):
+                running.write_remote(dict.fromkeys(running.find_local(), time.monotonic() - age_s))
+                assert running.is_reported(RankProcess.of(1, status)) == (age_s == 0)
+            child.send_signal(signal.SIGSTOP)
+            until(lambda: not running.find_local())
+        finally:
+            child.kill()
+    assert not running.find_local()

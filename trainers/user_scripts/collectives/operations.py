@@ -304,7 +304,10 @@ class Operation(ScriptWork):
 
     def _warn_of_missing(self, present: Sequence[int]) -> None:
         missing = ", ".join(str(rank) for rank in self._group.members if rank not in present)
-        if self.call.needs is not Needs.SOURCE and self.call.results:
+        if self.call.name == "barrier" and (self._situation.waits_for_restart or self._position == START):
+            line = f"torch.distributed.barrier has ended without rank {missing}, which is dead, stopped or out of reach"
+            self._group.warn_once(("barrier", missing), line)
+        elif self.call.needs is not Needs.SOURCE and self.call.results:
             when = f" in epoch {self._position.epoch}" if self._position.epoch else ""
             self._group.warn_once(
                 (*self._position[:2], missing),

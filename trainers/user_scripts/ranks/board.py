@@ -26,6 +26,7 @@ from gosgd.gossip.membership.job_directory import no_room
 
 Data = bytes | bytearray | memoryview
 
+BOARD_FOLDER = "board-of-script"
 LARGE_BYTES = 2**16
 _ONLY_FOR = "only-for-"
 

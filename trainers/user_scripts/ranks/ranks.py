@@ -12,11 +12,12 @@ from enum import Enum, auto
 from pathlib import Path
 
 from gosgd.gossip.job import Job
-from gosgd.gossip.membership.failure_detector import FailureDetector, Liveness
+from gosgd.gossip.membership.failure_detector import Address, FailureDetector, Liveness
 from gosgd.gossip.membership.liveness_locks import try_lock, unlock
 from gosgd.gossip.store.rendezvous import listening_address
-from gosgd.trainers.user_scripts.ranks.board import Board
+from gosgd.trainers.user_scripts.ranks.board import BOARD_FOLDER, Board
 from gosgd.trainers.user_scripts.ranks.board_link import BoardLink
+from gosgd.trainers.user_scripts.ranks.running_ranks import RunningRanks
 from gosgd.trainers.user_scripts.ranks.signs_of_life import RankProcess, SignsOnBoard
 from gosgd.trainers.user_scripts.ranks.status import START, Position, Status
 from gosgd.trainers.user_scripts.ranks.waits import Wait, Waits
@@ -82,7 +83,7 @@ class Ranks:
         self.address = "127.0.0.1" if hosts is None else listening_address(hosts)
         self.key = b"" if hosts is None else hosts.key
         self.is_elastic = job.elastic
-        self.board = Board(directory.path / "board-of-script", spill)
+        self.board = Board(directory.path / BOARD_FOLDER, spill)
         self.while_waiting: Callable[[], None] = lambda: None
         self.waiting: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
         self.before_missing_part: Callable[[], None] = lambda: None
@@ -98,6 +99,7 @@ class Ranks:
         self._restart_s, self._awaits_hosts = 0.0, False
         self._signs = SignsOnBoard(self.board, rank, self._host)
         self._detector = FailureDetector(self._signs, STOPPED_S)
+        self._running = RunningRanks(directory)
         self._link = None
         if hosts is not None:
             self._link = BoardLink(self.board, hosts, rank, self._capacity, self._host)
@@ -227,14 +229,17 @@ class Ranks:
         """Return False if the process with a status is proven to be dead. On other hosts only its silence shows it."""
         return not self._signs.has_ended(RankProcess.of(rank, status))
 
-    def _liveness(self, rank: int, status: Status) -> Liveness:
-        return self._detector.liveness(RankProcess.of(rank, status))
+    def _liveness(self, rank: int, status: Status, port: Address | None = None) -> Liveness:
+        process = RankProcess.of(rank, status)
+        liveness = self._detector.liveness(process, port)
+        is_silent = liveness in (Liveness.FROZEN, Liveness.UNREACHABLE)
+        return Liveness.RESPONDS if is_silent and self._running.is_reported(process) else liveness
 
     def tested_liveness(self, rank: int, status: Status) -> Liveness:
         """Return what is known of a process. If it is silent on another host, a connection begins to show why."""
         if status.ended or self._directory.given_up(rank // self.group.size):
             return Liveness.ENDED
-        return self._detector.liveness(RankProcess.of(rank, status), status.port)
+        return self._liveness(rank, status, status.port)
 
     def is_out_of_reach(self, rank: int) -> bool:
         """Return whether a connection to the process of a rank has shown nothing."""

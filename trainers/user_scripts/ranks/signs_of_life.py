@@ -49,7 +49,7 @@ class SignsOnBoard:
         if not self.is_local(process):
             return self._board.get(f"beat-{process.rank}")
         # A heartbeat would also end while the script holds the interpreter's lock.
-        return "stopped" if _is_stopped(process.pid) else time.monotonic_ns()
+        return "stopped" if is_stopped(process.pid) else time.monotonic_ns()
 
     def has_ended(self, process: RankProcess) -> bool:
         """Return whether a process of this host has released its lock."""
@@ -60,7 +60,8 @@ class SignsOnBoard:
         return process.host == self._host
 
 
-def _is_stopped(pid: int) -> bool:
+def is_stopped(pid: int) -> bool:
+    """Return whether a signal has stopped a process of this host."""
     try:
         return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[0] == b"T"
     except (OSError, IndexError):  # it has just ended
