@@ -54,6 +54,10 @@ class ScriptSupervisor(Supervisor):
         if self._failure_after_training is not None and not self.interrupted:
             raise self._run_failed(self._failure_after_training, "the script has failed after the training")
 
+    def _let_workers_save(self) -> None:
+        self._marks.keep_stop_signal(self.interrupted)
+        super()._let_workers_save()
+
     def _has_ended(self) -> bool:
         if not all(worker.done for worker in self._workers):
             return False

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 from collections.abc import Mapping
 
-from gosgd.configs.support.atomic_files import to_json, write_atomically
+from gosgd.configs.support.atomic_files import to_json, write_atomically, write_text_in_job
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.run_files.run_summary import RunSummary
@@ -26,6 +27,7 @@ class JobMarks:
         self._job = job
         self._summary = job.path / "summary.json"
         self._deaths = job.path / "deaths.json"
+        self._signal = job.path / "stop-signal"
         self.spill = directory.path / f".records-{job.host()}"
 
     def mark_attached(self) -> None:
@@ -77,6 +79,15 @@ class JobMarks:
     def earlier_deaths(self) -> dict[int, int]:
         """Return the argument of `keep_deaths`, or nothing in the first start."""
         return dict(json.loads(self._deaths.read_text())) if self._deaths.exists() else {}
+
+    def keep_stop_signal(self, number: int) -> None:
+        """Record the signal that the launcher has got, before it sends SIGTERM to the workers."""
+        with contextlib.suppress(OSError):  # they have to stop even if the shared memory is full
+            write_text_in_job(self._signal, str(int(number)))
+
+    def stop_signal(self) -> int:
+        """Return the argument of `keep_stop_signal`, or 0."""
+        return int(self._signal.read_text()) if self._signal.exists() else 0
 
     def mark_completed(self, rank: int) -> None:
         """Record that the script of a worker has run to its end."""

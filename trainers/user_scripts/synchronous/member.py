@@ -9,7 +9,6 @@ from types import FrameType
 from typing import NamedTuple
 
 from gosgd.configs.support.errors import UserError
-from gosgd.configs.support.stop_signals import handle_stop_signals
 from gosgd.gossip.membership.member import Finish
 from gosgd.gossip.synchronous.commits import Standing
 from gosgd.trainers.user_scripts.collectives.roll_call import LostRankError
@@ -29,6 +28,7 @@ from gosgd.trainers.user_scripts.synchronous.repetition import Repetition
 from gosgd.trainers.user_scripts.synchronous.reports import Report
 from gosgd.trainers.user_scripts.synchronous.run_records import RunRecords, Saved
 from gosgd.trainers.user_scripts.synchronous.shown_weights import ShownWeights
+from gosgd.trainers.user_scripts.synchronous.signal_handlers import SignalHandlers
 from gosgd.trainers.user_scripts.synchronous.step_clock import StepClock
 from gosgd.trainers.user_scripts.synchronous.step_group import Seat, StepGroup
 from gosgd.trainers.user_scripts.synchronous.steps import Role, Step, Steps, after_backward
@@ -73,10 +73,18 @@ class Member:
     """
 
     def __init__(
-        self, process: ScriptProcess, run: RunRecords, steps: Steps, models: Models, division: Division, logs: LogFiles
+        self,
+        process: ScriptProcess,
+        run: RunRecords,
+        steps: Steps,
+        models: Models,
+        division: Division,
+        logs: LogFiles,
+        handlers: SignalHandlers,
     ):
         self._process = process
         self._logs = logs
+        self._handlers = handlers
         self._ranks = ranks = process.ranks
         self._run = run
         self._steps = steps
@@ -187,7 +195,7 @@ class Member:
             own.in_exchange = own.in_step = True
             ranks.announce()
             self.checkpoints.resume(self.group, self.catch_up.has_members)
-        handle_stop_signals(self._interrupt)
+        self._handlers.install(self._interrupt)
         self._continue_logs()
         if not self._steps.trains or not self.group.members:
             self.repetition.note_stale_weights()
@@ -298,7 +306,7 @@ class Member:
         self.replicas.begin_step(self._steps.count)
         if due.stops and self.stop_is_asked:
             self._stop(is_at_step=True, saves=self._is_lowest_of_host(self._stopping))
-        if self._run.is_checkpoint_due(lambda: self._is_lowest_of_host(self.group.members)):
+        if not self.stop_is_asked and self._run.is_checkpoint_due(lambda: self._is_lowest_of_host(self.group.members)):
             self.clock.is_timed = False
             self.checkpoints.save(is_at_step=True, in_background=True)
         if due.stops:  # a sum in place that began without the leaving rank might destroy this one's gradient
@@ -375,7 +383,7 @@ class Member:
             position=self._ranks.own.position.step,
             applicant=rank,
             generation=generation,
-            stops=self.stop_is_asked,
+            stops=self.stop_is_asked and not self._handlers.script_has_time,
         )
         return report.encode()
 
@@ -489,9 +497,13 @@ class Member:
         self._server.answer(is_waiting)
 
     def _interrupt(self, number: int, frame: FrameType | None) -> None:
-        if self._steps.role is not Role.TRAINS:
+        role = self._steps.role
+        if role not in (Role.TRAINS, Role.PLAIN):  # the script would save weights that are not the job's
             raise Stopped(0)
         self.stop_is_asked = True
+        self._handlers.call_script(number, frame)
+        if role is Role.PLAIN and not self._handlers.were_called:
+            raise Stopped(0)
 
     def complete(self) -> None:
         """Complete the training after the script has ended without an error.
@@ -502,7 +514,12 @@ class Member:
         steps, checkpoints = self._steps, self.checkpoints
         if checkpoints.saved is not None and steps.present.is_last_repeated:
             steps.count, checkpoints.saved, steps.role = checkpoints.saved.steps, None, Role.TRAINS
-        if steps.role is Role.TRAINS:
+        if steps.role is Role.TRAINS and self._handlers.were_called:
+            # The journal may have the script's decision to end, which a resumed script would take again.
+            line = "the script has handled the stop signal and has ended by itself, so gosgd writes no checkpoint"
+            self._run.say(line, key="own-handler")
+            self._run.complete([], interrupted=True)
+        elif steps.role is Role.TRAINS:
             self._logs.note_end(self._ranks.own.position.step)
             self._division.end_step()
             account = self._division.plan.account

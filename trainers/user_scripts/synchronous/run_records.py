@@ -360,10 +360,10 @@ class RunRecords:
         """Whether a member has left after a signal."""
         return self._ranks.board.has("stopped")
 
-    def complete(self, lines: Sequence[str]) -> None:
+    def complete(self, lines: Sequence[str], interrupted: bool = False) -> None:
         """Keep the summary, and show the last lines."""
         self._write_metrics()
-        self._marks.keep_summary(self._summary(interrupted=False))
+        self._marks.keep_summary(self._summary(interrupted))
         for line in lines:
             self.say(line)
         self.leave(Finish.ALL_STEPS_DONE)

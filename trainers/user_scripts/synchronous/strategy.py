@@ -38,6 +38,7 @@ from gosgd.trainers.user_scripts.synchronous.member import ADVICE_TO_JOIN, Membe
 from gosgd.trainers.user_scripts.synchronous.models import Models
 from gosgd.trainers.user_scripts.synchronous.passes import Passes
 from gosgd.trainers.user_scripts.synchronous.run_records import RunRecords
+from gosgd.trainers.user_scripts.synchronous.signal_handlers import SignalHandlers
 from gosgd.trainers.user_scripts.synchronous.steps import Role, Steps
 from gosgd.trainers.user_scripts.watched_pass import Batch, WatchedPass
 
@@ -63,7 +64,8 @@ class Synchronous(Strategy):
         self._models = models = Models()
         split: Any = "equal" if options.steps == "equal" else options.exchange.get("split", "auto")
         self._division = Division(ranks, split, run.say_once)
-        self._member = Member(process, run, steps, models, self._division, logs)
+        handlers = SignalHandlers(files.marks, options.grace_s)
+        self._member = Member(process, run, steps, models, self._division, logs, handlers)
         self._repetition = self._member.repetition
         self._unwatched = self._repetition.unwatched
         self._updating = contextlib.ExitStack()
