@@ -271,6 +271,7 @@ class Worker:
         exchange = self.exchange
         run = self.run.run
         self.local.step(self._position)
+        self._evaluation.before_exchange()
         before = time.perf_counter()
         with self.local.profile.range("exchange"):
             exchange.step()
@@ -308,10 +309,11 @@ class Worker:
             sent = stats["sent_bytes"] = round(self._shard.sum(sent)[0])
             figures["new_sent_bytes"] = sent - self._logged_bytes
             self._logged_bytes = sent
-        if "consensus_estimate" in stats:  # each process of this worker has measured its own part of the weights
-            estimate = stats["consensus_estimate"]
-            missing, total = self._shard.sum(estimate is None, estimate or 0.0)
-            stats["consensus_estimate"] = None if missing else total
+        stats.pop("consensus_estimate", None)  # it can be a thousand times the error that an evaluation measures
+        if "message_distance" in stats:  # each process of this worker has measured its own part of the weights
+            distance = stats["message_distance"]
+            missing, total = self._shard.sum(distance is None, distance or 0.0)
+            stats["message_distance"] = None if missing else total
         self._longest_exchange_s = 0.0
         if not self._diverged and not math.isfinite(figures.get("loss", 0.0)) and not stats.get("recoveries"):
             self._diverged = True

@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, ClassVar
 from weakref import WeakSet
 
 import torch
 import torch.distributed as dist
+from torch import Tensor
 
 from gosgd.configs.support.errors import UserError
-from gosgd.gossip.consensus.consensus_error import Consensus, consensus_error
+from gosgd.gossip.consensus.consensus_error import Consensus
 from gosgd.gossip.kinds.lockstep import Lockstep
 from gosgd.gossip.membership.published_weights import Published
 from gosgd.gossip.methods.base import Exchange
 from gosgd.gossip.weight_means import average_in_group
+from gosgd.gossip.weights.tensor_pieces import pieces
 
 
 class Collective(Exchange):
@@ -74,12 +76,28 @@ class Collective(Exchange):
             super().publish()
             return
         mean = average_in_group(self.flat.vector.clone(), self.group, self.job.workers)
-        weights = self.flat.parameter_size
-        # The error of two vectors is half of their squared distance.
-        error = torch.tensor(2 * consensus_error([mean[:weights], self.flat.vector[:weights]]), device=mean.device)
-        dist.all_reduce(error, group=self.group)
+        error = self._error_from(pieces(mean[: self.flat.parameter_size]))
         if self.evaluates():
-            self._mean = Consensus(mean, float(error), [self.steps] * self.job.workers)
+            self._mean = Consensus(mean, error, [self.steps] * self.job.workers)
+
+    def measure_consensus_error(self) -> float:
+        """Return the consensus error of the present weights, at the cost of one average. All workers must call this."""
+        if self.job.workers == 1:
+            return 0.0
+        self.flat.check()
+        weights = self.flat.vector[: self.flat.parameter_size]
+        dtype = torch.promote_types(weights.dtype, torch.float32)
+        copies = (piece.to(dtype, copy=True) for piece in pieces(weights))
+        return self._error_from(average_in_group(piece, self.group, self.job.workers) for piece in copies)
+
+    def _error_from(self, means: Iterable[Tensor]) -> float:
+        """Return the sum of the workers' squared distances from their mean, which is given in `pieces`."""
+        weights = self.flat.vector[: self.flat.parameter_size]
+        error = torch.zeros((), dtype=torch.float64, device=weights.device)
+        for own, mean in zip(pieces(weights), means, strict=True):
+            error += (own.double() - mean).square().sum()
+        dist.all_reduce(error, group=self.group)
+        return float(error)
 
     def consensus(self) -> Consensus | None:
         """Return w~ and the consensus error. In a job on several hosts they are those of the last `publish`."""

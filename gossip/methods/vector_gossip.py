@@ -255,6 +255,8 @@ class VectorGossip(PeerExchange):
             "peers": len(self.queue.peers),
             "staleness_mean": mean,
             "staleness_max": most,
+            "message_distance": self._copier.message_distance(),
+            # Only for programs of earlier releases: it lags behind the error, and includes the age of the messages.
             "consensus_estimate": self._copier.consensus_error(len(self.queue.peers) + 1),
             "mass_reissued": self.status.minted_mass / TOTAL,
             **self._rate_stats(),

@@ -210,6 +210,11 @@ class WeightCopier:
         errors = [estimate.error(workers) for estimate in self._estimates]
         return None if None in errors else sum(error for error in errors if error is not None)
 
+    def message_distance(self) -> float | None:
+        """Moving average of the squared distance between a message and the weights that it was merged into."""
+        error_of_pair = self.consensus_error(2)
+        return None if error_of_pair is None else 2 * error_of_pair
+
     def record_staleness(self, steps: int) -> None:
         """Record that a message was merged `steps` after it was sent."""
         self._staleness_sum += max(0, steps)

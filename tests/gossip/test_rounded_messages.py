@@ -147,6 +147,7 @@ def test_the_bytes_and_the_consensus_estimate_are_those_of_the_int8_message(work
     stats = receiver.stats()
     assert stats["merged_bytes"] == nbytes < 0.4 * flat.vector.nbytes
     assert sender.options.message_bytes(flat.dimension, torch.float32, flat.dimension - flat.parameter_size) == nbytes
+    assert stats["message_distance"] == pytest.approx(distance, rel=0.15)
     assert stats["consensus_estimate"] == pytest.approx(distance / 2, rel=0.15)
 
 

@@ -10,6 +10,7 @@ from torch import Tensor
 from gosgd.gossip.consensus.consensus_error import Consensus
 from gosgd.gossip.lifecycle.stopping import Stopping
 from gosgd.gossip.methods import Exchange
+from gosgd.gossip.methods.collective import Collective
 from gosgd.gossip.queue.mass import TOTAL
 from gosgd.gossip.queue.mass_audit import audit
 from gosgd.trainers.checkpoints.final_model import save_model
@@ -64,6 +65,7 @@ class ConsensusEvaluation:
         self._due: int | None = None
         self._begins_run = False
         self._initial_weights: Tensor | None = None
+        self._error_before_exchange: float | None = None
 
     def keep_initial_weights(self, steps: int) -> None:
         """Copy the weights for `evaluate_initial_weights`, before they can be mixed with those of faster workers.
@@ -96,6 +98,24 @@ class ConsensusEvaluation:
         generators = state_of_all(weights.device)  # a loader of the user draws numbers, which would change the training
         self._evaluate(0, Consensus(weights, error=0.0, steps=[0] * self._exchange.job.workers))
         restore_all(generators, weights.device)
+
+    def before_exchange(self) -> None:
+        """Measure the consensus error if the workers exchange together, and an evaluation follows this step.
+
+        After an average it would be 0, however far the workers had got apart.
+        """
+        exchange = self._exchange
+        self._error_before_exchange = None
+        step = exchange.steps + 1
+        every = self._run.run.eval_every
+        is_evaluated = step >= self._local.steps or (every > 0 and step % every == 0)
+        if is_evaluated and isinstance(exchange, Collective) and not exchange.options.averages_gradients:
+            (self._error_before_exchange,) = self._shard.sum(exchange.measure_consensus_error())
+
+    def _errors(self, consensus: Consensus) -> dict[str, float]:
+        if self._error_before_exchange is None:
+            return {"consensus_error": consensus.error}
+        return {"consensus_error": self._error_before_exchange, "consensus_error_after_exchange": consensus.error}
 
     def begin(self, step: int) -> None:
         """Publish the weights of this worker for an evaluation at a step of the job.
@@ -140,7 +160,7 @@ class ConsensusEvaluation:
     def _write(self, step: int, score: dict[str, float], consensus: Consensus, ledger: dict[str, Any]) -> None:
         figures: dict[str, Any] = {
             **{f"test_{name}": value for name, value in score.items()},
-            "consensus_error": consensus.error,
+            **self._errors(consensus),
             "workers": len(consensus.steps),
             "oldest_step": min(consensus.steps),
             "newest_step": max(consensus.steps),
@@ -223,7 +243,7 @@ class ConsensusEvaluation:
             summary["epochs"] = summary["steps"] / self._local.epoch_steps
         summary["mass_total"] = ledger.get("total")
         summary["mass_lost"] = ledger.get("lost")
-        summary["consensus_error"] = consensus.error if consensus else None
+        summary["consensus_error"] = self._errors(consensus)["consensus_error"] if consensus else None
         summary["interrupted"] = score is None
         if self._shard.index == 0:
             write_summary(self._directory, summary, score or dict.fromkeys(("loss", *self._local.reported)))
