@@ -135,8 +135,11 @@ def follow_first_process(run: Run, job: Job) -> None:
     model = initial_model(run, data, device)
     regularizers = regularizer_setup.build(run, model, data)
     replication = replicate(run, regularizer_setup.exchanged_modules(run, model, regularizers), job, device)
-    reader: tuple[int, int] = replication.share()
+    shared: tuple[tuple[int, int], float | None] = replication.share()
+    reader, job_epoch = shared
     batches = worker_batches(run, data, Member(*reader), job.workers, replication.shard.index)
+    if job_epoch is not None:
+        batches.job_epoch = job_epoch
     task = tasks.build(run.task, data)
     ReplicatedTrainer(replication, run, model, batches, device, regularizers, None, task).follow()
     batches.close()

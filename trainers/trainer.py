@@ -29,6 +29,7 @@ from gosgd.trainers.checkpoints.tensor_file import Writers
 from gosgd.trainers.config import Run, method_kind_of_run, options
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.evaluation.consensus_evaluation import ConsensusEvaluation
+from gosgd.trainers.job_shards import JobShards
 from gosgd.trainers.local_step import regularizer_setup
 from gosgd.trainers.local_step.balanced_step import BalancedTrainer
 from gosgd.trainers.local_step.device_and_threads import choose_device, describe_devices
@@ -115,7 +116,10 @@ class Worker:
         # If a replica was killed while it started, not all of its processes have joined the job equally often.
         (generation,) = shard.agree(self.exchange.me.generation)
         reader = Member(rank, _incarnation(directory.job_number(), generation))
+        data_shards = JobShards(run, directory, self.exchange, self.data)
+        data_shards.record()
         batches = worker_batches(run, self.data, reader, job.workers, shard.index)
+        data_shards.agree_on_epoch(batches)
         profile = Profile(
             None if shard.index else run.train.profile, directory.path / "profile" / f"worker-{rank}.pt.trace.json"
         )
@@ -131,7 +135,7 @@ class Worker:
             self.local = LocalTrainer(run, wrapped, model, batches, device, regularizers, profile, task, shard)
             self.exchange.overlap(self.local.optimizer)
         else:
-            replication.share(tuple(reader))
+            replication.share((tuple(reader), None if run.train.epochs is None else batches.job_epoch))
             self.local = ReplicatedTrainer(replication, run, model, batches, device, regularizers, profile, task)
 
         self._coordination = self.exchange.coordination
@@ -282,16 +286,19 @@ class Worker:
         def due(every: int) -> bool:
             return every > 0 and self._job_step // every > self._last_job_step // every
 
-        if exchange.steps % run.log_every == 0:
-            self._write_metrics(exchange.steps)
-        if due(run.eval_every) and self._job_step < self.local.steps:  # the last worker evaluates the final model
+        is_evaluated = due(run.eval_every) and self._job_step < self.local.steps
+        is_last = self._position >= self.local.steps
+        own_metrics = self._evaluation.of_own_model(is_last) if is_evaluated or is_last else {}
+        if own_metrics or exchange.steps % run.log_every == 0:
+            self._write_metrics(exchange.steps, **own_metrics)
+        if is_evaluated:  # the last worker evaluates the final model
             self._evaluation.begin(self._job_step - self._job_step % run.eval_every)
         self._evaluation.poll()
         if due(run.checkpoint_every) and self._has_good_weights():
             self._coordination.checkpoint_is_due(self._job_step)
             self._checkpoints.save(self._last_job_step)
 
-    def _write_metrics(self, step: int) -> None:
+    def _write_metrics(self, step: int, **own_metrics: float) -> None:
         now = time.monotonic()
         figures: dict[str, Any] = self.local.figures()
         # A worker that is too slow for a part of a common batch makes steps without samples.
@@ -324,7 +331,7 @@ class Worker:
             )
         if self._checkpoints.files.failures:
             figures["checkpoints_failed"] = self._checkpoints.files.failures
-        self._metrics.write(step, figures)
+        self._metrics.write(step, figures | own_metrics)
         self._last_log_time = now
 
     def _leave(self, job_start_time: float) -> None:

@@ -97,6 +97,10 @@ class JobHistory:
         rank = self._ranks.get(member.rank)
         return None if rank is None else rank.steps.get(member.generation)
 
+    def steps_of_rank(self, rank: int) -> int:
+        """Return the steps of all members of a rank together."""
+        return self._ranks[rank].total if rank in self._ranks else 0
+
     def has_ended(self, member: Member) -> bool:
         """Return whether a member has ended, or its rank has been given to a newer one."""
         rank = self._ranks.get(member.rank)

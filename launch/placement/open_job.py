@@ -61,6 +61,7 @@ def listen(address: Address, program: Program, fork_server: ForkServer) -> int:
         if finished := plan.describe_if_finished():
             print(finished)
             return DONE
+        plan.check_that_workers_can_join("--listen")
         if not plan.method_kind.survives_any_loss:
             raise UserError(
                 f"--listen: got a job with the method {plan.method_kind.method}, whose hosts are fixed; expected"

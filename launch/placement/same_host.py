@@ -28,6 +28,7 @@ def plan_on_this_host(program: Program, running_in: str | None) -> tuple[Program
         os.chdir(running.folder)
     workers = program.workers or 1
     plan = program.plan_to_add(directory, running.job, workers)
+    plan.check_that_workers_can_join("--join")
     return plan, JobMembership(plan, running.job, workers)
 
 

@@ -49,6 +49,9 @@ class ProgramPlan(JobSpec):
         """Read the code and the data of this host, to compare them with those of others."""
         return LocalFiles()
 
+    def check_that_workers_can_join(self, flag: str) -> None:
+        """Raise a `UserError` for `--join` or `--listen` if the program needs a fixed number of workers."""
+
     def describe_if_finished(self) -> str | None:
         """Return the line that says that there is nothing to do, or None if there is."""
         return None

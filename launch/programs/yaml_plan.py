@@ -51,7 +51,8 @@ from gosgd.trainers import tasks
 from gosgd.trainers.checkpoints.model_folder import has_adapter, tokenizer_warning
 from gosgd.trainers.checkpoints.selection import check_size, find_common_step
 from gosgd.trainers.config import Run
-from gosgd.trainers.data.base import FilesConfig
+from gosgd.trainers.data.base import FilesConfig, split_options
+from gosgd.trainers.data.sampling.partitions import OwnConfig, seed_of
 from gosgd.trainers.local_step import regularizer_setup
 from gosgd.trainers.local_step.train_step import LocalTrainer, needs_check, step_count, training_batches
 from gosgd.trainers.models.pretrained import PretrainedConfig
@@ -102,6 +103,14 @@ class YamlPlan(ProgramPlan):
             return None
         return fallback_to_host_memory(output, "exchange.memory=host")
 
+    def check_that_workers_can_join(self, flag: str) -> None:
+        """Refuse further workers for a job with `data.partition`."""
+        if split_options(self.run.data).partition is not None:
+            raise UserError(
+                f"{flag}: got a job whose data.partition divides all samples among its {self.workers} workers, so a"
+                " further one would have no shard; start all workers together, on several hosts with torchrun"
+            )
+
     def newest_common_step(self) -> int | None:
         """Return the newest step of which all workers have a checkpoint, or None if there is none."""
         found = find_common_step(self.directory.checkpoints, self.workers)
@@ -111,10 +120,11 @@ class YamlPlan(ProgramPlan):
         """Return whether the run that this job would continue has made all its steps."""
         summary = self.directory.stored_summary()
         made = summary.get("steps", 0)
+        needed = self.steps
         epochs = self.run.train.epochs
         if epochs and summary.get("epochs"):  # an epoch may have another number of steps now
-            made = round(self.steps * summary["epochs"] / epochs)
-        return self.resume and summary.get("interrupted") is False and made >= self.steps
+            needed = round(made * epochs / summary["epochs"])
+        return self.resume and summary.get("interrupted") is False and made >= needed
 
     def describe_if_finished(self) -> str | None:
         """Return the line that says that there is nothing to do, or None if there is."""
@@ -125,9 +135,12 @@ class YamlPlan(ProgramPlan):
 
     def describe(self) -> str:
         """Return one line for `gosgd train --dry-run`."""
+        steps = f"{self.steps:,} steps each"
+        if self.run.train.epochs and isinstance(split_options(self.run.data).partition, OwnConfig):
+            steps += " if all shards are as large as the first"
         return (
             f"{self.run.name}: {self.workers} workers, {self.run.exchange.method}, {self.parameters:,} parameters,"
-            f" {self.steps:,} steps each, {self.shared_memory:,} bytes of shared memory, into {self.directory.path}"
+            f" {steps}, {self.shared_memory:,} bytes of shared memory, into {self.directory.path}"
         )
 
 
@@ -162,7 +175,7 @@ def build_components(loaded: Loaded[Run], accelerators: bool) -> Components:
     with locate_errors(loaded, "run"):
         loggers.check(run.run.loggers)
     with locate_errors(loaded, "data"):
-        data = datasets.build(run.data)
+        data = datasets.build(run.data, workers=run.run.workers)
         batches = training_batches(run, data, Member(0, 0), run.run.workers)
     with locate_errors(loaded, "train"):
         _check_processes(run, method, exchange, data.batch_size)
@@ -222,6 +235,7 @@ def make_plan(
     method, exchange, data, model, flat, steps = components or build_components(loaded, accelerators)
     if resume != NOT_RESUMED:
         check_size(directory.checkpoints, flat.dimension)
+        _check_same_shards(run, directory)
     method_kind = method.supervision(run.exchange.method, exchange)
     workers_here = here or run.run.workers
     started = workers or method_kind.members_on_first_host(workers_here, run.run.workers)
@@ -257,6 +271,22 @@ def make_plan(
     if warning := tokenizer_warning(model, data):
         say(f"warning: {one_line(warning)}")
     return plan
+
+
+def _check_same_shards(run: Run, directory: RunDirectory) -> None:
+    """Refuse to resume if the same `data.partition` would now give the workers other samples."""
+    partition = split_options(run.data).partition
+    if partition is None or isinstance(partition, OwnConfig) or not any(directory.checkpoints.glob("worker-*/step-*")):
+        return
+    stored = stored_config(directory)
+    if stored is None or stored.data.partition != run.data.partition:
+        return
+    before, now = (f"{one.run.workers} workers and seed {seed_of(partition, one.seed)}" for one in (stored, run))
+    if now != before:
+        raise UserError(
+            f"--resume: got {now}, expected {before}, which determine the shards of this run; to divide the samples"
+            " anew, set another data.partition.seed"
+        )
 
 
 def _bytes_of_final_model(run: Run, model: nn.Module, flat: FlatParameters) -> int:

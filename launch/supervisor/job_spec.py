@@ -92,8 +92,8 @@ class JobSpec(ABC):
     environment: Mapping[str, str] = field(default_factory=dict)
 
     def known_steps(self) -> int:
-        """Return `steps`, or what the workers have told since they started."""
-        return self.steps or int(self.directory.read_environment().get("steps", 0))
+        """Return the steps of a worker as the workers have told them, or `steps` until they have."""
+        return int(self.directory.read_environment().get("steps", self.steps))
 
     def known_samples(self) -> float:
         """Return the samples of a local step as the workers have told them, or `samples` until they have."""

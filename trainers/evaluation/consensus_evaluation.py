@@ -18,9 +18,10 @@ from gosgd.trainers.checkpoints.model_folder import is_pretrained, save_descript
 from gosgd.trainers.checkpoints.model_inputs import inputs_of_run
 from gosgd.trainers.checkpoints.tensor_file import Writers
 from gosgd.trainers.config import Run
-from gosgd.trainers.data.base import Data
+from gosgd.trainers.data.base import Data, split_options
 from gosgd.trainers.data.batch import Batch, part_of, targets_of
 from gosgd.trainers.evaluation.held_out_metrics import evaluate
+from gosgd.trainers.job_shards import steps_of_ranks
 from gosgd.trainers.local_step.train_step import LocalTrainer
 from gosgd.trainers.models.pretrained import PretrainedConfig
 from gosgd.trainers.run_files import loggers
@@ -62,6 +63,7 @@ class ConsensusEvaluation:
         self._shard = writers.shard
         written = self._shard.index == 0
         self._metrics = loggers.open_metrics(directory.metrics, run, directory, "consensus", written)
+        self._has_partition = split_options(run.data).partition is not None
         self._due: int | None = None
         self._begins_run = False
         self._initial_weights: Tensor | None = None
@@ -117,6 +119,20 @@ class ConsensusEvaluation:
             return {"consensus_error": consensus.error}
         return {"consensus_error": self._error_before_exchange, "consensus_error_after_exchange": consensus.error}
 
+    def of_own_model(self, is_last: bool) -> dict[str, float]:
+        """Return the test metrics of this worker's own weights with `data.partition`, and otherwise nothing.
+
+        The worker merges no messages meanwhile, because they would change the weights.
+        """
+        if not self._has_partition:
+            return {}
+        flat = self._exchange.flat
+        generators = state_of_all(flat.vector.device)
+        score = self._score(self._data.test_batches(None if is_last else self._run.run.eval_samples))
+        restore_all(generators, flat.vector.device)
+        flat.forget_gathered()
+        return {f"test_{name}": value for name, value in (score or {}).items()}
+
     def begin(self, step: int) -> None:
         """Publish the weights of this worker for an evaluation at a step of the job.
 
@@ -147,7 +163,7 @@ class ConsensusEvaluation:
 
     def _evaluate(self, step: int, consensus: Consensus) -> None:
         with self._exchange.flat.replaced(consensus.vector):
-            score = self._score(consensus.vector)
+            score = self._score(self._batches_during_training(consensus.vector))
         if score is not None:
             self._write(step, score, consensus, self._ledger())
 
@@ -167,15 +183,12 @@ class ConsensusEvaluation:
         }
         if ledger:
             figures["ledger"] = ledger
+        if self._has_partition and step > 0 and any(steps := steps_of_ranks(self._exchange)):
+            figures["step_shares"] = [made / sum(steps) for made in steps]
         self._metrics.write(step, figures)
 
-    def _score(self, own: Tensor | None = None) -> dict[str, float] | None:
-        """Return the figures of the model on the test data, or None if the worker has to stop before the last batch.
-
-        Args:
-            own: weights of this worker, while the model has other ones during training.
-        """
-        batches = self._data.test_batches() if own is None else self._batches_during_training(own)
+    def _score(self, batches: Iterator[Batch]) -> dict[str, float] | None:
+        """Return the figures of the model on test batches, or None if the worker has to stop before the last one."""
         try:
             return evaluate(self._local.task, self._local.bare, self._until_stopped(batches), self._precision)
         except InterruptedError:
@@ -191,6 +204,7 @@ class ConsensusEvaluation:
                 yield part_of(batch, part, parts) if parts > 1 else batch
 
     def _batches_during_training(self, own: Tensor) -> Iterator[Batch]:
+        """Yield test batches while the model has other weights than this worker's `own`."""
         for batch in self._data.test_batches(self._run.run.eval_samples):
             yield batch
             self._exchange.coordination.between_test_batches(own)
@@ -236,7 +250,7 @@ class ConsensusEvaluation:
             raise failure or OSError("another process of this worker cannot write")
         consensus = self._consensus()
         ledger = self._ledger()
-        score = None if interrupted else self._score()
+        score = None if interrupted else self._score(self._data.test_batches())
         if score and consensus:
             self._write(exchange.job_step, score, consensus, ledger)
         if self._local.epoch_steps:

@@ -19,7 +19,9 @@ from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.trainers import data as datasets
 from gosgd.trainers import tasks
 from gosgd.trainers.config import Run
-from gosgd.trainers.data.base import Data
+from gosgd.trainers.data.base import Data, split_options
+from gosgd.trainers.data.custom.custom_dataset import reload_own_shard
+from gosgd.trainers.data.sampling.partitions import OwnConfig
 from gosgd.trainers.evaluation.completed_run import load_config
 from gosgd.trainers.local_step import regularizer_setup
 from gosgd.trainers.local_step.train_step import LocalTrainer, initial_model, worker_batches
@@ -50,6 +52,8 @@ def replay(directory: RunDirectory) -> Replay:
             f"{directory.path}: got events of a run on GPUs, whose rounding and random numbers the CPU cannot repeat;"
             " expected exchange.trace: updates"
         )
+    if steps := directory.read_environment().get("steps"):  # they may depend on the data of all workers
+        run = run.model_copy(update={"train": run.train.model_copy(update={"steps": steps, "epochs": None})})
     return _rerun(run, traces, directory.path)
 
 
@@ -64,7 +68,7 @@ def _rerun(run: Run, traces: list[Trace], where: Path) -> Replay:
             " gradients are not averages of local steps; expected exchange.trace: updates"
         )
     torch.set_num_threads(run.train.threads)
-    data = datasets.build(run.data)
+    data = datasets.build(run.data, workers=run.run.workers)
     workers = {trace.name: _Worker(run, data, trace) for trace in traces}
     state: State = {name: worker.flat.vector.numpy() for name, worker in workers.items()}
     made = _Rerun(traces, state, lambda name, job_step, lr_factor: workers[name].step(job_step, lr_factor))
@@ -76,11 +80,13 @@ class _Worker:
     """Model, data and random generators of one worker."""
 
     def __init__(self, run: Run, data: Data, trace: Trace) -> None:
+        member = Member(*trace.about["member"])
+        if isinstance(split_options(run.data).partition, OwnConfig):
+            data = reload_own_shard(run.data, member.rank, trace.about["workers"])
         device = torch.device("cpu")
         model = initial_model(run, data, device)
         regularizers = regularizer_setup.build(run, model, data)
         self.flat = FlatParameters(regularizer_setup.exchanged_modules(run, model, regularizers))
-        member = Member(*trace.about["member"])
         batches = worker_batches(run, data, member, trace.about["workers"])
         self._local = LocalTrainer(run, model, model, batches, device, regularizers, task=tasks.build(run.task, data))
         self._lr_factor = 1.0

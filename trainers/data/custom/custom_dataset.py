@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
@@ -39,6 +40,14 @@ def build_own_shard(config: CustomData, rank: int, workers: int) -> Data:
         for name in place:
             del os.environ[name]
         os.environ.update(before)
+
+
+def reload_own_shard(config: CustomData, rank: int, workers: int) -> Data:
+    """Like `build_own_shard`, but import the user's module again, because it may read the rank at its top level."""
+    name = config.path.partition(":")[0]
+    if getattr(sys.modules.get(name), "__spec__", None) is not None:  # others cannot be found again
+        del sys.modules[name]
+    return build_own_shard(config, rank, workers)
 
 
 def build_custom(config: CustomData) -> Data:
@@ -148,6 +157,8 @@ def _from_datasets(train: Any, test: Any, config: CustomData, needs_validation: 
     classes = config.classes or (len(names) if isinstance(names, list | tuple) else None)
     if classes is None:
         classes = 0 if train_source.labels is None else int(train_source.labels.max()) + 1
+        if isinstance(split_options(config).partition, OwnConfig) and test_source.labels is not None:
+            classes = max(classes, int(test_source.labels.max()) + 1)  # a shard may lack the last classes
     workers = config.loader_workers
     if workers is None:
         workers = train.num_workers if isinstance(train, DataLoader) else 0

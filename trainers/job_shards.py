@@ -1,0 +1,130 @@
+"""The data of all workers of a job together: the length of an epoch, the shards, and their shares of the steps."""
+
+from __future__ import annotations
+
+import dataclasses
+import zlib
+from statistics import fmean
+from typing import Any
+
+from gosgd.configs.support.errors import UserError
+from gosgd.gossip.lifecycle.gathering import gather
+from gosgd.gossip.membership.job_history import JobHistory
+from gosgd.gossip.methods import Exchange
+from gosgd.trainers.config import Run
+from gosgd.trainers.data.base import Batches, CustomData, Data, split_options
+from gosgd.trainers.data.batch import targets_of
+from gosgd.trainers.data.sampling.partitions import OwnConfig
+from gosgd.trainers.data.shards import ShardContents, contents_of, shard_indices
+from gosgd.trainers.run_files.run_directory import RunDirectory
+from gosgd.trainers.run_files.shard_records import write_shards
+
+_TARGETS_COMPARED = 32
+
+
+class JobShards:
+    """Compares the data of this worker with that of the others, before the training."""
+
+    def __init__(self, run: Run, directory: RunDirectory, exchange: Exchange, data: Data) -> None:
+        self._run = run
+        self._directory = directory
+        self._data = data
+        self._job = job = exchange.job
+        self._kind = exchange.kind
+        self._partition = split_options(run.data).partition
+        is_first_process = job.shard is None or job.shard.index == 0
+        self._writes = job.rank == min(job.local_ranks) and is_first_process
+        self._warns = job.rank == 0 and is_first_process
+
+    def agree_on_epoch(self, batches: Batches) -> None:
+        """Set `batches.job_epoch` to the mean over the workers, if they may have loaded different data.
+
+        Otherwise each would have its own number of steps, and workers that exchange together would wait forever.
+
+        Raises:
+            UserError: the workers have different data, but divide common batches.
+            TimeoutError: a worker without which the job cannot train has not loaded its data.
+        """
+        if self._run.train.epochs is None or not self._may_differ():
+            return
+        lengths = [length for length in gather(self._job, "epoch", batches.job_epoch) if length is not None]
+        if missing := self._job.workers - len(lengths):
+            problem = f"{missing} of {self._job.workers} workers have not loaded their data in time"
+            if self._kind.steps_together and not self._kind.rejoins:
+                raise TimeoutError(problem)
+            self._warn(f"{problem}; the length of an epoch is the mean of the others")
+        batches.job_epoch = fmean(lengths)
+        if self._partition is None and min(lengths) < max(lengths):
+            found = f"epochs of {min(lengths):,} to {max(lengths):,} batches"
+            if self._kind.divides_batches:
+                raise UserError(
+                    f"got {found} in the workers, expected the same data in all, because they divide common batches;"
+                    " for shards, set data.partition.name=own and exchange.method=fully_sync"
+                )
+            self._warn(
+                f"the workers have {found}, so an epoch of the job is their mean, {batches.job_epoch:,.1f}; if each"
+                " loads its own shard, set data.partition.name=own"
+            )
+
+    def _may_differ(self) -> bool:
+        if self._partition is not None and not isinstance(self._partition, OwnConfig):
+            return False
+        if self._job.elastic:  # the launcher of a host that joins compares the lengths
+            return False
+        return isinstance(self._run.data, CustomData) or (self._job.hosts is not None and not self._kind.rejoins)
+
+    def record(self) -> None:
+        """Write the sizes and the classes of all shards into the run directory.
+
+        Raises:
+            UserError: the workers have counted different numbers of classes in their own shards.
+        """
+        shards = []
+        if isinstance(self._partition, OwnConfig):
+            shards = self._gather_own_shards()
+        elif self._partition is not None and self._writes:
+            indices = shard_indices(self._data, self._partition, self._job.workers, self._run.seed)
+            shards = [contents_of(self._data, shard) for shard in indices]
+        if self._writes:
+            write_shards(self._directory, shards, self._data.class_names)
+
+    def _gather_own_shards(self) -> list[ShardContents]:
+        data = self._data
+        targets = targets_of(next(data.test_batches(_TARGETS_COMPARED)))
+        own: dict[str, Any] = {
+            "contents": dataclasses.asdict(contents_of(data)),
+            "classes": data.classes,
+            "test": zlib.crc32(targets.cpu().double().numpy().tobytes()),
+        }
+        found = gather(self._job, "shard", own)
+        classes = {one["classes"] for one in found if one}
+        if len(classes) > 1:
+            raise UserError(
+                f"got {min(classes)} to {max(classes)} classes in the shards of the workers, expected one number; set"
+                " data.classes"
+            )
+        if any(one["test"] != own["test"] for one in found if one):
+            self._warn(
+                "the workers have different test sets, and the consensus model is evaluated on that of one of them;"
+                " return the same test set in all workers"
+            )
+        return [ShardContents(**one["contents"]) if one else ShardContents(None, None) for one in found]
+
+    def _warn(self, text: str) -> None:
+        if self._warns:
+            self._directory.add_notice(f"warning: {text}")
+
+
+def steps_of_ranks(exchange: Exchange) -> list[int]:
+    """Return the local steps that the weights contain of each founder. Workers that rejoin count those of this job."""
+    job, view = exchange.job, exchange.view
+    ranks = range(job.workers)
+    if exchange.kind.steps_together:
+        return [exchange.steps] * job.workers
+    if not exchange.kind.rejoins:  # a restarted worker has repeated the steps since its checkpoint
+        return [view.status(member).step if member else 0 for member in map(view.newest, ranks)]
+    made = [0] * job.workers
+    for member in view.all_members():
+        made[member.rank] += view.status(member).steps_made
+    history = JobHistory.read(job.directory)  # the view forgets the ended processes of other hosts
+    return [max(made[rank], history.steps_of_rank(rank)) for rank in ranks]

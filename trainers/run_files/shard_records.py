@@ -1,0 +1,63 @@
+"""The file shards.json of a run with `data.partition`, and the results of each shard in the metrics."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import os
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from gosgd.configs.support.atomic_files import to_json, write_atomically
+from gosgd.trainers.data.shards import ShardContents
+from gosgd.trainers.run_files.run_directory import RunDirectory, read_object, timed_objects
+
+_FILE = "shards.json"
+_TAIL_BYTES = 1 << 16
+
+
+class ShardResult(NamedTuple):
+    """A shard at the end of a job.
+
+    Attributes:
+        metrics: of its worker's own last weights; empty if it has not finished, or has written them on another host.
+    """
+
+    samples: int | None
+    step_share: float | None
+    metrics: dict[str, float | None]
+
+
+def write_shards(directory: RunDirectory, shards: Sequence[ShardContents], class_names: Sequence[str]) -> None:
+    """Write the file, unless the disk is full. Without shards, remove that of an earlier job."""
+    path = directory.path / _FILE
+    with contextlib.suppress(OSError):
+        if shards:
+            text = to_json({"class_names": list(class_names), "shards": [dataclasses.asdict(one) for one in shards]})
+            write_atomically(path, lambda draft: draft.write_text(text + "\n"))
+        else:
+            path.unlink(missing_ok=True)
+
+
+def read_results(directory: RunDirectory) -> list[ShardResult]:
+    """Return the results of a finished job by rank; none if it had no partition."""
+    shares = dict(enumerate(_last_line(directory.metrics).get("step_shares", [])))
+    steps = directory.read_environment().get("steps", 0)
+    results = []
+    for rank, shard in enumerate(read_object(directory.path / _FILE).get("shards", [])):
+        line = _last_line(directory.path / "workers" / str(rank) / "metrics.jsonl")
+        has_finished = max(line.get("step", 0), line.get("job_step", 0)) >= steps
+        metrics = {name.removeprefix("test_"): value for name, value in line.items() if name.startswith("test_")}
+        results.append(ShardResult(shard["samples"], shares.get(rank), metrics if has_finished else {}))
+    return results
+
+
+def _last_line(path: Path) -> dict[str, Any]:
+    try:
+        with path.open("rb") as file:
+            file.seek(max(0, file.seek(0, os.SEEK_END) - _TAIL_BYTES))
+            lines = list(timed_objects(file.read().decode(errors="replace")))
+    except OSError:
+        return {}
+    return lines[-1] if lines else {}
