@@ -4,6 +4,7 @@ examples:
   gosgd preview finetune model.path=HuggingFaceTB/SmolLM2-135M-Instruct data.path=chats.jsonl
   gosgd preview job.yaml --samples 10
   gosgd preview job.yaml --json
+  gosgd preview digits data.partition='{name: dirichlet, alpha: 0.1}' --workers 8
 """
 
 from __future__ import annotations
@@ -35,6 +36,9 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--all", action="store_true", help="count and check the whole of a large corpus, and keep it in the cache"
     )
+    parser.add_argument(
+        "--workers", type=int, metavar="N", help="number of shards of data.partition (default: run.workers)"
+    )
     add_tokenizer(parser)
 
 
@@ -46,21 +50,25 @@ def run(given: Namespace) -> int:
     """
     from gosgd.launch.programs.load_config import locate_errors, read
     from gosgd.launch.tools.preview import preview
+    from gosgd.launch.tools.shard_preview import describe_shards
     from gosgd.trainers.data.text.token_coding import choose_coding
 
     if given.samples < 1:
         raise UserError(f"--samples: got {given.samples}, expected 1 or more")
     coloured = sys.stdout.isatty() and not os.environ.get("NO_COLOR")
     with contextlib.redirect_stdout(sys.stderr):  # what the user's code prints must not become a part of the JSON
-        loaded = read(given.config, given.overrides)
+        loaded = read(given.config, given.overrides, given.workers)
         with locate_errors(loaded, "data"):
-            data = _read(loaded.config.data, given.all)
+            data = _read(loaded.config.data, given.all, loaded.config.run.workers)
             coding = choose_coding(given.tokenizer, _tokenizer(loaded.config, data), data.bytes_per_token == 1)
             found = preview(data, given.samples, coding.decode, coloured)
+            shards = describe_shards(loaded.config, data)
     if given.json:
         print(json.dumps([dataclasses.asdict(sample) for sample in found.samples], indent=2), flush=True)
     else:
         print(found.page, end="\n\n", flush=True)
+    if shards is not None:
+        print(shards, end="\n\n", file=sys.stderr if given.json else sys.stdout, flush=True)
     if data.summary is not None:
         print(f"data: {one_line(data.summary)}", file=sys.stderr if given.json else sys.stdout, flush=True)
     for warning in data.warnings:
@@ -68,15 +76,17 @@ def run(given: Namespace) -> int:
     return DONE
 
 
-def _read(config: Any, is_whole: bool) -> Data:
+def _read(config: Any, is_whole: bool, workers: int) -> Data:
     """Read the data so that the values of a table can be recognized, and without decoding all images."""
     from gosgd.trainers import data as datasets
     from gosgd.trainers.data.text import TextConfig, text_preview
 
-    if isinstance(config, TextConfig) and config.name == "text" and not is_whole:
+    if isinstance(config, TextConfig) and config.name == "text" and not is_whole and config.partition is None:
         return text_preview(config)
-    changes = {name: False for name in ("normalize", "in_memory") if name in type(config).model_fields}
-    return datasets.build(config.model_copy(update=changes))
+    # Decoding all images removes the damaged ones, which changes the shards.
+    skipped = ("normalize", "in_memory") if config.partition is None else ("normalize",)
+    changes = {name: False for name in skipped if name in type(config).model_fields}
+    return datasets.build(config.model_copy(update=changes), workers=workers)
 
 
 def _tokenizer(run: Run, data: Data) -> Tokenizer | None:

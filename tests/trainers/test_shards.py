@@ -1,0 +1,116 @@
+"""Jobs whose workers have shards: their length, their metrics, and what they refuse."""
+
+import json
+import os
+
+import pytest
+import torch
+from support.run_files import lines
+from support.train_workers import train
+from torch.utils.data import TensorDataset
+
+from gosgd.configs.support.errors import UserError
+from gosgd.gossip.job import Job
+from gosgd.gossip.lifecycle.gathering import gather
+from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.launch.cli.main import main
+from gosgd.launch.programs.load_config import read
+from gosgd.launch.programs.yaml_plan import make_plan
+from gosgd.launch.supervisor.shard_results import format_shards
+from gosgd.trainers.run_files.run_directory import RunDirectory
+
+CONFIG = f"""
+name: small
+data: {{name: "{__name__}:one_class", batch_size: 4}}
+model: {{name: mlp, hidden: [8], dropout: 0.1}}
+optimizer: {{name: sgd, lr: 0.3}}
+exchange: {{method: persyn, tau: 2}}
+train: {{epochs: 3}}
+run: {{eval_every: 10, tensorboard: false}}
+"""
+OWN = "data.partition.name=own"
+DIRICHLET = "data={name: digits, partition: {name: dirichlet, alpha: 0.1}}"
+
+
+def one_class():
+    """Worker 0 has 8 samples of class 0, and worker 1 has 72 of class 1. A quarter of the test set has class 0."""
+    rank = int(os.environ.get("RANK", 0))
+    size = (8, 72)[rank]
+    test = TensorDataset(torch.ones(4, 2), torch.tensor([0, 1, 1, 1]))
+    return TensorDataset(torch.ones(size, 2), torch.full((size,), rank)), test
+
+
+@pytest.fixture
+def source(tmp_path):
+    (tmp_path / "small.yaml").write_text(CONFIG)
+    return tmp_path / "small.yaml"
+
+
+@pytest.fixture
+def run(tmp_path):
+    return RunDirectory(tmp_path / "run")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("setting", [OWN, "data.classes=2"])
+def test_workers_with_unequal_shards_make_the_same_steps(source, run, setting):
+    assert [steps for steps, _ in train(source, run.path, 2, setting)] == [3 * 80 / (2 * 4)] * 2
+    assert run.stored_summary()["epochs"] == 3
+    warnings = [text for _, text in run.notices()]
+    assert ["epochs of 2 to 18 batches" in text for text in warnings] == ([] if setting == OWN else [True])
+
+
+@pytest.mark.slow
+def test_the_metrics_have_the_accuracy_of_each_workers_own_model(source, run):
+    train(source, run.path, 2, OWN, "exchange={method: none}")
+    for rank, accuracy in enumerate([0.25, 0.75]):
+        found = [(line["step"], line["test_accuracy"]) for line in lines(run.worker_folder(rank) / "metrics.jsonl")]
+        assert found == [(10, accuracy), (20, accuracy), (30, accuracy)]
+    shards = json.loads((run.path / "shards.json").read_text())["shards"]
+    assert shards == [{"samples": 8, "classes": [8, 0]}, {"samples": 72, "classes": [0, 72]}]
+    assert format_shards(run).splitlines()[-1].split()[:4] == ["1", "72", "50.0%", "75.00%"]
+
+
+@pytest.mark.slow
+def test_the_shares_are_the_steps_that_the_workers_have_made(source, run):
+    steps = [made for made, _ in train(source, run.path, 2, OWN, "exchange={method: gosgd, rho: 0.5}")]
+    assert 60 <= sum(steps) <= 62
+    assert lines(run.metrics)[-1]["step_shares"] == [made / sum(steps) for made in steps]
+    run.metrics.write_text('{"time": 1, "step_shares": [0.2, 0.8]}\n')
+    assert "warning: the shards had 20.0% to 80.0% of the steps" in format_shards(run)
+
+
+@pytest.mark.slow
+def test_a_resumed_job_continues_in_the_same_shards(source, run):
+    whole = train(source, source.parent / "whole", 2, DIRICHLET, "train.steps=60", "run.eval_every=0")
+    train(source, run.path, 2, DIRICHLET, "train.steps=25")
+    assert train(source, run.path, 2, DIRICHLET, "train.steps=60", resume=True) == whole
+
+    def plan(workers, *overrides):
+        return make_plan(read(str(run.resolved), overrides, workers, str(run.path)), str(run.path))
+
+    for changed in ([3], [2, "seed=1"]):
+        with pytest.raises(UserError, match="expected 2 workers and seed 0, which determine the shards"):
+            plan(*changed)
+    with pytest.raises(UserError, match="among its 3 workers, so a further one would have no shard"):
+        plan(3, "data.partition.seed=5").check_that_workers_can_join("--join")
+
+
+def test_preview_shows_the_classes_of_a_module_that_reads_the_rank_when_it_is_imported(tmp_path, monkeypatch, capsys):
+    (tmp_path / "imported_shard.py").write_text(f"from {__name__} import one_class\n\nPAIR = one_class()\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    assert main(["preview", "digits", "data={name: 'imported_shard:PAIR'}", OWN, "--workers", "2"]) == 0
+    rows = [line.split() for line in capsys.readouterr().out.strip().splitlines()]
+    assert rows[-3:] == [["worker", "samples", "0", "1"], ["0", "8", "8", "0"], ["1", "72", "0", "72"]]
+
+
+def test_a_late_worker_gets_the_values_with_which_the_others_have_begun():
+    directory = JobDirectory.create(2, 2)
+    try:
+        first, late = (Job(rank, 2, rank, directory, supervised=True) for rank in range(2))
+        assert gather(first, "size", 5, timeout_s=0) == [5, None]
+        assert gather(late, "size", 7) == [5, None]
+        directory.give_up(1)
+        assert gather(first, "other", 6) == [6, None]
+    finally:
+        directory.remove()
