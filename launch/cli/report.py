@@ -3,8 +3,10 @@
 examples:
   gosgd report runs/digits
   gosgd report runs/gossip runs/persyn --out compared.html
+  gosgd report runs
 
-The page includes all plots, which are also written as PNG files in the same directory. Works while the job is running.
+Runs that differ only in their seed form a group, which is shown with mean and standard deviation. The tables are also
+written as CSV, and the plots as PNG and PDF, in the directory of the page. Works while the job is running.
 Requires matplotlib (pip install '.[plots]' in a checkout of gosgd).
 """
 
@@ -15,7 +17,7 @@ from pathlib import Path
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    parser.add_argument("runs", nargs="+", type=Path, metavar="RUN_DIR", help="one run, or several to compare")
+    parser.add_argument("runs", nargs="+", type=Path, metavar="RUN_DIR", help="a run, or a folder with runs")
     parser.add_argument(
         "--out", type=Path, metavar="FILE.html", help="the page (default: report.html in the first RUN_DIR)"
     )
@@ -23,6 +25,9 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 def run(given: Namespace) -> int:
     """Write the page."""
-    from gosgd.launch.tools.report import page
+    from gosgd.launch.tools.report.page import write_report
+    from gosgd.launch.tools.report.run_reader import read_all
 
-    return page.run(given.runs, given.out)
+    runs = read_all(given.runs)
+    first_folder = next(path for path in given.runs if path.is_dir())
+    return write_report(runs, given.out or first_folder / "report.html")

@@ -74,7 +74,7 @@ def test_a_job_ends_on_the_hosts_that_have_joined_although_its_first_host_is_kil
         assert SECRET not in one.errors()
     (report,) = read_all([b.run])
     assert report.environment["steps"] == 3000
-    assert report.samples_per_second == pytest.approx(b.summary()["samples_per_second"], rel=0.01)
+    assert report.elapsed == pytest.approx(b.summary()["seconds"], rel=0.01)
     models = [load_file(one.run / "final" / "model.safetensors") for one in (b, c)]
     assert all(models[0][name].equal(models[1][name]) for name in models[0])
     assert "grad_accum_steps: 4" in (c.run / "config.resolved.yaml").read_text()

@@ -1,6 +1,7 @@
 """`gosgd report`: a self-contained page of real runs, rendered in a browser if one is installed."""
 
 import base64
+import csv
 import io
 import json
 import os
@@ -17,9 +18,10 @@ from support.optional_software import need_chromium
 
 from gosgd.configs.loader import flatten
 from gosgd.launch.cli.main import main as command_line
+from gosgd.launch.tools.report.groups import differing_keys, group_runs
 from gosgd.launch.tools.report.page import render
-from gosgd.launch.tools.report.run_reader import differences, read_all, read_lines
-from gosgd.trainers.run_files.run_directory import RunDirectory
+from gosgd.launch.tools.report.run_reader import read_all
+from gosgd.trainers.run_files.run_directory import RunDirectory, read_lines
 
 
 @pytest.fixture(scope="module")
@@ -92,6 +94,10 @@ def test_one_run_becomes_a_page_of_its_own_with_pictures_beside_it(finished, cap
         assert base64.b64decode(data).startswith(b"\x89PNG")
     names = {"consensus-model", "training", "consensus-error", "mass", "staleness", "pace"}
     assert {path.stem.removeprefix("report-") for path in run.glob("report-*.png")} == names
+    assert all((run / f"report-{name}.pdf").read_bytes().startswith(b"%PDF") for name in names)
+    counted = [read_lines(path)[-1]["exchange"]["sent_bytes"] for path in run.glob("workers/*/metrics.jsonl")]
+    (row,) = csv.DictReader((run / "report-runs.csv").read_text().splitlines())
+    assert float(row["sent_bytes_per_worker"]) == sum(counted) / 2 > 0
     assert "default-src 'none'" in text
     assert "<script" not in text
     summary = json.loads((run / "final/summary.json").read_text())
@@ -110,10 +116,7 @@ def test_several_runs_are_compared_key_by_key_and_faults_are_shown(finished, tmp
 
 
 def test_only_keys_that_differ_are_listed(finished):
-    found = differences(read_all(finished))
-    assert found["exchange.method"] == ["gosgd", "persyn"]
-    assert found["exchange.tau"] == ["-", 10]
-    assert [key for key in found if not key.startswith("exchange.")] == ["data.batch_size"]
+    assert differing_keys(read_all(finished)) == ["data.batch_size", "exchange.method"]
     assert flatten({"a": {"b": 1}, "c": [{"name": "x"}], "d": [1, 2]}) == {"a.b": 1, "c.0.name": "x", "d": [1, 2]}
 
 
@@ -135,14 +138,12 @@ def test_results_of_an_earlier_job_are_not_those_of_the_job_that_continues_the_r
 
 
 def test_a_worker_that_died_before_its_first_line_is_in_the_plot_of_faults(finished, tmp_path):
-    pyplot = pytest.importorskip("matplotlib.pyplot")
     from gosgd.launch.tools.report import charts
 
     shutil.copytree(finished[1], tmp_path / "early")
     (tmp_path / "early/workers/1/metrics.jsonl").unlink()
-    figure = charts._faults(read_all([tmp_path / "early"]))
+    (figure,) = charts.figures("faults", group_runs(read_all([tmp_path / "early"])))
     assert [label.get_text() for label in figure.axes[0].get_yticklabels()] == ["worker 0", "worker 1"]
-    pyplot.close(figure)
 
 
 @pytest.mark.slow
@@ -164,7 +165,7 @@ def test_a_run_of_one_line_a_worker_shows_it_as_a_point(finished, tmp_path):
     shutil.copytree(finished[0], tmp_path / "short")
     for told in (tmp_path / "short/workers").glob("*/metrics.jsonl"):
         told.write_text(told.read_text().splitlines(keepends=True)[0])
-    drawn = {name: pyplot.imread(io.BytesIO(png)) for name, png in pictures(read_all([tmp_path / "short"]))}
+    drawn = {name: pyplot.imread(io.BytesIO(one.png)) for name, (one,) in pictures(read_all([tmp_path / "short"]))}
     plotted = drawn["pace"][:, 100 : drawn["pace"].shape[1] * 4 // 5, :3]  # left of the legend
     assert (plotted.max(2) - plotted.min(2) > 0.3).sum() > 5, "coloured points"
 
@@ -238,12 +239,10 @@ def test_the_split_of_a_batch_is_drawn_with_a_worker_that_has_no_samples(job):
     assert main(["train", "small.yaml", exchange, "--workers", "3"]) == 0
     (run,) = read_all([job / "runs/small"])
     assert run.summary["samples_per_second"] * run.summary["seconds"] == pytest.approx(60 * 10)
-    assert run.samples_per_second * run.elapsed == pytest.approx(60 * 10)
     lines = run.workers[0]
     assert run.elapsed == pytest.approx(sum(10 * 9 / line["samples_per_second"] for line in lines), rel=0.3)
     pictures = dict(charts.pictures([run]))
     assert {*pictures} == {"consensus-model", "training", "consensus-error", "split", "pace"}
     assert "Split of the batch" in Page(render([run], pictures.items())).text
-    figure = charts._split([run])
+    (figure,) = charts.figures("split", group_runs([run]))
     assert [area.get_paths()[0].vertices[:, 1].max() for area in figure.axes[0].collections] == [9, 10, 10]
-    charts.pyplot.close(figure)

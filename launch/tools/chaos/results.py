@@ -12,8 +12,7 @@ from typing import Any
 
 from gosgd.launch.output import figure_format, number, table
 from gosgd.launch.tools.chaos.fault_injector import FaultInjector, JobState, WorkerRestart
-from gosgd.launch.tools.report.run_reader import read_lines
-from gosgd.trainers.run_files.run_directory import RunDirectory
+from gosgd.trainers.run_files.run_directory import RunDirectory, read_lines
 from gosgd.trainers.run_files.run_summary import task_figures
 
 _MARGIN_S = 0.5

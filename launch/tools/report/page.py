@@ -1,4 +1,4 @@
-"""Results of runs as one self-contained HTML page (`gosgd report`).
+"""Results of runs as one self-contained HTML page, with its tables and plots as files beside it.
 
 The page includes its plots, has no scripts, and its content policy forbids external content.
 """
@@ -6,103 +6,115 @@ The page includes its plots, has no scripts, and its content policy forbids exte
 from __future__ import annotations
 
 import base64
-import json
 from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from gosgd.configs.support.errors import UserError
 from gosgd.launch.errors import DONE
-from gosgd.launch.output import figure_format, fill_template, load_pyplot, number, write_here
-from gosgd.launch.tools.report.run_reader import Line, RunData, differences, read_all
+from gosgd.launch.output import fill_template, load_pyplot, write_here
+from gosgd.launch.tools.report import tables
+from gosgd.launch.tools.report.colors import color_of
+from gosgd.launch.tools.report.groups import as_text, group_runs
+from gosgd.launch.tools.report.run_reader import Line, PlannedRun, RunData, read_planned
 from gosgd.trainers.data.summary_line import counted
 
-_COLUMNS = (
-    ("workers", "workers", "d"),
-    ("steps", "steps/worker", ",d"),
-    ("samples_per_second", "samples/s", ",.0f"),
-    ("seconds", "seconds", ",.1f"),
-    ("consensus_error", "consensus error", ".3g"),
-    ("mass_lost", "mass lost", ".4g"),
-)
+if TYPE_CHECKING:
+    from gosgd.launch.tools.report.charts import Picture
+
 _CAUSES = (("signal", "signal"), ("exit code", "exit_code"))
 
 
-def run(paths: Sequence[Path], out: Path | None) -> int:
-    """Write the page and its plots; print their paths.
+def write_report(runs: Sequence[RunData], page: Path) -> int:
+    """Write the files of `gosgd report`, and print the table of the groups.
 
     Raises:
-        UserError: a path is not a run directory, the page cannot be written, or matplotlib is missing.
+        UserError: the page cannot be written, or matplotlib is missing.
     """
-    runs = read_all(paths)
-    page = paths[0] / "report.html" if out is None else out
     if page.suffix != ".html":
         raise UserError(f"--out: got {page}, expected a name that ends in .html")
     if not page.parent.is_dir():
         raise UserError(f"--out: got {page}, whose folder does not exist; create it first")
     load_pyplot("gosgd report")
-    from gosgd.launch.tools.report.charts import pictures
-
-    made = list(pictures(runs))
-    try:
-        for name, png in made:
-            write_here(page.with_name(f"{page.stem}-{name}.png"), png)
-        write_here(page, render(runs, made).encode())
-    except OSError as error:
-        raise UserError(f"--out: got {page}, which cannot be written: {error.strerror}") from None
-    print(f"{page} (and {len(made)} pictures beside it)")
+    count = _write_files(runs, page, f"{page.stem}-", why_no_plots="")
+    if len(runs) > 1:
+        print(tables.terminal_table(group_runs(runs)))
+    print(f"{page} (and beside it 2 tables as CSV, {counted(count, 'plot')} as PNG and PDF)")
     return DONE
 
 
-def render(runs: Sequence[RunData], pictures: Iterable[tuple[str, bytes]]) -> str:
-    """The page as HTML, with the names and contents of PNG files."""
+def write_comparison(runs: Sequence[PlannedRun], folder: Path, plots: bool = True) -> str:
+    """Write report.html, runs.csv, groups.csv and the plots of a sweep, and return the table of its groups.
+
+    Raises:
+        UserError: the files cannot be written.
+    """
+    why_no_plots = "" if plots else f"gosgd report {folder} adds the plots."
+    if plots:
+        try:
+            load_pyplot("This page has no plots")
+        except UserError as error:
+            why_no_plots = str(error)
+    found = read_planned(runs)
+    _write_files(found, folder / "report.html", "", why_no_plots)
+    return tables.terminal_table(group_runs(found))
+
+
+def _write_files(runs: Sequence[RunData], page: Path, table_prefix: str, why_no_plots: str) -> int:
+    """Write the tables, which take no time, and then the plots and the page. Return the number of figures."""
+
+    def write(name: str, content: bytes) -> None:
+        try:
+            write_here(page.with_name(name), content)
+        except OSError as error:
+            raise UserError(f"--out: got {page.with_name(name)}, which cannot be written: {error.strerror}") from None
+
+    write(f"{table_prefix}runs.csv", tables.runs_csv(runs))
+    write(f"{table_prefix}groups.csv", tables.groups_csv(group_runs(runs)))
+    plots = {}
+    if not why_no_plots:
+        from gosgd.launch.tools.report.charts import pictures
+
+        plots = dict(pictures(runs))
+    for name, figures in plots.items():
+        for number, picture in enumerate(figures, start=1):
+            stem = f"{page.stem}-{name}" if number == 1 else f"{page.stem}-{name}-{number}"
+            write(f"{stem}.png", picture.png)
+            write(f"{stem}.pdf", picture.pdf)
+    write(page.name, render(runs, plots.items(), why_no_plots).encode(errors="backslashreplace"))
+    return sum(map(len, plots.values()))
+
+
+def render(runs: Sequence[RunData], plots: Iterable[tuple[str, list[Picture]]], why_no_plots: str = "") -> str:
+    """Return the page as HTML."""
+    groups = group_runs(runs)
     return fill_template(
         Path(__file__).with_name("page.html"),
         runs=runs,
-        summary="; ".join(dict.fromkeys(map(_summary, runs))),
-        results=_results(runs),
-        differences=[[key, *values] for key, values in differences(runs).items()],
-        pictures={name: base64.b64encode(png).decode() for name, png in pictures},
+        groups=groups,
+        summary=_summary(runs),
+        group_rows=tables.group_rows(groups),
+        group_colors=[color_of(group.number) for group in groups],
+        run_rows=tables.run_rows(groups),
+        run_colors=[color_of(group.number) for group in groups for _ in group.runs],
+        pictures={name: [base64.b64encode(one.png).decode() for one in figures] for name, figures in plots},
+        why_no_plots=why_no_plots,
         events=[_event(run, event) for run in runs for event in run.events],
-        shown=lambda value: value if isinstance(value, str) else json.dumps(value),
+        shown=as_text,
     )
 
 
-def _summary(run: RunData) -> str:
-    workers = counted(run.environment.get("workers", len(run.workers)), "worker")
+def _summary(runs: Sequence[RunData]) -> str:
+    methods = dict.fromkeys(run.method for run in runs)
+    workers = dict.fromkeys(run.environment.get("workers", run.config.get("run.workers", 1)) for run in runs)
+    sizes = " or ".join(counted(count, "worker") for count in workers)
+    return f"{', '.join(methods)} with {sizes}, {'; '.join(dict.fromkeys(map(_subject, runs)))}"
+
+
+def _subject(run: RunData) -> str:
     if "script.path" in run.config:
-        return f"{run.method} with {workers}, script {run.config['script.path']}"
-    return f"{run.method} with {workers}, {run.config.get('model.name')} on {run.config.get('data.name')}"
-
-
-def _results(runs: Sequence[RunData]) -> list[list[str]]:
-    """Header and rows of the table of final models."""
-    names = dict.fromkeys(name for run in runs for name in run.figures)
-    figures = [(name, name.replace("_", " "), figure_format(name)) for name in names]
-    columns = [*_COLUMNS[:2], *figures, *_COLUMNS[2:]]
-    rows = [["run", "method", *(title for _, title, _ in columns), "failures"]]
-    for run in runs:
-        # The summary counts from the start of its writer, which may be a restarted process.
-        measured = {"seconds": run.elapsed, "samples_per_second": run.samples_per_second}
-        summary = _latest(run) | run.summary | run.figures | measured
-        state = "" if run.summary else " (not ended)"
-        for name in ("interrupted", "diverged"):
-            state = f" ({name})" if summary.get(name) else state
-        cells = [number(summary.get(key), form) for key, _, form in columns]
-        failures = sum(event["event"] == "failure" for event in run.events)
-        rows.append([run.name + state, run.method, *cells, str(failures)])
-    return rows
-
-
-def _latest(run: RunData) -> dict[str, Any]:
-    """Results of a run that has not ended."""
-    newest = run.evaluations[-1] if run.evaluations else {}
-    return {
-        "workers": run.environment.get("workers"),
-        "steps": max(lines[-1].get("job_step", 0) for lines in run.workers.values()),
-        "consensus_error": newest.get("consensus_error"),
-        "mass_lost": (newest.get("ledger") or {}).get("lost"),
-    }
+        return f"script {run.config['script.path']}"
+    return f"{run.config.get('model.name')} on {run.config.get('data.name')}"
 
 
 def _event(run: RunData, event: Line) -> list[str]:

@@ -1,29 +1,52 @@
 """Reads the files of a run directory for `gosgd report`.
 
-The run may still be in progress: incomplete lines and missing files are skipped.
+The run may still be in progress: incomplete lines and missing files are skipped. Only YAML and JSON are read, so no
+code of the run is imported or unpickled.
 """
 
 from __future__ import annotations
 
+import contextlib
+import os
+import re
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-import yaml
-
 from gosgd.configs.loader import flatten
 from gosgd.configs.support.errors import UserError
-from gosgd.trainers.run_files.run_directory import RunDirectory, timed_objects
+from gosgd.trainers.run_files.run_directory import RESOLVED, RunDirectory, read_lines, read_object
 from gosgd.trainers.run_files.run_summary import task_figures
 
 Line = dict[str, Any]
+FINISHED = "finished"
 _FAULTS = ("failure", "restart", "restart_all", "leave")
+_SHORTEST_PAUSE_S = 0.2
+"""No job starts faster. Shorter gaps come from the time in which a line is written."""
+
+
+@dataclass(frozen=True)
+class PlannedRun:
+    """A run of a sweep, whose directory need not exist.
+
+    Attributes:
+        config: the resolved configuration, nested.
+        settings: the value of each swept key.
+        variant: the name that the user has given to these settings.
+        state: why the run has no result, such as `failed`; None if its directory tells its state.
+    """
+
+    path: Path
+    config: dict[str, Any]
+    settings: dict[str, Any]
+    variant: str | None = None
+    state: str | None = None
 
 
 @dataclass(frozen=True)
 class RunData:
-    """The files of one run.
+    """The files of one run. In the times of a resumed run, each job begins where the previous one ended.
 
     Attributes:
         name: unique name on the page.
@@ -33,17 +56,21 @@ class RunData:
         workers: lines of each worker's metrics.
         events: failures, restarts, departures.
         summary: of the final model; empty before the end.
+        shards: content of shards.json; empty without `data.partition`.
         began: start of the training, as `time.time`.
+        planned: what a sweep knows about the run.
     """
 
     name: str
     config: dict[str, Any]
-    environment: dict[str, Any]
-    evaluations: list[Line]
-    workers: dict[int, list[Line]]
-    events: list[Line]
-    summary: Line
-    began: float
+    environment: dict[str, Any] = field(default_factory=dict)
+    evaluations: list[Line] = field(default_factory=list)
+    workers: dict[int, list[Line]] = field(default_factory=dict)
+    events: list[Line] = field(default_factory=list)
+    summary: Line = field(default_factory=dict)
+    shards: dict[str, Any] = field(default_factory=dict)
+    began: float = 0.0
+    planned: PlannedRun | None = None
 
     @property
     def method(self) -> str:
@@ -51,74 +78,152 @@ class RunData:
         return str(self.config.get("exchange.method", "gosgd" if "script.path" in self.config else "?"))
 
     @property
-    def elapsed(self) -> float:
-        """Seconds from the start of the training to the last line."""
-        return _end(self.workers) - self.began
+    def variant(self) -> str | None:
+        """Name of the run's variant in a sweep."""
+        return None if self.planned is None else self.planned.variant
 
     @property
-    def samples_per_second(self) -> float | None:
-        """Of all workers together; None before the end and for a resumed run."""
-        steps = self.summary.get("steps_total")
-        if steps is None or self.environment.get("job") or not self.elapsed:
-            return None
-        return float(steps * self.environment["samples_per_step"] / self.elapsed)
+    def state(self) -> str:
+        """`finished`, or the reason why the run has no result."""
+        if self.planned is not None and self.planned.state is not None:
+            return self.planned.state
+        if not self.summary:
+            return "not ended"
+        return next((name for name in ("diverged", "interrupted") if self.summary.get(name)), FINISHED)
+
+    @property
+    def elapsed(self) -> float | None:
+        """Seconds from the start of the training to the last line."""
+        return _end(self.workers) - self.began if self.workers else None
 
     @property
     def figures(self) -> Line:
         """Figures of the task for the final model, or from the last evaluation if the run has not ended."""
         if self.summary:
-            return task_figures(self.summary)
+            found = task_figures(self.summary)
+            return {name: value for name, value in found.items() if isinstance(value, int | float | None)}
         newest = self.evaluations[-1] if self.evaluations else {}
         return {name.removeprefix("test_"): value for name, value in newest.items() if name.startswith("test_")}
+
+    @property
+    def worker_lines(self) -> list[Line]:
+        """The lines of all workers."""
+        return [line for lines in self.workers.values() for line in lines]
+
+    @property
+    def sent_bytes(self) -> float | None:
+        """Mean of the bytes that the workers have sent in all jobs; None unless every job has counted them."""
+        counts = [line.get("new_sent_bytes") for line in self.worker_lines]
+        return None if not counts or None in counts else sum(filter(None, counts)) / len(self.workers)
 
     def seconds(self, lines: Iterable[Line]) -> list[float]:
         """Times of lines in seconds since the start of the training."""
         return [line["time"] - self.began for line in lines]
 
 
+def value_of(line: Line, key: str) -> Any:
+    """Return a value of a line by its key, or by `section.key`; None if there is none."""
+    section, _, name = key.rpartition(".")
+    return line[key] if key in line else (line.get(section) or {}).get(name)
+
+
+def job_step(line: Line) -> Any:
+    """Return the step of the job, which evaluations have as `step`."""
+    return line.get("job_step", line["step"])
+
+
 def read_all(paths: Sequence[Path]) -> list[RunData]:
-    """The runs, with unique names.
+    """Read runs, and give them unique names. A folder stands for all runs below it.
 
     Raises:
-        UserError: a path is not a run directory, or the run has no metrics yet.
+        UserError: a path has no run, or no run has metrics yet.
     """
-    found = [path.resolve() for path in paths]
-    if len(set(found)) < len(found):
+    # A pattern such as runs/* also matches the files of an earlier report.
+    folders = [path for path in paths if not path.is_file()] or paths
+    found = [run for folder in folders for run in _find_runs(folder)]
+    if len({path.resolve() for path in found}) < len(found):
         raise UserError("got the same RUN_DIR twice, expected different ones")
-    names = [path.name for path in found]
-    return [_read(path, str(path) if names.count(name) > 1 else name) for path, name in zip(paths, names, strict=True)]
+    runs = list(map(_read, found, _unique_names(found)))
+    if not any(run.workers for run in runs):
+        raise UserError(f"got {found[0]}, which has no metrics yet; expected a run with at least one line of metrics")
+    return runs
+
+
+def read_planned(planned: Sequence[PlannedRun]) -> list[RunData]:
+    """Read the runs of a sweep. One that cannot be read has no result, and does not keep the others from the report."""
+    runs = []
+    for one, name in zip(planned, _unique_names([one.path for one in planned]), strict=True):
+        run = RunData(name, {})
+        with contextlib.suppress(UserError, OSError):
+            run = _read(one.path, name)
+        runs.append(replace(run, config=flatten(one.config), planned=one))
+    return runs
+
+
+def _find_runs(folder: Path) -> list[Path]:
+    found = []
+    for path, inner, files in os.walk(folder):
+        inner[:] = sorted((name for name in inner if not name.startswith(".")), key=_natural_order)
+        if RESOLVED in files:
+            found.append(Path(path))
+            inner.clear()
+    if not found:
+        raise UserError(f"got {folder} without {RESOLVED}, expected a run directory or a folder with some")
+    return found
+
+
+def _natural_order(name: str) -> list[str | float]:
+    """Return a key that puts `tau=8` before `tau=16`."""
+    return [float(part) if index % 2 else part for index, part in enumerate(re.split(r"(\d+(?:\.\d+)?)", name))]
+
+
+def _unique_names(paths: Sequence[Path]) -> list[str]:
+    names = [path.resolve().name for path in paths]
+    return [str(path) if names.count(name) > 1 else name for path, name in zip(paths, names, strict=True)]
 
 
 def _read(path: Path, name: str) -> RunData:
     directory = RunDirectory(path)
-    if not directory.resolved.is_file():
-        raise UserError(f"got {path} without {directory.resolved.name}, expected a run directory")
     version = directory.check_version()
-    try:
-        config = flatten(yaml.safe_load(directory.resolved.read_text()))
-    except (yaml.YAMLError, UnicodeDecodeError) as error:
-        raise UserError(f"{directory.resolved}: cannot be read: {error}") from None
-    metrics = {int(file.parent.name): read_lines(file) for file in path.glob("workers/[0-9]*/metrics.jsonl")}
-    workers = {rank: metrics[rank] for rank in sorted(metrics) if metrics[rank]}
-    if not workers:
-        raise UserError(f"got {path}, which has no metrics yet; expected a run with at least one line of metrics")
+    config = flatten(directory.read_config())
+    workers = directory.read_worker_metrics()
     environment = {"samples_per_step": 1} | directory.read_environment()
     if version == 1:
         _complete_version_1(config, environment, workers)
-    summary = directory.summary_of_last_job()
-    began = _start([lines[0] for lines in workers.values()], config, environment)
-    if "hosts" in environment and summary:  # the job may have begun before this host joined it
-        began = min(began, _end(workers) - summary["seconds"])
-    return RunData(
+    run = RunData(
         name=name,
         config=config,
         environment=environment,
         evaluations=read_lines(directory.metrics),
         workers=workers,
         events=[line for line in read_lines(path / "events.jsonl") if line.get("event") in _FAULTS],
-        summary=summary,
-        began=began,
+        summary=directory.summary_of_last_job(),
+        shards=read_object(path / "shards.json"),
     )
+    if not workers:
+        return replace(run, began=min((line["time"] for line in run.events + run.evaluations), default=0.0))
+    _remove_pauses(run)
+    began = _start([lines[0] for lines in workers.values()], config, environment)
+    if "hosts" in environment and run.summary:  # the job may have begun before this host joined it
+        began = min(began, _end(workers) - run.summary["seconds"])
+    return replace(run, began=began)
+
+
+def _remove_pauses(run: RunData) -> None:
+    """Remove the time between the jobs of a resumed run from its lines. The time that a restart takes stays."""
+    lines = run.worker_lines
+    if not run.environment.get("job") or not all("seconds" in line for line in lines):
+        return
+    restarts = [event["time"] for event in run.events if event["event"].startswith("restart")]
+    intervals = sorted((line["time"] - line["seconds"], line["time"]) for line in lines)
+    pauses = []
+    trained_until = intervals[0][0]
+    for start, end in intervals:
+        if start - trained_until > _SHORTEST_PAUSE_S and not any(trained_until < at < start for at in restarts):
+            pauses.append((trained_until, start))
+        trained_until = max(trained_until, end)
+    for line in lines + run.evaluations + run.events:
+        line["time"] -= sum(min(line["time"], end) - start for start, end in pauses if start < line["time"])
 
 
 def _end(workers: dict[int, list[Line]]) -> float:
@@ -134,7 +239,9 @@ def _complete_version_1(config: dict[str, Any], environment: dict[str, Any], wor
 
 
 def _start(first_lines: list[Line], config: dict[str, Any], environment: dict[str, Any]) -> float:
-    """Start of the interval of the workers' first lines, computed from their steps and their samples per second."""
+    """Start of the interval of the workers' first lines. If they lack its length, it follows from their speed."""
+    if all("seconds" in line for line in first_lines):
+        return float(min(line["time"] - line["seconds"] for line in first_lines))
 
     def start(line: Line, samples_per_step: float, rate: float | None) -> float:
         steps = min(line["step"], config.get("run.log_every", 1))
@@ -148,16 +255,3 @@ def _start(first_lines: list[Line], config: dict[str, Any], environment: dict[st
     together = [line for line in first_lines if line["step"] == first["step"]]
     whole = sum(line["exchange"]["part"] for line in together)
     return start(first, whole, sum(line["samples_per_second"] for line in together))
-
-
-def read_lines(path: Path) -> list[Line]:
-    """The objects with a time in a file of JSON lines, sorted by time; damaged lines are skipped."""
-    text = path.read_text(errors="replace") if path.is_file() else ""
-    return sorted(timed_objects(text), key=lambda one: one["time"])
-
-
-def differences(runs: Sequence[RunData]) -> dict[str, list[Any]]:
-    """Keys with different values in the runs, except `run.dir` and `name`."""
-    keys = dict.fromkeys(key for run in runs for key in run.config if key not in ("run.dir", "name"))
-    found = {key: [run.config.get(key, "-") for run in runs] for key in keys}
-    return {key: values for key, values in found.items() if any(value != values[0] for value in values)}

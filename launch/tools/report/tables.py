@@ -1,0 +1,184 @@
+"""The results of runs and of their groups, as rows for the page and the terminal, and as CSV."""
+
+from __future__ import annotations
+
+import csv
+import io
+import math
+import statistics
+from collections import Counter
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+from gosgd.configs.support.byte_sizes import size
+from gosgd.launch.output import figure_format, table
+from gosgd.launch.tools.report.groups import Group, as_text, differing_keys
+from gosgd.launch.tools.report.run_reader import FINISHED, RunData
+
+_FORMULA_STARTS = ("=", "+", "-", "@")
+
+
+class Column(NamedTuple):
+    """An entry of `results`, with its heading and the function that formats it."""
+
+    key: str
+    title: str
+    show: Callable[[float], str]
+
+
+class Statistic(NamedTuple):
+    """Mean and sample standard deviation of `runs` values. A single value has no deviation."""
+
+    mean: float | None
+    std: float | None
+    runs: int
+
+
+_SIZE = [Column("workers", "workers", "{:,.0f}".format), Column("steps", "steps/worker", "{:,.0f}".format)]
+_ERROR = Column("consensus_error", "consensus error", "{:.3g}".format)
+_SECONDS = Column("seconds_of_all_jobs", "seconds", "{:,.1f}".format)
+_BYTES = Column("sent_bytes_per_worker", "sent/worker", size)
+_SPEED = Column("samples_per_second", "samples/s", lambda rate: f"{rate:,.0f}" if rate else "-")
+_LOST = Column("mass_lost", "mass lost", "{:.4g}".format)
+
+
+def results(run: RunData) -> dict[str, Any]:
+    """Return the summary of a run, with its time and traffic. A summary has only the seconds of the last job."""
+    is_one_job = run.summary and not run.summary.get("job")
+    seconds = run.summary.get("seconds") if is_one_job else run.elapsed
+    return run.summary | {_SECONDS.key: seconds, _BYTES.key: run.sent_bytes}
+
+
+def values(group: Group, key: str) -> list[float]:
+    """Return an entry of `results` for each finished run that has it."""
+    found = [results(run).get(key) for run in group.finished]
+    return [value for value in found if isinstance(value, int | float) and math.isfinite(value)]
+
+
+def statistic(group: Group, key: str) -> Statistic:
+    """Return mean, deviation and count of `values`."""
+    found = values(group, key)
+    mean = statistics.fmean(found) if found else None
+    return Statistic(mean, statistics.stdev(found) if len(found) > 1 else None, len(found))
+
+
+def task_columns(groups: Sequence[Group]) -> list[Column]:
+    """Return the columns for the metrics of the task, such as accuracy and loss."""
+    names = dict.fromkeys(name for group in groups for run in group.runs for name in run.figures)
+    return [Column(name, name.replace("_", " "), f"{{:{figure_format(name)}}}".format) for name in names]
+
+
+# ---- for readers
+
+
+def group_rows(groups: Sequence[Group]) -> list[list[str]]:
+    """Return the header and a row for each group: its settings, its number of runs and its results."""
+    columns = [*task_columns(groups), _ERROR, _SECONDS, _BYTES]
+    rows = [[*groups[0].settings, "runs", *(column.title for column in columns)]]
+    for group in groups:
+        settings = ["-" if value is None else as_text(value) for value in group.settings.values()]
+        rows.append([*settings, _count(group), *(_mean_and_deviation(group, column) for column in columns)])
+    return rows
+
+
+def terminal_table(groups: Sequence[Group]) -> str:
+    """Return a narrow table of the groups."""
+    columns = task_columns(groups)[:2]
+    rows = [["mean ± deviation", "runs", *(column.title for column in columns)]]
+    for group in groups:
+        label = group.label if group.label.isprintable() else ascii(group.label)
+        rows.append([label, _count(group), *(_mean_and_deviation(group, column) for column in columns)])
+    return table(rows)
+
+
+def run_rows(groups: Sequence[Group]) -> list[list[str]]:
+    """Return the header and a row for each run."""
+    columns = [*_SIZE, *task_columns(groups), _SPEED, _SECONDS, _BYTES, _ERROR, _LOST]
+    rows = [["run", "method", *(column.title for column in columns), "failures"]]
+    for run in (run for group in groups for run in group.runs):
+        known = _latest(run) | results(run)
+        name = run.name if run.state == FINISHED else f"{run.name} ({run.state})"
+        cells = ["-" if known.get(column.key) is None else column.show(known[column.key]) for column in columns]
+        failures = sum(event["event"] == "failure" for event in run.events)
+        rows.append([name, run.method, *cells, str(failures)])
+    return rows
+
+
+def _latest(run: RunData) -> dict[str, Any]:
+    """Return what is known of a run that has not ended."""
+    newest = run.evaluations[-1] if run.evaluations else {}
+    return run.figures | {
+        "workers": run.environment.get("workers"),
+        "steps": max((lines[-1].get("job_step", 0) for lines in run.workers.values()), default=None),
+        "consensus_error": newest.get("consensus_error"),
+        "mass_lost": (newest.get("ledger") or {}).get("lost"),
+    }
+
+
+def _left_out(group: Group) -> str:
+    states = Counter(run.state for run in group.runs if run.state != FINISHED)
+    return ", ".join(f"{count} {state}" for state, count in states.items())
+
+
+def _count(group: Group) -> str:
+    left_out = _left_out(group)
+    return f"{len(group.finished)} of {len(group.runs)} ({left_out})" if left_out else str(len(group.runs))
+
+
+def _mean_and_deviation(group: Group, column: Column) -> str:
+    mean, std, count = statistic(group, column.key)
+    if mean is None:
+        return "-"
+    text = column.show(mean) if std is None else f"{column.show(mean)} ± {column.show(std)}"
+    return text if count == len(group.finished) else f"{text} (n = {count})"
+
+
+# ---- for programs and spreadsheets
+
+
+def runs_csv(runs: Sequence[RunData]) -> bytes:
+    """Return a row for each run with its state, its settings and its `results`."""
+    swept = dict.fromkeys(key for run in runs if run.planned for key in run.planned.settings)
+    keys = [*(swept or differing_keys(runs)), "seed"]
+    has_variants = any(run.variant for run in runs)
+    rows = []
+    for run in runs:
+        known = run.config | (run.planned.settings if run.planned else {})
+        row: dict[str, Any] = {"run": run.name, "state": run.state}
+        if has_variants:
+            row["variant"] = run.variant
+        row |= {key: known.get(key) for key in keys}
+        rows.append(row | {key: value for key, value in results(run).items() if key not in row})
+    return _csv(rows)
+
+
+def groups_csv(groups: Sequence[Group]) -> bytes:
+    """Return a row for each group with its settings, and mean, deviation and count of its results."""
+    rows = []
+    columns = [*task_columns(groups), _ERROR, _SECONDS, _BYTES, _SPEED]
+    for group in groups:
+        row = {"group": group.label, **group.settings, "count": len(group.finished), "left_out": _left_out(group)}
+        for key, _, _ in columns:
+            row[f"{key}_mean"], row[f"{key}_std"], row[f"{key}_count"] = statistic(group, key)
+        rows.append(row)
+    return _csv(rows)
+
+
+def _csv(rows: Sequence[dict[str, Any]]) -> bytes:
+    widest = max(rows, key=len)  # the order of the columns must not depend on whether the first run has failed
+    keys = dict.fromkeys(key for row in (widest, *rows) for key in row)
+    buffer = io.StringIO()
+    writer = csv.writer(buffer, quoting=csv.QUOTE_NONNUMERIC)
+    writer.writerow(map(_cell, keys))
+    writer.writerows([_cell(row.get(key)) for key in keys] for row in rows)
+    text = buffer.getvalue()
+    # Excel needs a byte order mark to read UTF-8, but Python's csv takes it for a part of the first name.
+    return text.encode("ascii" if text.isascii() else "utf-8-sig", errors="backslashreplace")
+
+
+def _cell(value: Any) -> str | float | None:
+    """Return a value for CSV. An apostrophe keeps a spreadsheet from running text as a formula."""
+    if value is None or isinstance(value, int | float):
+        return value
+    text = as_text(value)
+    return f"'{text}" if text.lstrip().startswith(_FORMULA_STARTS) else text

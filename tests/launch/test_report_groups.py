@@ -1,0 +1,186 @@
+"""A report groups runs by their configuration, and its tables and bands have the numbers of the runs' files."""
+
+import csv
+import json
+import sys
+
+import numpy as np
+import pytest
+import yaml
+
+from gosgd.launch.tools.report import tables
+from gosgd.launch.tools.report.colors import color_of
+from gosgd.launch.tools.report.curves import band_of, evaluation_curve
+from gosgd.launch.tools.report.groups import group_runs
+from gosgd.launch.tools.report.page import render, write_comparison
+from gosgd.launch.tools.report.run_reader import PlannedRun, read_all
+
+GOSSIP = {"method": "gosgd", "rho": 0.1, "peers": "uniform"}
+PERSYN = {"method": "persyn", "rho": None, "tau": 10}
+
+
+def write_lines(path, lines):
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text("".join(json.dumps(line) + "\n" for line in lines))
+
+
+def write_run(path, loss=1.0, error=0.5, steps=(10, 20, 30), times=(1, 2, 3), summary=(), **config):
+    """Write a run of two workers, which send 100 and 300 bytes in the second before each line."""
+    config = {"name": path.name, "seed": 0, "exchange": GOSSIP, "regularizers": []} | config
+    config["run"] = {"dir": str(path), "log_every": 10}
+    lines = [{"step": step, "job_step": step, "time": 1000 + time} for step, time in zip(steps, times, strict=True)]
+    for rank, sent in enumerate((100, 300)):
+        own = {"seconds": 1.0, "new_sent_bytes": sent, "loss": loss, "test_loss": loss + 1 + rank}
+        write_lines(path / f"workers/{rank}/metrics.jsonl", [line | own for line in lines])
+    shared = {"consensus_error": error, "step_shares": [0.9, 0.1]}
+    evaluations = [line | shared | {"test_loss": loss * part} for line, part in zip(lines, (3, 2, 1), strict=True)]
+    write_lines(path / "metrics.jsonl", evaluations)
+    summary = {"job": 0, "steps": 30, "seconds": 3.5, "loss": loss, "diverged": False} | dict(summary)
+    write_lines(path / "final/summary.json", [summary])
+    write_lines(path / "env.json", [{"job": summary["job"], "workers": 2}])
+    (path / "config.resolved.yaml").write_text(yaml.safe_dump(config, sort_keys=False))
+    return config
+
+
+def rows_of(content):
+    return list(csv.DictReader(content.decode("utf-8-sig").splitlines()))
+
+
+def figures(name, folder):
+    pytest.importorskip("matplotlib")
+    from gosgd.launch.tools.report import charts
+
+    return charts.figures(name, group_runs(read_all([folder])))
+
+
+@pytest.mark.parametrize(
+    ("configs", "keys", "labels"),
+    [
+        ([{}, {"exchange": PERSYN}], ["exchange.method"], ["gosgd", "persyn"]),
+        (
+            [{}, {"exchange": GOSSIP | {"rho": 0.5}}, {"exchange": PERSYN}],
+            ["exchange.method", "exchange.rho"],
+            ["gosgd, rho=0.1", "gosgd, rho=0.5", "persyn"],
+        ),
+        (
+            [{}, {"regularizers": [{"name": "shade", "weight": 1}]}],
+            ["regularizers.0.name"],
+            ["no regularizers", "shade"],
+        ),
+        ([{"train": {"clip": None}}, {"train": {"clip": 1.0}}], ["train.clip"], ["no train.clip", "clip=1.0"]),
+        ([{}, {}], ["first run"], ["0-0", "1-0"]),
+    ],
+)
+def test_groups_are_named_by_the_keys_that_differ(tmp_path, configs, keys, labels):
+    for number, config in enumerate(configs):
+        for seed in (0, 1):
+            write_run(tmp_path / f"{number}-{seed}", seed=seed, **config)
+    groups = group_runs(read_all([tmp_path]))
+    assert [group.label for group in groups] == labels
+    assert list(groups[0].settings) == keys
+    assert all([run.config["seed"] for run in group.runs] == [0, 1] for group in groups)
+
+
+def test_the_mean_leaves_out_runs_without_a_result_and_says_so(tmp_path):
+    losses = [0.3, 0.5, 1.0]
+    for seed, loss in enumerate(losses):
+        write_run(tmp_path / f"a{seed}", loss, seed=seed)
+    write_run(tmp_path / "a3", 99.0, seed=3, summary={"diverged": True})
+    write_run(tmp_path / "b", exchange=PERSYN)
+    groups = group_runs(read_all([tmp_path]))
+    first, single = rows_of(tables.groups_csv(groups))
+    assert float(first["loss_mean"]) == pytest.approx(np.mean(losses))
+    assert float(first["loss_std"]) == pytest.approx(np.std(losses, ddof=1))
+    assert (first["count"], first["left_out"], single["loss_std"]) == ("3", "1 diverged", "")
+    assert tables.group_rows(groups)[1][:3] == ["gosgd", "3 of 4 (1 diverged)", "0.6000 ± 0.3606"]
+    assert len(groups[0].plotted) == 3
+
+
+def test_a_band_ends_at_the_final_results_of_runs_whose_last_steps_differ(tmp_path):
+    write_run(tmp_path / "a", 1.0)
+    write_run(tmp_path / "b", 3.0, steps=(10, 20, 32), times=(1, 4, 7), seed=1)
+    mean, deviation = band_of([evaluation_curve(run, "test_loss") for run in read_all([tmp_path])], are_complete=True)
+    assert np.array(mean).tolist() == [[10, 20, 31], [1, 3, 5], [200, 400, 600], [6, 4, 2]]
+    assert deviation == pytest.approx(np.std([[3, 2, 1], [9, 6, 3]], axis=0, ddof=1))
+
+
+@pytest.mark.parametrize(("event", "seconds"), [("leave", 3), ("restart_all", 500)])
+def test_the_time_between_two_jobs_counts_only_if_it_is_that_of_a_restart(tmp_path, event, seconds):
+    write_run(tmp_path, times=(1, 2, 500), summary={"job": 1, "seconds": 1.0})
+    write_lines(tmp_path / "events.jsonl", [{"time": 1002.5, "event": event, "worker": 0}])
+    (run,) = read_all([tmp_path])
+    assert evaluation_curve(run, "test_loss").seconds.tolist() == [1, 2, seconds]
+    assert tables.results(run)["seconds_of_all_jobs"] == seconds
+
+
+def test_bytes_are_unknown_if_an_earlier_release_began_the_run(tmp_path):
+    write_run(tmp_path)
+    path = tmp_path / "workers/0/metrics.jsonl"
+    path.write_text(path.read_text().replace('"new_sent_bytes": 100, ', "", 1))
+    (run,) = read_all([tmp_path])
+    assert run.sent_bytes is None
+    assert np.isnan(evaluation_curve(run, "test_loss").sent_bytes).all()
+
+
+def test_text_of_users_stays_text(tmp_path):
+    write_run(tmp_path / "=1+1", -2.0, data={"path": "@SUM(1,2)"}, summary={"+own": 1})
+    write_run(tmp_path / "größer", data={"path": '<script>"'})
+    runs = read_all([tmp_path])
+    first, second = rows_of(tables.runs_csv(runs))
+    assert [first[key] for key in ("run", "data.path", "loss", "'+own")] == ["'=1+1", "'@SUM(1,2)", "-2.0", "1"]
+    assert (second["run"], second["data.path"]) == ("größer", '<script>"')
+    assert "<script" not in render(runs, [])
+
+
+def test_a_sweep_has_rows_for_runs_that_never_started_and_needs_no_matplotlib(tmp_path, monkeypatch):
+    monkeypatch.setitem(sys.modules, "matplotlib", None)
+    config = write_run(tmp_path / "0")
+    planned = [
+        PlannedRun(tmp_path / "1", config | {"seed": 1}, {"seed": 1}, "mine", "failed"),
+        PlannedRun(tmp_path / "0", config, {"seed": 0}, "mine"),
+    ]
+    assert "1 of 2 (1 failed)" in write_comparison(planned, tmp_path)
+    rows = rows_of((tmp_path / "runs.csv").read_bytes())
+    assert [(row["variant"], row["seed"], row["state"], row["loss"]) for row in rows] == [
+        ("mine", "1", "failed", ""),
+        ("mine", "0", "finished", "1.0"),
+    ]
+    assert "matplotlib is not installed" in (tmp_path / "report.html").read_text()
+
+
+def test_no_colour_repeats():
+    assert len(set(map(color_of, range(300)))) == 300
+
+
+@pytest.mark.slow
+def test_legends_name_the_right_curves_and_cover_none(tmp_path):
+    errors = {f"_run{number}": float(number**3) for number in range(12)}
+    for name, error in errors.items():
+        write_run(tmp_path / name, error=error)
+    write_run(tmp_path / "_run0-unmeasured", error=None)
+    colors = {group.label: color_of(group.number) for group in group_runs(read_all([tmp_path]))}
+    seen = {}
+    for figure in figures("consensus-error", tmp_path):
+        figure.draw_without_rendering()
+        (legend,) = figure.legends
+        assert not any(legend.get_window_extent().overlaps(axis.get_tightbbox()) for axis in figure.axes)
+        assert figure.axes[0].get_ylim()[0] < 0, "an error of 0 is visible"
+        for text, handle in zip(legend.get_texts(), legend.get_lines(), strict=True):
+            assert handle.get_color() == colors[text.get_text()]
+            (curve,) = (line for line in figure.axes[0].get_lines() if line.get_color() == handle.get_color())
+            seen[text.get_text()] = curve.get_ydata()[0]
+    assert seen == errors
+
+
+@pytest.mark.slow
+def test_shards_are_shown_with_their_classes_shares_and_own_models(tmp_path):
+    write_run(tmp_path)
+    shards = [{"samples": 10, "classes": [9, 1, 0]}, {"samples": 30, "classes": [0, 5, 25]}]
+    write_lines(tmp_path / "shards.json", [{"class_names": ["cat", "dog", "$^$"], "shards": shards}])
+    classes, shares, _ = figures("shards", tmp_path)[0].axes
+    assert classes.images[0].get_array().T.tolist() == [shard["classes"] for shard in shards]
+    assert [label.get_text() for label in classes.get_yticklabels()] == ["cat", "dog", "$^$"]
+    bars = {one.get_label(): list(one.datavalues) for one in shares.containers}
+    assert bars == {"of the samples": [0.25, 0.75], "of the steps": [0.9, 0.1]}
+    ends = {line.get_label(): line.get_ydata()[-1] for line in figures("own-models", tmp_path)[0].axes[0].get_lines()}
+    assert ends == {"worker 0": 2, "worker 1": 3, "consensus": 1}
