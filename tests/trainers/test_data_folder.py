@@ -8,6 +8,8 @@ from PIL import Image
 from support.batches import sizes
 from test_data_build import built, same, take, whole
 
+from gosgd.trainers.data.images import image_folder
+
 
 def folder(root, counts, size=(6, 6), start=0):
     """One folder for each class, with images of a single grey value."""
@@ -81,3 +83,53 @@ def test_without_pillow_the_error_names_what_to_install(tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "PIL", None)
     with pytest.raises(ValueError, match=r"'image_folder' needs Pillow: pip install .*\[data\]"):
         built(name="image_folder", root=str(tmp_path))
+
+
+@pytest.mark.parametrize(("limit", "value"), [("_MOST_IMAGES_IN_MEMORY", 10), ("_MOST_BYTES_IN_MEMORY", 10 * 3 * 16)])
+def test_a_folder_above_a_limit_is_read_by_loader_processes(tmp_path, monkeypatch, limit, value):
+    monkeypatch.setattr(image_folder, limit, value)
+    options = {"name": "image_folder", "root": str(tmp_path), "size": 4}
+    folder(tmp_path, {"a": 5, "b": 5})
+    assert built(**options).loader_workers == 0
+    folder(tmp_path, {"a": 6})
+    large = built(**options)
+    assert large.loader_workers > 0
+    assert "the files are read for each batch" in large.summary
+    assert built(**options, in_memory=True).loader_workers == built(**options, loader_workers=0).loader_workers == 0
+
+
+def with_labels(root, text):
+    """Read the layout of Tiny ImageNet."""
+    folder(root / "train", {"n01/images": 3, "n02/images": 3})
+    folder(root, {"val/images": 2, "test/images": 3})
+    (root / "val/labels.txt").write_text(text)
+    return built(name="image_folder", root=str(root), size=4, normalize=False, test_labels="val/labels.txt")
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "1.png\tn01\t0\t32\t44\t62\n0.png\tn02\t1\t2\t3\t4\n",
+        "ImageId,PredictionString\n1,n01 85 1 499 272 n01 1 2 3 4 \n0,n02 1 2 3 4 \n",
+        "\ufeff1.png n01\r\n\r\n0.png n02",
+    ],
+    ids=["tiny_imagenet", "imagenet", "spaces"],
+)
+def test_held_out_images_get_their_classes_from_a_file(tmp_path, text):
+    x, y = whole(with_labels(tmp_path, text).test_batches())
+    assert dict(zip((255 * x[:, 0, 0, 0]).round().tolist(), y.tolist(), strict=True)) == {1: 0, 0: 1}
+    assert "data.test_labels" in built(name="image_folder", root=str(tmp_path)).warnings[0]
+
+
+@pytest.mark.parametrize(
+    ("text", "says"),
+    [
+        ("0.png n01\n", r"has no class for 1 of the images, such as .*1\.png"),
+        ("0.png n01\n1.png 1\n", "labels.txt:2: got the class '1'"),
+        ("7.png n01\n", "labels.txt:1: got '7.png', expected the name of an image"),
+        ("0.png n01\n0.png n02\n", "got a second class for 0.png"),
+    ],
+)
+def test_a_file_of_labels_must_give_each_image_one_class(tmp_path, text, says):
+    with pytest.raises(ValueError, match=says):
+        with_labels(tmp_path, text)

@@ -192,7 +192,7 @@ def test_damage_that_is_found_during_the_training_ends_it_only_if_it_is_frequent
     folder(tmp_path / "test", PETS)
     cut_jpeg(tmp_path / "train/cat/1.png")
     (tmp_path / "train/dog/1.png").write_bytes(b"")
-    data = read(tmp_path, in_memory=False)
+    data = read(tmp_path, in_memory=False, loader_workers=0)
     for _ in range(2):
         x, _ = whole(data.train_eval_batches())
         assert (255 * x[:, 0, 0, 0]).round().tolist() == [0, 128, 2, 3, 4, 10, 12, 13, 14]

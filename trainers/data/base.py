@@ -318,6 +318,8 @@ class Data(ABC):
     """Names of the classes in the user's files; empty if they have none."""
     feature_names: Sequence[str] = ()
     """Names of the inputs of a table; empty for other data."""
+    loader_workers: int = 0
+    """Loader processes that gosgd starts for each worker."""
     preprocessing: Preprocessing = Preprocessing()
     """How raw samples have become the held-out inputs. It is stored with the final model."""
     _train: Any

@@ -71,7 +71,8 @@ class MapStyleData(Data):
         self.warnings = raw.warnings
         self.class_names = raw.class_names
         self.feature_names = raw.feature_names
-        self._eval_batch_size, self._loader_workers = config.eval_batch_size, config.loader_workers
+        self._eval_batch_size = config.eval_batch_size
+        self.loader_workers = raw.loader_workers if config.loader_workers is None else config.loader_workers
         self._labels = train.labels.numpy() if config.balanced and train.labels is not None else None
         self.preprocessing = preprocessing or _derived(raw, train, shape if one_shape else (), config, augment)
         self._scaling = scaling_of(self.preprocessing)
@@ -82,7 +83,7 @@ class MapStyleData(Data):
         """Move the samples in memory, except training samples that loader processes read."""
         super().to(device)
         self._scaling, self._test = self._scaling.to(self.device), self._test.to(self.device)
-        if not self._loader_workers:
+        if not self.loader_workers:
             self._train = self._train.to(self.device)
         return self
 
@@ -107,7 +108,7 @@ class MapStyleData(Data):
     def _training(self, reader: Reader, epoch: int, position: int) -> Iterator[LocatedBatch]:
         order = self._order(reader)
         batches = TrainingBatches(self._train, self._crops, order)
-        loaded = self._load(self._train, batches, order.positions(epoch, position), self._loader_workers)
+        loaded = self._load(self._train, batches, order.positions(epoch, position), self.loader_workers)
         for at, raw in zip(order.positions(epoch, position), loaded, strict=True):
             yield at, map_numbers(self._scaling, raw)
 
@@ -118,16 +119,16 @@ class MapStyleData(Data):
         batches = PartsOfBatches(self._train, self._crops, self._order(Reader(0, 1, seed)))
 
         def read_ahead(keys: Iterator[PartKey]) -> Iterator[Batch]:
-            for raw in self._load(self._train, batches, keys, self._loader_workers):
+            for raw in self._load(self._train, batches, keys, self.loader_workers):
                 yield map_numbers(self._scaling, raw)
 
         def read(key: PartKey) -> Batch:
             return map_numbers(self._scaling, to_device(batches[key], self.device))
 
-        return BatchParts(self.batch_size, read, read_ahead if self._loader_workers else None)
+        return BatchParts(self.batch_size, read, read_ahead if self.loader_workers else None)
 
     def _evaluation(self, source: Source, most: int | None = None) -> Iterator[Batch]:
-        size, workers = self._eval_batch_size, 0 if isinstance(source, TensorSource) else self._loader_workers
+        size, workers = self._eval_batch_size, 0 if isinstance(source, TensorSource) else self.loader_workers
         parts: Sequence[Tensor | slice] = [slice(start, start + size) for start in range(0, len(source), size)]
         if most is not None and most < len(source):
             parts = torch.split(torch.arange(most, device=source.device) * len(source) // most, size)

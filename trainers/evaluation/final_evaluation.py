@@ -85,9 +85,12 @@ def _with_overrides(trained: TrainedModel, overrides: Sequence[str]) -> Run:
         return run
     if fixed := _changed(run.data, trained.run.data, _PREPROCESSING):
         raise UserError(f"data.{fixed} cannot change, because the model needs the inputs of its training; remove it")
-    if "data.held_out" not in keys and any(f"data.{name}" in keys for name in _TEST_LOCATIONS):
-        return load(trained.directory.resolved, [*overrides, "data.held_out=test"], Run).config
-    return run
+    # What the run says about its own held-out data does not apply to a new file or folder.
+    implied = ["data.held_out=test"] if any(f"data.{name}" in keys for name in _TEST_LOCATIONS) else []
+    if "data.test_root" in keys:
+        implied.append("data.test_labels=null")
+    implied = [override for override in implied if override.partition("=")[0] not in keys]
+    return load(trained.directory.resolved, [*overrides, *implied], Run).config
 
 
 def _changed(data: Any, stored: Any, options: Sequence[str]) -> str | None:

@@ -53,7 +53,7 @@ def matches(pattern: Path) -> list[Path]:
 def list_folder(folder: Path, suffixes: Sequence[str]) -> Listing:
     """List a folder with its subfolders. `suffixes` are in lower case and match any case."""
     listing = Listing([], [], [])
-    for path in sorted(walk(folder)):
+    for path in sorted(walk(folder), key=lambda path: path.parts):  # the same order, but several times as fast
         if is_hidden(path):
             listing.hidden.append(path)
         elif path.suffix.lower() in suffixes:
@@ -83,7 +83,7 @@ def walk(folder: Path, markers: Collection[str] = ()) -> Iterator[Path]:
             # Links come last, so that a folder is read under its own name. A link to a parent would add its siblings.
             links = [Path(place, name) for name in folders if Path(place, name).is_symlink()]
             waiting += [link for link in links if not folder.resolve().is_relative_to(link.resolve())]
-            yield from (Path(place, name) for name in names + hidden)
+            yield from map(Path(place).joinpath, names + hidden)
 
 
 def skipped_files(others: Sequence[Path], hidden: Sequence[Path]) -> list[str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Iterable
 from itertools import chain
 from pathlib import Path
@@ -14,6 +15,7 @@ from torch.utils.data import Dataset
 
 from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.images.image_files import UnreadableImageError, read_image
+from gosgd.trainers.data.images.image_listing import PackedPaths
 from gosgd.trainers.data.preprocessing import ImageFormat
 
 if TYPE_CHECKING:
@@ -36,7 +38,7 @@ def decode(image: Path | Image, form: ImageFormat) -> Tensor:
 class ImageFiles(Dataset[tuple[Tensor, int]]):
     """Image files as (uint8 [1 or 3, size, size], class), decoded at each access."""
 
-    def __init__(self, paths: list[Path], labels: list[int], form: ImageFormat) -> None:
+    def __init__(self, paths: PackedPaths, labels: list[int], form: ImageFormat) -> None:
         self.paths = paths
         self.targets = labels
         self._form = form
@@ -78,7 +80,7 @@ class ImageFiles(Dataset[tuple[Tensor, int]]):
 
     def find_unreadable(self, inspected: Iterable[int]) -> dict[int, str]:
         """Return the problems of the empty files and of the inspected images that are damaged, by their indices."""
-        empty = (index for index, path in enumerate(self.paths) if not path.exists() or not path.stat().st_size)
+        empty = (index for index in range(len(self)) if _is_empty(self.paths[index]))
         unreadable = {}
         for index in chain(inspected, empty):
             try:
@@ -88,4 +90,11 @@ class ImageFiles(Dataset[tuple[Tensor, int]]):
         return unreadable
 
     def _decode(self, index: int) -> Tensor:
-        return decode(self.paths[index], self._form)
+        return decode(Path(self.paths[index]), self._form)
+
+
+def _is_empty(path: str) -> bool:
+    try:
+        return not os.stat(path).st_size  # noqa: PTH116 (a `Path` for each file would triple the time)
+    except OSError:  # reading the file gives the reason
+        return True

@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from collections.abc import Iterator
+from itertools import islice
 from pathlib import Path
 from typing import Literal
 
 import torch
+from pydantic import model_validator
+from typing_extensions import Self
 
 from gosgd.configs.schema_base import Field
-from gosgd.configs.support.errors import UserError, suggestion
+from gosgd.configs.support.errors import UserError
+from gosgd.configs.support.usable_processors import usable_processors
 from gosgd.trainers.data.base import DATA, ImageConfig
-from gosgd.trainers.data.files.folder_listing import is_hidden, list_folder, skipped_files
+from gosgd.trainers.data.files.folder_listing import skipped_files
 from gosgd.trainers.data.images.image_dataset import NEEDED_BY, ImageFiles
-from gosgd.trainers.data.images.image_files import SUFFIXES, Background, brightest_deep_pixel, usual_white
+from gosgd.trainers.data.images.image_files import Background, brightest_deep_pixel, usual_white
+from gosgd.trainers.data.images.image_listing import Split, list_by_folders, list_by_labels
 from gosgd.trainers.data.images.image_splits import (
     entered,
     find_splits,
@@ -21,6 +26,7 @@ from gosgd.trainers.data.images.image_splits import (
     folded,
     has_several_classes,
     look_like_splits,
+    named_held_out,
     subfolders,
 )
 from gosgd.trainers.data.preprocessing import ImageFormat
@@ -29,6 +35,11 @@ from gosgd.trainers.data.sampling.stratified_split import stratified_split
 from gosgd.trainers.data.summary_line import counted, listed, summary_line
 
 _IMAGES_INSPECTED = 200
+# The limits do not depend on the machine, because all hosts must skip the same damaged images.
+_MOST_IMAGES_IN_MEMORY = 100_000
+_MOST_BYTES_IN_MEMORY = 256 * 2**20
+_MOST_LOADERS = 4
+_PIXELS_PER_EVALUATION = 1000 * 64 * 64
 _UNREAD_IMAGES = (".cr2", ".dcm", ".dng", ".exr", ".heic", ".heif", ".jxl", ".nef", ".psd", ".svg", ".tga")
 
 
@@ -43,6 +54,12 @@ class ImageFolderConfig(ImageConfig):
         default=None,
         min_length=1,
         description="folder with the held-out images of each class; null: test/ or val/ in root, else test_fraction",
+    )
+    test_labels: str | None = Field(
+        default=None,
+        min_length=1,
+        description="file in root with the name and the class of each image in test_root or val/, if these are not in"
+        " folders of their classes",
     )
     size: int = Field(
         default=32, ge=1, description="side of the square: the shorter side is resized to it, the centre kept"
@@ -61,30 +78,27 @@ class ImageFolderConfig(ImageConfig):
         default=0.2, gt=0, lt=1, description="fraction of each class for testing if there is no test/"
     )
     split_seed: int = Field(default=0, ge=0, lt=2**32, description="determines the test images if there is no test/")
-    in_memory: bool = Field(
-        default=True, description="decode all images at the start; false: read them for each batch, see loader_workers"
+    in_memory: bool | None = Field(
+        default=None,
+        description="decode all images at the start; false: read them for each batch; null: true for up to 100,000"
+        " images with 256 MiB of pixels",
+    )
+    loader_workers: int | None = Field(  # type: ignore[assignment]
+        default=None,
+        ge=0,
+        description="loader processes of each worker; null: none for images in memory, else 4, or one for each CPU if"
+        " there are fewer",
+    )
+    eval_batch_size: int = Field(
+        default=1000, ge=1, description="samples per forward pass in evaluation; by default fewer if size is above 64"
     )
 
-
-@dataclass
-class _Split:
-    """The images in a folder that has one subfolder for each class.
-
-    Attributes:
-        classes: the names of the classes.
-        paths, labels: the file and the class of each image.
-        loose: images that are in no subfolder.
-        others, hidden: see `Listing`.
-        unreadable: for each file that is skipped because it is no complete image, its path and the cause.
-    """
-
-    classes: list[str]
-    paths: list[Path]
-    labels: list[int]
-    loose: list[Path]
-    others: list[Path]
-    hidden: list[Path]
-    unreadable: list[str] = field(default_factory=list)
+    @model_validator(mode="after")
+    def _evaluate_fewer_large_images(self) -> Self:
+        if "eval_batch_size" not in self.model_fields_set:
+            fitting = min(self.eval_batch_size, max(1, _PIXELS_PER_EVALUATION // self.size**2))
+            object.__setattr__(self, "eval_batch_size", fitting)  # the instance is frozen, but nobody has seen it yet
+        return self
 
 
 @DATA.register(ImageFolderConfig)
@@ -98,10 +112,10 @@ def image_folder(config: ImageFolderConfig, classes: list[str] | None = None) ->
         UserError: folders are missing or empty, or the test set has other classes than the training set.
     """
     root = Path(config.root).expanduser()
-    train_folder, test_folder = _split_folders(root, config.test_root)
+    train_folder, test_folder = _split_folders(config)
     validation = find_validation(root, train_folder, test_folder) if config.held_out == "validation" else None
     test_folder = validation or test_folder
-    splits = [_list_split(train_folder, classes)]
+    splits = [list_by_folders(train_folder, classes)]
     classes = splits[0].classes
     if len(classes) < 2:
         raise UserError(
@@ -109,15 +123,15 @@ def image_folder(config: ImageFolderConfig, classes: list[str] | None = None) ->
             " are in that folder, set data.root to it"
         )
     if test_folder is not None:
-        splits.append(_list_split(test_folder, classes))
-    paths = [path for split in splits for path in split.paths]
-    brightest = brightest_deep_pixel(paths[:: _stride(len(paths))], NEEDED_BY)
+        splits.append(list_by_folders(validation, classes) if validation else _list_test(test_folder, config, classes))
+    brightest = brightest_deep_pixel(_inspected(splits), NEEDED_BY)
     white = config.white
     if white is None and brightest is not None:
         white = usual_white(brightest)
 
     form = ImageFormat(size=config.size, grayscale=config.grayscale, white=white, background=config.background)
-    sources = [_source(split, config, form) for split in splits]
+    in_memory = _is_in_memory(config, form, splits)
+    sources = [_source(split, form, in_memory) for split in splits]
     if test_folder is None:
         test_size = max(1, round(config.test_fraction * len(sources[0])))
         sources = [sources[0].subset(part) for part in stratified_split(splits[0].labels, test_size, config.split_seed)]
@@ -127,10 +141,17 @@ def image_folder(config: ImageFolderConfig, classes: list[str] | None = None) ->
         f"{train_folder}: {counted(len(splits[0].paths), 'image')}, {len(classes):,} classes ({listed(classes)})",
         f"held out: {len(test):,} {'of them' if test_folder is None else f'in {test_folder}'}",
     ]
+    if not in_memory and config.in_memory is None:
+        read.append("the files are read for each batch")
     if brightest is not None:
         read.append(f"white is {white:g} in images of more than 8 bits")
     summary = summary_line(read, _unused_folders(root, train_folder, test_folder) + _skipped(splits))
     warnings = _doubts(train_folder, splits)
+    if test_folder is None and train_folder != entered(root) and (unused := named_held_out(root)[0]):
+        warnings.append(
+            f"{unused[0]} has no folders of classes, so training images are held out instead; if a file such as"
+            " val/val_annotations.txt has its classes, name it in data.test_labels"
+        )
     if config.white is None and brightest is not None and 16 * brightest < usual_white(brightest):
         warnings.append(
             f"the brightest pixel found is {brightest:g} of {white:g}, so the images are nearly black; set data.white"
@@ -143,6 +164,7 @@ def image_folder(config: ImageFolderConfig, classes: list[str] | None = None) ->
         warnings=warnings,
         class_names=classes,
         images=form,
+        loader_workers=_loader_workers(in_memory),
         is_validation=bool(validation),
     )
 
@@ -154,13 +176,21 @@ def images_for_model(config: ImageFolderConfig, form: ImageFormat, classes: list
     if config.held_out == "test" and config.test_root is not None:
         folder = _named_test_folder(config.test_root, classes)
     elif config.held_out == "test":
-        _, folder = _split_folders(Path(config.root).expanduser(), None)
+        _, folder = _split_folders(config)
     if folder is None:
         return image_folder(config.model_copy(update=dict(form)), classes)
-    split = _list_split(folder, classes)
-    images = _source(split, config, form)
+    split = _list_test(folder, config, classes)
+    in_memory = _is_in_memory(config, form, [split])
+    images = _source(split, form, in_memory)
     summary = summary_line([f"{folder}: {counted(len(images), 'image')}"], _skipped([split]))
-    return RawData(images, images, len(classes), summary=summary, warnings=_doubts(folder, [split]))
+    return RawData(
+        images,
+        images,
+        len(classes),
+        summary=summary,
+        warnings=_doubts(folder, [split]),
+        loader_workers=_loader_workers(in_memory),
+    )
 
 
 def _named_test_folder(test_root: str, classes: list[str]) -> Path:
@@ -170,78 +200,57 @@ def _named_test_folder(test_root: str, classes: list[str]) -> Path:
     return entered(folder, classes)
 
 
-def _split_folders(root: Path, test_root: str | None) -> tuple[Path, Path | None]:
+def _split_folders(config: ImageFolderConfig) -> tuple[Path, Path | None]:
+    root = Path(config.root).expanduser()
     if not root.is_dir():
         raise UserError(
             f"data.root: found no folder {root}, expected one with train/ and test/, or with a folder a class"
         )
     train_folder, test_folder = find_splits(root)
-    if test_root is not None:
-        test_folder = _named_test_folder(test_root, [folder.name for folder in subfolders(train_folder)])
+    if config.test_root is not None:
+        return train_folder, _named_test_folder(config.test_root, [folder.name for folder in subfolders(train_folder)])
+    if config.test_labels is not None:
+        validation, test = named_held_out(root)
+        if train_folder == entered(root) or not (validation or test):
+            raise UserError(f"data.test_labels: {root} has no val/ beside train/; name the images in data.test_root")
+        return train_folder, (validation or test)[0]
     return train_folder, test_folder
 
 
-def _list_split(folder: Path, classes: list[str] | None = None) -> _Split:
-    """List the images of a split.
-
-    Args:
-        classes: allowed names; by default those of the subfolders.
-    """
-    folders = subfolders(folder)
-    if not folders:
-        fix = "" if classes is None else "; to hold out training images instead, set data.root to their folder"
-        raise UserError(f"data.root: {folder} has no folders, expected one for each class{fix}")
-    split = _Split(classes or [one.name for one in folders], [], [], [], [], [])
-    for entry in folder.iterdir():
-        if is_hidden(entry):
-            split.hidden.append(entry)
-        elif not entry.is_dir():
-            (split.loose if entry.suffix.lower() in SUFFIXES else split.others).append(entry)
-    for class_folder in folders:
-        label = _class_number(class_folder, split.classes)
-        listing = list_folder(class_folder, SUFFIXES)
-        if not listing.files:
-            raise UserError(f"{class_folder} has no images ({', '.join(SUFFIXES)})")
-        split.paths += listing.files
-        split.labels += [label] * len(listing.files)
-        split.others += listing.others
-        split.hidden += listing.hidden
-    return split
+def _list_test(folder: Path, config: ImageFolderConfig, classes: list[str]) -> Split:
+    if config.test_labels is None:
+        return list_by_folders(folder, classes)
+    return list_by_labels(folder, Path(config.root).expanduser() / Path(config.test_labels).expanduser(), classes)
 
 
-def _class_number(folder: Path, classes: list[str]) -> int:
-    if folder.name in classes:
-        return classes.index(folder.name)
-    names = [folded(name) for name in classes]
-    if names.count(folded(folder.name)) != 1:
-        raise UserError(
-            f"{folder}: class {folder.name!r} is not among those of train/{suggestion(folder.name, classes)}"
-        )
-    return names.index(folded(folder.name))
+def _is_in_memory(config: ImageFolderConfig, form: ImageFormat, splits: list[Split]) -> bool:
+    if config.in_memory is not None:
+        return config.in_memory
+    images = sum(len(split.paths) for split in splits)
+    pixel_bytes = images * form.size**2 * (1 if form.grayscale else 3)
+    return images <= _MOST_IMAGES_IN_MEMORY and pixel_bytes <= _MOST_BYTES_IN_MEMORY
 
 
-def _source(split: _Split, config: ImageFolderConfig, form: ImageFormat) -> Source:
-    """Return the images of a split, and move those that cannot be read to `split.unreadable`.
+def _loader_workers(in_memory: bool) -> int:
+    return 0 if in_memory else min(_MOST_LOADERS, usable_processors())
 
-    Raises:
-        UserError: no image of a class can be read.
-    """
+
+def _source(split: Split, form: ImageFormat, in_memory: bool) -> Source:
+    """Return the images of a split, without those that are found to be damaged."""
     files = ImageFiles(split.paths, split.labels, form)
-    if config.in_memory:
+    if in_memory:
         pixels, unreadable = files.decode_all()
-    else:
-        unreadable = files.find_unreadable(range(0, len(files), _stride(len(files))))
-    kept = [at for at in range(len(files)) if at not in unreadable]
-    if lost := set(split.labels) - {split.labels[at] for at in kept}:
-        first = unreadable[split.labels.index(min(lost))]
-        raise UserError(f"the class {split.classes[min(lost)]!r} has no image that can be read; {first}")
-    split.unreadable = [unreadable[at] for at in sorted(unreadable)]
-    split.paths = [split.paths[at] for at in kept]
-    split.labels = [split.labels[at] for at in kept]
-    if config.in_memory:
+        split.skip(unreadable)
         return TensorSource(pixels, torch.tensor(split.labels))
-    files = ImageFiles(split.paths, split.labels, form)
-    return DatasetSource(files, torch.tensor(split.labels))
+    split.skip(files.find_unreadable(range(0, len(files), _stride(len(files)))))
+    return DatasetSource(ImageFiles(split.paths, split.labels, form), torch.tensor(split.labels))
+
+
+def _inspected(splits: list[Split]) -> Iterator[Path]:
+    """Return images at even distances through all splits."""
+    images = ((split, index) for split in splits for index in range(len(split.paths)))
+    for split, index in islice(images, 0, None, _stride(sum(len(split.paths) for split in splits))):
+        yield Path(split.paths[index])
 
 
 def _stride(images: int) -> int:
@@ -263,7 +272,7 @@ def _unused_folders(root: Path, train_folder: Path, test_folder: Path | None) ->
     return described
 
 
-def _skipped(splits: list[_Split]) -> list[str]:
+def _skipped(splits: list[Split]) -> list[str]:
     skipped = []
     if unreadable := sum(len(split.unreadable) for split in splits):
         skipped.append(counted(unreadable, "damaged image"))
@@ -273,7 +282,7 @@ def _skipped(splits: list[_Split]) -> list[str]:
     return skipped + skipped_files(others, [path for split in splits for path in split.hidden])
 
 
-def _doubts(train_folder: Path, splits: list[_Split]) -> list[str]:
+def _doubts(train_folder: Path, splits: list[Split]) -> list[str]:
     doubts = []
     if unreadable := [problem for split in splits for problem in split.unreadable]:
         doubts.append(f"skipped {counted(len(unreadable), 'damaged image')}; the first is {unreadable[0]}")

@@ -67,6 +67,12 @@ def find_validation(root: Path, train_folder: Path, test_folder: Path | None) ->
     return None
 
 
+def named_held_out(root: Path) -> tuple[list[Path], list[Path]]:
+    """Return the folders with names such as val/, and those with names such as test/, also if they have no classes."""
+    folders = subfolders(entered(root))
+    return _named(folders, split_names.VALIDATION), _named(folders, split_names.TEST)
+
+
 def entered(folder: Path, classes: Sequence[str] = ()) -> Path:
     """Return the innermost of folders that hold only one folder, as unpacked archives do: seg_train/seg_train/.
 

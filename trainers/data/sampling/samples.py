@@ -165,6 +165,7 @@ class RawData:
         full_scale: raw value of the brightest pixel.
         summary, warnings, class_names, feature_names: see `Data`.
         images, table: see `Preprocessing`.
+        loader_workers: the number that suits the samples, if the configuration has none.
         is_validation: whether `test` is the data set's own validation split, so that none is taken from `train`.
     """
 
@@ -179,3 +180,4 @@ class RawData:
     is_validation: bool = False
     images: ImageFormat | None = None
     table: TableLayout | None = None
+    loader_workers: int = 0
