@@ -2,15 +2,24 @@
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 import numpy as np
 import torch
 from numpy.lib.stride_tricks import sliding_window_view
+from pydantic import model_validator
 from torch import Tensor
+from typing_extensions import Self
 
 from gosgd.configs.schema_base import Config, Field
 from gosgd.configs.support.errors import UserError
+
+Box = tuple[int, int, int, int]
+"""Left, top, right and bottom of a part of an image."""
+
+_WIDEST = 4 / 3
+_ATTEMPTS = 10
 
 
 class Augment(Config):
@@ -19,6 +28,35 @@ class Augment(Config):
     crop: int | None = Field(default=None, ge=1, description="side of the square crop; null: the image's own size")
     padding: int = Field(default=0, ge=0, description="black pixels added on each side before cropping")
     flip: bool = Field(default=False, description="mirror images horizontally with probability 1/2")
+    min_area: float | None = Field(
+        default=None,
+        gt=0,
+        le=1,
+        description="random resized crops: a part with at least this fraction of the image's area, and an aspect ratio"
+        " from 3/4 to 4/3, is resized to the crop; ImageNet's usual value is 0.08",
+    )
+
+    @model_validator(mode="after")
+    def _check_padding(self) -> Self:
+        if self.min_area is not None and self.padding:
+            raise UserError(f"got min_area with padding {self.padding}, expected one of them; set padding to 0")
+        return self
+
+
+def random_box(min_area: float, seed: int, width: int, height: int) -> Box:
+    """Draw the part of an image for a random resized crop (Szegedy et al. 2015), with torchvision's distribution."""
+    generator = np.random.default_rng(seed)
+    for _ in range(_ATTEMPTS):
+        area = width * height * generator.uniform(min_area, 1)
+        ratio = _WIDEST ** generator.uniform(-1, 1)
+        across, down = round(math.sqrt(area * ratio)), round(math.sqrt(area / ratio))
+        if 0 < across <= width and 0 < down <= height:
+            left, top = generator.integers([width - across + 1, height - down + 1]).tolist()
+            break
+    else:  # the largest part in the centre that has an allowed ratio
+        across, down = min(width, round(height * _WIDEST)), min(height, round(width * _WIDEST))
+        left, top = (width - across) // 2, (height - down) // 2
+    return left, top, left + across, top + down
 
 
 class Crops:
@@ -37,6 +75,7 @@ class Crops:
 
     def __init__(self, shape: tuple[int, ...], augment: Augment) -> None:
         self.shape, self.flip, self.positions = shape, augment.flip, (1, 1)
+        self.min_area = augment.min_area
         if augment == Augment():
             return
         if len(shape) != 3:
@@ -58,11 +97,15 @@ class Crops:
     @property
     def random(self) -> bool:
         """Whether training samples are cropped or flipped at random."""
-        return self.flip or self.positions != (1, 1)
+        return self.flip or self.positions != (1, 1) or self.min_area is not None
 
     def draw(self, count: int, generator: np.random.Generator) -> Tensor:
-        """Uniform top, left and flip (0 or 1) of `count` samples, int64 [3, count]."""
-        sides = (*self.positions, 2 if self.flip else 1)
+        """Uniform top, left and flip (0 or 1) of `count` samples, int64 [3, count].
+
+        A resized crop depends on the size of its file, so it gets a seed for `random_box` in place of the top.
+        """
+        positions = self.positions if self.min_area is None else (2**62, 1)
+        sides = (*positions, 2 if self.flip else 1)
         return torch.from_numpy(np.stack([generator.integers(side, size=count) for side in sides]))
 
     def centre(self, padded: Tensor) -> Tensor:

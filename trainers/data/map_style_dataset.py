@@ -26,6 +26,7 @@ from gosgd.trainers.data.batch import (
     to_device,
 )
 from gosgd.trainers.data.batch_parts import BatchParts, PartKey
+from gosgd.trainers.data.images.resized_crops import resized_crops
 from gosgd.trainers.data.normalization import normalized_table, scaling_of, statistics
 from gosgd.trainers.data.preprocessing import ImageFormat, Preprocessing
 from gosgd.trainers.data.sampling.loader_process import init_worker
@@ -213,6 +214,8 @@ class TrainingBatches:
         if not self._crops.random:
             return self._source[indices]
         moves = self._moves[:, here]
+        if self._crops.min_area is not None:
+            return resized_crops(self._source, self._crops, indices, moves)
         if isinstance(self._source, TensorSource):
             self._crop = self._crop or RandomCrops(self._crops, self._source.x)
             return self._crop(indices, moves), self._source.labels.index_select(0, indices)

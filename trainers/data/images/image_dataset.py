@@ -14,7 +14,7 @@ from torch import Tensor
 from torch.utils.data import Dataset
 
 from gosgd.configs.support.errors import UserError
-from gosgd.trainers.data.images.image_files import UnreadableImageError, read_image
+from gosgd.trainers.data.images.image_files import Part, UnreadableImageError, read_image
 from gosgd.trainers.data.images.image_listing import PackedPaths
 from gosgd.trainers.data.preprocessing import ImageFormat
 
@@ -28,10 +28,10 @@ _MOST_REPLACEMENTS = 100
 _GREY = 128
 
 
-def decode(image: Path | Image, form: ImageFormat) -> Tensor:
+def decode(image: Path | Image, form: ImageFormat, part: Part | None = None) -> Tensor:
     """Return the pixels of a file or an image of Pillow, uint8 [1 or 3, size, size]."""
     mode = "L" if form.grayscale else "RGB"
-    pixels = read_image(image, mode, NEEDED_BY, form.size, white=form.white, background=form.background)
+    pixels = read_image(image, mode, NEEDED_BY, form.size, white=form.white, background=form.background, part=part)
     return torch.from_numpy(pixels).view(form.size, form.size, -1).permute(2, 0, 1).contiguous()
 
 
@@ -48,20 +48,23 @@ class ImageFiles(Dataset[tuple[Tensor, int]]):
         return len(self.paths)
 
     def __getitem__(self, index: int) -> tuple[Tensor, int]:
+        return self.read(index, self._form.size), self.targets[index]
+
+    def read(self, index: int, size: int, part: Part | None = None) -> Tensor:
         """Return an image, or a grey square in place of a damaged one, because the batches are fixed by now.
 
         Raises:
             UserError: so many files are damaged or missing that the folder is probably gone.
         """
         try:
-            return self._decode(index), self.targets[index]
+            return decode(Path(self.paths[index]), self._form.model_copy(update={"size": size}), part)
         except UnreadableImageError as error:
             if index not in self._reported:
                 self._reported.add(index)
                 _log.warning("%s; a grey image takes its place", error)
             if len(self._reported) > max(_MOST_REPLACEMENTS, len(self) // 100):
                 raise UserError(f"{error}, like {len(self._reported) - 1:,} other files; check data.root") from error
-            return torch.full(self._shape, _GREY, dtype=torch.uint8), self.targets[index]
+            return torch.full((self._shape[0], size, size), _GREY, dtype=torch.uint8)
 
     @property
     def _shape(self) -> tuple[int, int, int]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
@@ -13,6 +13,7 @@ import numpy.typing as npt
 
 from gosgd.configs.support.errors import UserError
 from gosgd.configs.support.installed_packages import install_command
+from gosgd.trainers.data.augmentation import Box
 from gosgd.trainers.data.files.folder_listing import list_folder
 from gosgd.trainers.data.files.read_errors import damaged
 
@@ -20,6 +21,8 @@ if TYPE_CHECKING:
     from PIL.Image import Image
 
 Background = Literal["white", "black"]
+Part = Callable[[int, int], Box]
+"""Chooses a part of an image from its width and height."""
 
 SUFFIXES = (
     *(".bmp", ".gif", ".png", ".tif", ".tiff", ".webp", ".avif"),
@@ -47,6 +50,7 @@ def read_image(
     *,
     white: float | None = None,
     background: Background | None = None,
+    part: Part | None = None,
 ) -> npt.NDArray[np.uint8]:
     """Read the pixels of an image, [H, W, 3] or [H, W], turned as its EXIF tag says.
 
@@ -57,6 +61,7 @@ def read_image(
         size: side of the square to which the image is resized and cropped; None: keep the size.
         white: value of white if the image has more than 8 bits; None: `usual_white` of its brightest pixel.
         background: colour behind transparent pixels; None: white, unless all visible pixels are nearly white.
+        part: is resized to the square; by default the largest square in the centre.
 
     Raises:
         UnreadableImageError: the file is empty, damaged, or no image.
@@ -74,6 +79,8 @@ def read_image(
         converted = upright.convert(mode)
     except ValueError as error:
         raise UserError(f"{path}: got an image in the colour space {upright.mode}; save it as RGB") from error
+    if size and part is not None:
+        return np.array(converted.crop(part(*converted.size)).resize((size, size), Image.Resampling.BILINEAR))
     fitted = ImageOps.fit(converted, (size, size), Image.Resampling.BILINEAR) if size else converted
     return np.array(fitted, dtype=np.uint8)
 

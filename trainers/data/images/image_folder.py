@@ -81,7 +81,7 @@ class ImageFolderConfig(ImageConfig):
     in_memory: bool | None = Field(
         default=None,
         description="decode all images at the start; false: read them for each batch; null: true for up to 100,000"
-        " images with 256 MiB of pixels",
+        " images with 256 MiB of pixels, unless augment.min_area is set",
     )
     loader_workers: int | None = Field(  # type: ignore[assignment]
         default=None,
@@ -224,6 +224,10 @@ def _list_test(folder: Path, config: ImageFolderConfig, classes: list[str]) -> S
 
 
 def _is_in_memory(config: ImageFolderConfig, form: ImageFormat, splits: list[Split]) -> bool:
+    if config.augment.min_area is not None:
+        if config.in_memory:
+            raise UserError("data.in_memory: got true, expected false, because augment.min_area crops the whole files")
+        return False
     if config.in_memory is not None:
         return config.in_memory
     images = sum(len(split.paths) for split in splits)

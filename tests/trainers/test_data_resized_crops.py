@@ -1,0 +1,46 @@
+"""Random resized crops of image files and of images in memory."""
+
+import numpy as np
+import pytest
+import torch
+from PIL import Image
+from test_data_build import built, same, take
+
+from gosgd.trainers.data.augmentation import Augment, Crops, random_box
+from gosgd.trainers.data.images.resized_crops import resized_crops
+from gosgd.trainers.data.sampling.samples import TensorSource
+
+
+def test_boxes_have_all_allowed_areas_and_ratios():
+    left, top, right, bottom = np.array([random_box(0.08, seed, 500, 375) for seed in range(2000)]).T
+    assert (left.min(), top.min(), right.max(), bottom.max()) == (0, 0, 500, 375)
+    areas, ratios = (right - left) * (bottom - top) / (500 * 375), (right - left) / (bottom - top)
+    assert [areas.min(), areas.max(), ratios.min(), ratios.max()] == pytest.approx([0.08, 1, 3 / 4, 4 / 3], rel=0.05)
+    assert random_box(0.9, 0, 1000, 30) == (480, 0, 520, 30)
+
+
+def test_crops_of_files_reach_beyond_the_central_square_and_do_not_depend_on_the_loader_processes(tmp_path):
+    for label in range(2):
+        (tmp_path / str(label)).mkdir()
+        pixels = np.full((50, 100, 3), label, np.uint8)
+        pixels[..., 0] = np.arange(100)
+        for number in range(10):
+            Image.fromarray(pixels).save(tmp_path / f"{label}/{number}.png")
+    options = {"name": "image_folder", "root": str(tmp_path), "size": 10, "normalize": False}
+    options["augment"] = {"crop": 8, "min_area": 0.08, "flip": True}
+    here, loaded = (take(built(**options, loader_workers=n).batches(rank=0, world_size=1, seed=0), 4) for n in (0, 1))
+    assert same(here, loaded)
+    x, y = (torch.cat(part) for part in zip(*here, strict=True))
+    columns, labels, _ = (255 * x[:, :, 0]).round().unbind(1)
+    assert labels[:, 0].tolist() == y.tolist()
+    assert columns.min() < 10 and columns.max() > 90
+    assert 20 < (columns[:, 0] > columns[:, -1]).sum() < 44
+
+
+def test_a_crop_of_an_image_in_memory_is_that_of_pillow():
+    pixels = np.random.default_rng(0).integers(256, size=(20, 30), dtype=np.uint8)
+    source = TensorSource(torch.tensor(pixels)[None, None], torch.tensor([0]))
+    crops = Crops((1, 20, 30), Augment(crop=8, min_area=0.3))
+    x, _ = resized_crops(source, crops, torch.tensor([0]), torch.tensor([[5], [0], [0]]))
+    expected = Image.fromarray(pixels).crop(random_box(0.3, 5, 30, 20)).resize((8, 8), Image.Resampling.BILINEAR)
+    np.testing.assert_allclose(x[0, 0].float(), np.array(expected), atol=1)
