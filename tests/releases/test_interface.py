@@ -14,6 +14,8 @@ import gosgd
 
 HERE = Path(__file__).parent
 ANNOUNCED = [
+    "data[image_folder].in_memory: the default changed from True to None",
+    "data[image_folder].loader_workers: the default changed from 0 to None",
     "exchange[async_diloco].bits: the default changed from 1 to 'auto'",
     "exchange[async_diloco].outer_lr: the default changed from 1.0 to 'auto'",
     "exchange[async_diloco].outer_momentum: the default changed from 0.0 to 'auto'",
