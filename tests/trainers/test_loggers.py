@@ -39,9 +39,9 @@ def fail(series, step, figures):
     raise KeyError("no such figure")
 
 
-def write(tmp_path, steps, *names):
+def write(tmp_path, steps, *names, overrides=()):
     """Lines of a worker and of the consensus in one job of the run `tmp_path/run`."""
-    loaded = load("digits", [f"run.loggers={json.dumps(names)}"], Run)
+    loaded = load("digits", [f"run.loggers={json.dumps(names)}", *overrides], Run)
     loggers.check(loaded.config.run.loggers)
     directory = RunDirectory(tmp_path / "run")
     directory.prepare(loaded, workers=1)
@@ -209,3 +209,28 @@ def test_tensorboard_does_not_import_tensorflow(tmp_path, monkeypatch):
     path = os.pathsep.join([str(tmp_path), str(Path(__file__).parent.parent.parent)])
     subprocess.run([sys.executable, "-c", program, tmp_path], env=os.environ | {"PYTHONPATH": path}, check=True)
     assert [*(tmp_path / "tb" / "worker-0").iterdir()]
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore::DeprecationWarning:tensorboard")
+def test_tensorboard_lists_the_hyperparameters_of_all_runs_with_their_metrics(tmp_path):
+    from tensorboard.backend.event_processing import data_provider, plugin_event_multiplexer
+    from tensorboard.plugins import base_plugin
+    from tensorboard.plugins.hparams import hparams_plugin
+    from werkzeug.test import Client
+
+    write(tmp_path / "a", [1, 2])
+    write(tmp_path / "b", [1, 4], overrides=["exchange={method: persyn, tau: 7}"])
+    events = plugin_event_multiplexer.EventMultiplexer().AddRunsFromDirectory(str(tmp_path)).Reload()
+    context = base_plugin.TBContext(data_provider=data_provider.MultiplexerDataProvider(events, str(tmp_path)))
+    routes = hparams_plugin.HParamsPlugin(context).get_plugin_apps()
+    columns = {info["name"] for info in Client(routes["/experiment"]).post(data="{}").json["hparamInfos"]}
+    assert {"exchange.tau", "exchange.rho", "optimizer.lr", "seed"} <= columns
+    request = json.dumps({"sliceSize": 10, "allowedStatuses": ["STATUS_UNKNOWN"]})
+    losses = {
+        row["hparams"]["exchange.method"]: metric["value"]
+        for row in Client(routes["/session_groups"]).post(data=request).json["sessionGroups"]
+        for metric in row["metricValues"]
+        if metric["name"]["tag"] == "loss"
+    }
+    assert losses == {"gosgd": 0.5, "persyn": 0.25}

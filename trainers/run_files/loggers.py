@@ -155,7 +155,10 @@ def build(run: Run, directory: RunDirectory, series: str) -> dict[str, Logger]:
         series: `worker-K` or `consensus`.
     """
     names = ["tensorboard"] * run.run.tensorboard + run.run.loggers
-    return {name: partial(_LOGGERS.get(name) or partial(_call, name), directory, series) for name in names}
+    known = _LOGGERS
+    if series == "consensus":  # so that TensorBoard's table has one row for each run
+        known = known | {"tensorboard": partial(tensorboard, config=run.model_dump(mode="json"))}
+    return {name: partial(known.get(name) or partial(_call, name), directory, series) for name in names}
 
 
 def open_metrics(path: Path, run: Run, directory: RunDirectory, series: str, written: bool) -> Metrics:
@@ -163,16 +166,32 @@ def open_metrics(path: Path, run: Run, directory: RunDirectory, series: str, wri
     return Metrics(path, build(run, directory, series)) if written else Metrics(Path(os.devnull))
 
 
-def tensorboard(directory: RunDirectory, series: str, lines: Iterator[Line]) -> None:
-    """Write scalars for TensorBoard."""
+def tensorboard(
+    directory: RunDirectory, series: str, lines: Iterator[Line], config: dict[str, Any] | None = None
+) -> None:
+    """Write scalars for TensorBoard, and the configuration as their hyperparameters."""
     # Otherwise TensorBoard imports TensorFlow, if it is installed, to create a file.
     sys.modules.setdefault("tensorboard.compat.notf", ModuleType("notf"))
     from torch.utils.tensorboard import SummaryWriter
 
     with SummaryWriter(str(directory.tensorboard / series), flush_secs=10) as writer:
+        if config is not None and writer.file_writer is not None:
+            writer.file_writer.add_summary(_hyperparameters(config, f"{directory.path.name}-{directory.identity}"))
         for step, now, figures in lines:
             for name, value in figures.items():
                 writer.add_scalar(name, value, step, walltime=now)
+
+
+def _hyperparameters(config: dict[str, Any], trial: str) -> Any:
+    """Return the summary of a configuration. With `add_hparams`, TensorBoard would show only the keys of one run."""
+    from tensorboard.plugins.hparams.summary_v2 import hparams_pb
+
+    values = {
+        key: value if isinstance(value, int | float | str) else to_json(value)
+        for key, value in flatten(config).items()
+        if value is not None
+    }
+    return hparams_pb(values, trial_id=trial)
 
 
 def wandb(directory: RunDirectory, series: str, lines: Iterator[Line]) -> None:
@@ -236,4 +255,8 @@ def _call(path: str, directory: RunDirectory, series: str, lines: Iterator[Line]
         function(series, step, figures)
 
 
-_LOGGERS = {"tensorboard": tensorboard, "wandb": wandb, "mlflow": mlflow}
+_LOGGERS: dict[str, Callable[[RunDirectory, str, Iterator[Line]], None]] = {
+    "tensorboard": tensorboard,
+    "wandb": wandb,
+    "mlflow": mlflow,
+}
