@@ -13,6 +13,7 @@ import textwrap
 import threading
 import time
 from collections import deque
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -24,15 +25,18 @@ from gosgd.gossip.membership.job_view import JobView
 from gosgd.launch.output import figure_format, number, table
 from gosgd.launch.supervisor.job_spec import JobSpec
 from gosgd.launch.supervisor.new_metrics import NewMetrics
+from gosgd.launch.supervisor.shard_results import format_shards
+from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.run_files.run_summary import task_figures
 
 _PERIOD_S = 0.5
 _LINE_PERIOD_S = 30.0
 _RATE_OVER_S = 10.0
+_DEFAULT_COLUMNS = 80
 
 
 class ProgressBar:
-    """Progress bar over the steps of all workers; without a terminal, a line every 30 seconds.
+    """Progress bar over the steps of the job, as `train.steps` counts them; without a terminal, a line every 30 seconds.
 
     Args:
         job: the shared-memory directory.
@@ -47,19 +51,13 @@ class ProgressBar:
         self._view = JobView.open(job)
         self._bar: tqdm[Any] | None = None
         if sys.stderr.isatty():
-            wide = os.get_terminal_size(sys.stderr.fileno()).columns  # 0 in terminals of unknown size
-            self._bar = tqdm(
-                total=self._total or None,
-                unit="step",
-                desc=f"{plan.method_kind.method} x{self._workers}{self._where}",
-                dynamic_ncols=wide > 0,
-                ncols=None if wide else 80,
-                nrows=None if wide else 20,
-            )
+            self._bar = tqdm(bar_format="starting", ncols=_columns(), nrows=20)
+        self._created = time.monotonic()
+        self._first_progress: tuple[float, int] | None = None
         self._last_drawn = time.monotonic()
         self._history: deque[tuple[float, int]] = deque()
         self._metrics = NewMetrics(plan.directory, self._workers)
-        self._evaluation = ""
+        self._evaluation: dict[str, Any] = {}
         # A launcher that joins a job does not repeat its earlier lines.
         self._has_shown_setup = "setup" in plan.directory.read_environment()
         self._shown_notices = plan.directory.notices()
@@ -84,7 +82,7 @@ class ProgressBar:
         if now - self._last_drawn >= (_LINE_PERIOD_S if self._bar is None else _PERIOD_S):
             self._last_drawn = now
             with contextlib.suppress(OSError):  # the terminal may have been closed
-                self._draw(now)
+                self._draw(now, self._position())
 
     def _show_news(self) -> None:
         """Show what the workers have added to `env.json`: their devices, if they have accelerators, and notices.
@@ -104,15 +102,15 @@ class ProgressBar:
                 self.say(text)
         self._shown_notices = notices
         for line in self._metrics.evaluations():
-            self._evaluation = format_evaluation(line)
+            self._evaluation = line
             if line.get("step") == 0:  # the result is compared with it, so it must stay visible
-                self.say(f"before the first step: {self._evaluation}")
+                self.say(f"before the first step: {format_evaluation(line)}")
 
     def _position(self) -> int:
         completed = self._plan.method_kind.completed_steps(self._view, self._workers, self._plan.workers)
         return min(completed, self._total) if self._total else completed
 
-    def _draw(self, now: float) -> None:
+    def _samples_per_second(self, now: float) -> float:
         made = self._view.position()
         # A host learns of all earlier steps at once, and the job goes back if all its workers die.
         if self._history and not 0 < self._history[-1][1] <= made:
@@ -122,24 +120,37 @@ class ProgressBar:
             self._history.popleft()
         then, before = self._history[0]
         _, after = self._history[-1]
-        rate = (after - before) * self._plan.known_samples() / (now - then) if now > then else 0.0
-        parts = (
-            _format_loss(self._metrics.training_loss()),
-            f"{rate:,.0f} samples/s" if rate else "",
-            self._evaluation,
-        )
-        figures = ", ".join(filter(None, parts))
-        position = self._position()
+        return (after - before) * self._plan.known_samples() / (now - then) if now > then else 0.0
+
+    def _describe_time(self, now: float, position: int) -> str:
+        """Return the remaining time if it is known, and otherwise the elapsed time."""
+        # Neither the start of the workers nor the steps of an earlier job say anything about the speed.
+        if self._first_progress is None or not 0 < self._first_progress[1] <= position:
+            self._first_progress = now, position
+        then, before = self._first_progress
+        if before < position < self._total:
+            return f"{tqdm.format_interval((now - then) * (self._total - position) / (position - before))} left"
+        return f"in {tqdm.format_interval(now - self._created)}"
+
+    def _draw(self, now: float, position: int) -> None:
+        step, steps = position // self._workers, self._total // self._workers
+        loss = _format_loss(self._metrics.training_loss())
+        rate = self._samples_per_second(now)
+        speed = f"{rate:,.0f} samples/s" if rate else ""
         if self._bar is None:
-            of_all = f" of {self._total:,}" if self._total else ""
-            together = " of all workers together" if self._workers > 1 and not self._total else ""
-            if together and self._plan.method_kind.steps_together:
-                position, together = position // self._workers, ""
-            self.say(f"{position:,}{of_all} steps{together}{self._where}, {figures}".rstrip(", "))
+            count = f"{step:,} of {steps:,}" if steps else f"{step:,}"
+            evaluation = format_evaluation(self._evaluation) if self._evaluation else ""
+            parts = [f"{count} steps{self._where}", loss and f"train {loss}", speed, evaluation]
+            self.say(", ".join(filter(None, parts)))
             return
-        self._bar.total = self._total or None
-        self._bar.n = position
-        self._bar.set_postfix_str(figures, refresh=True)
+        tests = [f"test {metric}" for metric in _test_metrics(self._evaluation)]
+        job = f"{self._plan.method_kind.method} x{self._workers}{self._where}"
+        parts = [self._describe_time(now, position), loss, *tests[:1], speed, *tests[1:], job]
+        self._bar.ncols = columns = _columns()
+        self._bar.bar_format = bar_format(step, steps, parts, columns)
+        self._bar.total = steps or None
+        self._bar.n = step
+        self._bar.refresh()
 
     def say(self, text: str) -> None:
         """Print a line above the bar."""
@@ -165,11 +176,10 @@ class ProgressBar:
         if self._bar is None:
             return
         with contextlib.suppress(OSError):
-            self._draw(time.monotonic())
             summary = self._plan.directory.read_summary()
-            if summary is not None and not summary["interrupted"] and self._total:
-                self._bar.n = self._total  # the counters may have been removed with the job's directory
-                self._bar.refresh()
+            is_complete = summary is not None and not summary["interrupted"] and self._total
+            # The counters may have been removed with the job's directory.
+            self._draw(time.monotonic(), self._total if is_complete else self._position())
             self._bar.close()
 
     def __enter__(self) -> Self:
@@ -179,19 +189,41 @@ class ProgressBar:
         self.close()
 
 
+def _columns() -> int:
+    """Return the usable width of the terminal. A character in its last column may begin a new line."""
+    return (os.get_terminal_size(sys.stderr.fileno()).columns or _DEFAULT_COLUMNS) - 1
+
+
+def bar_format(step: int, steps: int, parts: Sequence[str], columns: int) -> str:
+    """Return tqdm's format for the steps, a bar of constant width, and as many of the first parts as fit beside it."""
+    total = f"{steps:,}"
+    count = f"{step:>{len(total)},}/{total} steps" if steps else f"{step:,} steps"
+    width = max(10, columns // 7)
+    room = columns - len(f"{count} |{'':{width}}| " if steps else f"{count} ")
+    shown = list(filter(None, parts))
+    while shown and len(", ".join(shown)) > room:
+        shown.pop()
+    text = ", ".join(shown).replace("{", "{{").replace("}", "}}")
+    return f"{count} |{{bar:{width}}}| {text}" if steps else f"{count} {text}"
+
+
 def _format_loss(loss: float | None) -> str:
     if loss is None:
         return ""
-    return f"train loss {loss:.4f}" if math.isfinite(loss) else "train loss not finite"
+    return f"loss {loss:.4f}" if math.isfinite(loss) else "loss not finite"
 
 
 def format_evaluation(line: dict[str, Any]) -> str:
     """Format one line of `metrics.jsonl`."""
+    return f"test {', '.join(_test_metrics(line))}"
+
+
+def _test_metrics(line: dict[str, Any]) -> list[str]:
     figures = {name.removeprefix("test_"): value for name, value in line.items() if name.startswith("test_")}
-    return "test " + ", ".join(
+    return [
         f"{name.replace('_', ' ')} {'not finite' if value is None else format(value, figure_format(name))}"
         for name, value in figures.items()
-    )
+    ]
 
 
 def format_summary(summary: dict[str, Any], where: Path) -> str:
@@ -200,7 +232,7 @@ def format_summary(summary: dict[str, Any], where: Path) -> str:
         name.replace("_", " "): number(value, figure_format(name)) for name, value in task_figures(summary).items()
     }
     if summary.get("diverged"):
-        figures["loss"] = "not finite: training has diverged; lower optimizer.lr or set train.clip"
+        figures["loss"] = "not finite (diverged); lower optimizer.lr or set train.clip"
     rows = [
         ("method", summary["method"]),
         ("workers", str(summary["workers"])),
@@ -216,4 +248,4 @@ def format_summary(summary: dict[str, Any], where: Path) -> str:
         rows = [row for row in rows if row[0] in ("workers", "run directory")]
     rows = [row for row in rows if row[1] != "-" or row[0] in figures]  # a script does not tell every figure
     title = "consensus model on held-out data" if figures else "result"
-    return f"{title}\n" + textwrap.indent(table(rows, left=2), "  ")
+    return format_shards(RunDirectory(where)) + f"{title}\n" + textwrap.indent(table(rows, left=2), "  ")

@@ -3,6 +3,7 @@
 import pytest
 from support.commands import main
 from support.run_files import lines
+from tqdm import tqdm
 
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.launch.programs.load_config import read
@@ -34,10 +35,10 @@ def test_the_line_has_the_mean_training_loss_of_this_job(job, capsys, monkeypatc
     directory = JobDirectory.create(2, 2)
     try:
         with progress.ProgressBar(plan, directory) as shown:
-            assert line_after() == "0 of 120 steps\n"
-            assert line_after((0, 2.0), (1, 3.0)) == "0 of 120 steps, train loss 2.5000\n"
-            assert line_after((0, 1.5), (0, 0.5)) == "0 of 120 steps, train loss 1.0000\n", "worker 1 has died"
-            assert line_after((0, float("nan"))) == "0 of 120 steps, train loss not finite\n"
+            assert line_after() == "0 of 60 steps\n"
+            assert line_after((0, 2.0), (1, 3.0)) == "0 of 60 steps, train loss 2.5000\n"
+            assert line_after((0, 1.5), (0, 0.5)) == "0 of 60 steps, train loss 1.0000\n", "worker 1 has died"
+            assert line_after((0, float("nan"))) == "0 of 60 steps, train loss not finite\n"
     finally:
         directory.remove()
 
@@ -84,3 +85,13 @@ def test_every_notice_of_the_workers_is_shown_once(job, capsys):
         directory.remove()
         plan.directory.release()
     assert capsys.readouterr().err.splitlines() == notices
+
+
+@pytest.mark.parametrize(("columns", "shown"), [(39, 0), (79, 3), (109, 4)])
+def test_the_bar_keeps_its_width_and_the_metrics_that_do_not_fit_are_left_out_whole(columns, shown):
+    parts = ["12:34 left", "loss 0.1234", "test accuracy 98.61%", "12,345 samples/s", "test loss 0.0456"]
+    line = tqdm.format_meter(1500, 3000, 1.0, columns, bar_format=progress.bar_format(1500, 3000, parts, columns))
+    count, bar, metrics = line.split("|")
+    assert (count, metrics.strip()) == ("1,500/3,000 steps ", ", ".join(parts[:shown]))
+    assert len(bar) >= 10
+    assert bar.count("█") == len(bar) // 2

@@ -280,7 +280,7 @@ def test_a_run_with_an_infinite_loss_says_so_in_the_table_on_the_bar_and_on_its_
         )
         == 0
     )
-    assert table_of(capsys.readouterr().out)["loss"].startswith("not finite: training has diverged; lower optimizer.lr")
+    assert table_of(capsys.readouterr().out)["loss"].startswith("not finite (diverged); lower optimizer.lr")
     assert re.fullmatch(
         r"test accuracy \d+\.\d\d%, loss not finite", format_evaluation(lines(where / "metrics.jsonl")[-1])
     )
@@ -320,8 +320,9 @@ def test_one_worker_needs_no_launcher_and_shows_a_bar_on_a_terminal(job):
         out, _ = process.communicate()
     os.close(mine)
     assert process.returncode == 0, shown.decode()
-    *_, last = [line for line in shown.decode().splitlines() if line.startswith("gosgd x1:")]
-    assert "400/400" in last
+    *_, last = [line for line in shown.decode().splitlines() if " steps |" in line]
+    assert last.startswith("400/400 steps |███████████| in ")
+    assert len(last) < 80
     assert table_of(out)["workers"] == "1"
     assert job_directories() == []
 
