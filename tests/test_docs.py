@@ -68,6 +68,7 @@ NOT_HERE = {
 SCALED = {
     r"gosgd train .*--hosts": [],
     r"gosgd train": ["--dry-run"],
+    r"gosgd sweep": ["--dry-run"],
     r"gosgd consensus": ["--dim", "20", "--steps", "50", "--repeats", "2", "--workers", "3"],
     r"gosgd analyze": ["--samples", "50", "--steps", "5"],
     r"python -m docs.generate": ["--check"],
@@ -114,8 +115,8 @@ def place(tmp_path_factory):
         Path("texts").mkdir()
         Path("texts/novel.txt").write_text("It was a dark and stormy night. " * 300)
         for page in PAGES:
-            for block in blocks(page, "python"):
-                if (name := re.match(r"# (\w+\.py)\n", block)) is not None:
+            for block in blocks(page, "python", "yaml"):
+                if (name := re.match(r"# (\w+\.(py|yaml))\n", block)) is not None:
                     Path(name[1]).write_text(block)
         yield folder
 
@@ -150,7 +151,7 @@ def test_the_commands_of_a_page_run(page, here, subtests, monkeypatch):
         words = shlex.split(line, comments=True)
         really = words[:2] == ["gosgd", "train"] and page in REALLY_RUN
         words += FEW_STEPS if really else fitting(SCALED, line) or []
-        if really or "--dry-run" in words:
+        if really or (words[1] == "train" and "--dry-run" in words):
             words.append(f"run.dir=runs/new-{number}")
         with subtests.test(line):
             try:

@@ -25,12 +25,14 @@ from gosgd.launch.cli import (
     sample,
     serve,
     status,
+    sweep,
     train,
     validate,
 )
 
 COMMANDS = (
     train,
+    sweep,
     run,
     launch,
     serve,

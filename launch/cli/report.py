@@ -26,8 +26,8 @@ def add_arguments(parser: ArgumentParser) -> None:
 def run(given: Namespace) -> int:
     """Write the page."""
     from gosgd.launch.tools.report.page import write_report
-    from gosgd.launch.tools.report.run_reader import read_all
+    from gosgd.launch.tools.sweep.comparison import read_runs
 
-    runs = read_all(given.runs)
+    runs = read_runs(given.runs)
     first_folder = next(path for path in given.runs if path.is_dir())
     return write_report(runs, given.out or first_folder / "report.html")

@@ -1,0 +1,75 @@
+"""`gosgd sweep`: train all combinations of some settings, and compare them.
+
+examples:
+  gosgd sweep digits exchange.method=gosgd,persyn seed=0,1,2 --out runs/methods
+  gosgd sweep job.yaml optimizer.lr=0.03,0.1 'seed=range(5)' --dry-run
+  gosgd sweep variants.yaml --slurm --gpus-per-run 4 --time 4:00:00 --submit
+
+The same command continues an interrupted sweep, and trains only the runs that are new or have failed.
+The exit code is 1 if a run has failed or diverged. See docs/sweeps.md.
+"""
+
+from __future__ import annotations
+
+from argparse import ArgumentParser, Namespace
+from pathlib import Path
+
+from gosgd.configs.support.errors import UserError
+from gosgd.launch.cli.slurm_options import add_slurm_options, given_slurm_options
+from gosgd.launch.errors import DONE
+from gosgd.launch.process_setup import import_torch
+
+
+def add_arguments(parser: ArgumentParser) -> None:
+    add = parser.add_argument
+    add("config", metavar="CONFIG", help="a YAML file, which may list variants, or the name of a recipe")
+    add("overrides", nargs="*", default=[], metavar="key=a,b", help="the values of a key, or range(start,stop,step)")
+    add("--out", type=Path, metavar="DIR", help="folder of the runs and their comparison (default: runs/CONFIG-sweep)")
+    add("--workers", metavar="N", help="workers of each run; short for run.workers=N")
+    add("--parallel", type=int, metavar="N", help="at most N runs at a time (default: as many as fit)")
+    add("--gpus-per-run", type=int, metavar="G", help="at most G GPUs for a run (default: one for each worker)")
+    add("--ignore-changed-files", action="store_true", help="keep runs although your modules or data have changed")
+    add("--dry-run", action="store_true", help="check and list the runs without starting them")
+    slurm = parser.add_argument_group("on SLURM, where the runs use CPUs unless --gpus-per-run is given")
+    slurm.add_argument("--slurm", action="store_true", help="write a job array to DIR/slurm.sh instead of training")
+    add_slurm_options(slurm)
+
+
+def run(given: Namespace) -> int:
+    """Train the runs that have no result yet, and compare all."""
+    for option, value in (("--parallel", given.parallel), ("--gpus-per-run", given.gpus_per_run)):
+        if value is not None and value < 1:
+            raise UserError(f"{option}: got {value}, expected 1 or more")
+    if not given.slurm and (options := given_slurm_options(given)):
+        raise UserError(f"got {options[0]} without --slurm, expected both or neither")
+    import_torch()
+    if given.slurm:
+        return _write_array(given)
+    from gosgd.launch.tools.sweep.command import run_here
+
+    return run_here(given)
+
+
+def _write_array(given: Namespace) -> int:
+    from gosgd.launch.cluster import slurm
+    from gosgd.launch.cluster.control_characters import refuse_control_characters
+    from gosgd.launch.cluster.slurm_array import write_array
+    from gosgd.launch.tools.sweep import attempt, command
+    from gosgd.launch.tools.sweep.checks import check_runs
+    from gosgd.launch.tools.sweep.runs import JOBS
+
+    folder, entries = command.plan(given)
+    refuse_control_characters("--out", folder.path)
+    slurm.check_options(given, max(entry.loaded.config.run.grace_s for entry in entries), "run.grace_s")
+    runs = {run.name: needs for run, needs in check_runs(entries, given.gpus_per_run or 0, on_this_host=False)}
+    if given.dry_run:
+        return command.list_runs(folder, entries)
+    with folder.prepared(entries):
+        if not runs:
+            return command.compare(folder, entries)
+        task = ["-m", attempt.__name__, str(folder.path.absolute())]
+        script = write_array(given, folder.path, folder.path / JOBS, task, runs)
+        print(script)
+        if given.submit:
+            slurm.submit(script)
+    return DONE

@@ -1,0 +1,44 @@
+"""Writes the script of a job array from the template slurm_array.sh, with one task for each run of a sweep."""
+
+from __future__ import annotations
+
+import shlex
+from argparse import Namespace
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from gosgd.configs.support.atomic_files import write_atomically
+from gosgd.launch.cluster.slurm import SCRIPT, allocation, memory_option
+from gosgd.launch.errors import say
+from gosgd.launch.output import fill_template
+from gosgd.launch.programs.resources import Resources
+
+
+def write_array(
+    given: Namespace, folder: Path, logs: Path, command: Sequence[str], runs: Mapping[str, Resources]
+) -> Path:
+    """Write the script, and return its path. SLURM gives all tasks the same resources, so the largest need counts.
+
+    Args:
+        command: arguments of Python, to which each task adds the name of its run.
+        runs: what each run needs, by its name.
+    """
+    script = folder / SCRIPT
+    cpus = given.cpus_per_task or max(needs.cpus for needs in runs.values())
+    memory = given.mem or memory_option(max(needs.memory for needs in runs.values()))
+    gpus = max(needs.gpus for needs in runs.values())
+    text = fill_template(
+        Path(__file__).with_name("slurm_array.sh"),
+        **allocation(given, folder.resolve().name, logs.absolute(), "slurm-%A_%a.log"),
+        cpus=cpus,
+        memory=memory,
+        gpus=gpus,
+        names=list(runs),
+        logs=str(logs.absolute()),
+        script=str(script.absolute()),
+        command=shlex.join(command),
+    )
+    write_atomically(script, lambda draft: draft.write_text(text))
+    script.chmod(0o700)
+    say(f"tasks: {len(runs)}; CPUs of each: {cpus}; memory: {memory}; GPUs: {gpus or 'none (see --gpus-per-run)'}")
+    return script

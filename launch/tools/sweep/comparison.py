@@ -1,0 +1,36 @@
+"""Writes the tables and the page that compare the runs of a sweep."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from gosgd.launch.tools.report.page import write_comparison
+from gosgd.launch.tools.report.run_reader import PlannedRun, RunData, read_all, read_planned
+from gosgd.launch.tools.sweep.folder import ListedRun, SweepFolder, is_sweep
+from gosgd.launch.tools.sweep.runs import JOBS, State, locked
+
+
+def update_comparison(path: Path) -> str:
+    """Write the comparison of the runs of the last command, and return its table.
+
+    Plots take seconds, so they are drawn only when all runs have ended.
+    """
+    with locked(path / JOBS / "comparison-lock"):  # tasks of a job array may end at the same time
+        listed = SweepFolder(path).listed_runs()
+        has_ended = not any(one.run.state() in (State.UNFINISHED, State.PENDING) for one in listed)
+        return write_comparison(list(map(_planned, listed)), path, plots=has_ended)
+
+
+def read_runs(paths: Sequence[Path]) -> list[RunData]:
+    """Read the runs for `gosgd report`. A sweep alone stands for its last command, with variants and failures."""
+    if len(paths) == 1 and is_sweep(paths[0]):
+        return read_planned(list(map(_planned, SweepFolder(paths[0]).listed_runs())))
+    # The pattern DIR/* also matches the folder of a sweep's logs.
+    return read_all([path for path in paths if not (path.name == JOBS and is_sweep(path.parent))] or paths)
+
+
+def _planned(listed: ListedRun) -> PlannedRun:
+    state = listed.run.state()
+    known_only_here = None if state in (State.FINISHED, State.UNFINISHED) else state.value
+    return PlannedRun(listed.run.directory.path, listed.config, listed.settings, listed.variant, known_only_here)

@@ -1,0 +1,164 @@
+"""One run of a sweep: its files and its state."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import json
+import os
+import re
+from collections.abc import Iterator
+from enum import Enum
+from pathlib import Path
+from typing import Any
+
+from gosgd.configs.loader import flatten, load
+from gosgd.configs.support.atomic_files import open_to_append, to_json, write_atomically
+from gosgd.launch.programs.load_config import stored_config
+from gosgd.launch.programs.local_files import LocalFiles
+from gosgd.launch.programs.yaml_plan import PATH_KEY
+from gosgd.trainers.config import Run
+from gosgd.trainers.data.base import FilesConfig
+from gosgd.trainers.run_files.run_directory import RunDirectory, read_object
+
+JOBS = "jobs"
+_USERS_OBJECT = re.compile(r"[\w.]+:[\w.]+")
+
+
+class State(Enum):
+    """How far a run has come. `UNFINISHED` is a run that has been interrupted or is still running."""
+
+    FINISHED = "finished"
+    DIVERGED = "diverged"
+    FAILED = "failed"
+    UNFINISHED = "unfinished"
+    PENDING = "pending"
+
+    @property
+    def is_final(self) -> bool:
+        """Whether a further attempt would not change the result."""
+        return self in (State.FINISHED, State.DIVERGED)
+
+
+class SweepRun:
+    """The files of a run in the folder of a sweep.
+
+    Attributes:
+        job_file: the configuration for `gosgd train`.
+        log: the output of all attempts.
+        lock: is held during an attempt.
+    """
+
+    def __init__(self, folder: Path, name: str) -> None:
+        self.folder = folder
+        self.name = name
+        self.directory = RunDirectory(folder / name)
+        self.job_file = folder / JOBS / f"{name}.yaml"
+        self.log = folder / JOBS / f"{name}.log"
+        self.lock = folder / JOBS / f"{name}.lock"
+        self._record = folder / JOBS / f"{name}.json"
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether a job has used the run directory."""
+        return self.directory.resolved.is_file()
+
+    def config(self) -> Run:
+        """Return the configuration with which the run has trained, or will train.
+
+        Raises:
+            UserError: it is invalid, or a later release wrote the run.
+        """
+        return stored_config(self.directory) or load(self.job_file, [], Run).config
+
+    def may_have_changed_midway(self) -> bool:
+        """Return whether `gosgd train` may have resumed the run with other settings. It then stands for neither."""
+        if not self.has_begun:
+            return False
+        if not self.job_file.is_file():
+            return self.directory.job_number() > 0
+        planned, stored = (identity(load(path, [], Run).config) for path in (self.job_file, self.directory.resolved))
+        # Only `config` gives the keys that an earlier release lacked their values of that time.
+        return planned != stored and planned != identity(self.config())
+
+    def state(self) -> State:
+        """Read the state from the summary, or else from the record of the last attempt."""
+        summary = self.directory.summary_of_last_job()
+        if summary.get("interrupted") is False:
+            return State.DIVERGED if summary.get("diverged") else State.FINISHED
+        if failure := self._failure():
+            return State.DIVERGED if failure["diverged"] else State.FAILED
+        return State.UNFINISHED if self.has_begun else State.PENDING
+
+    def reason(self) -> str:
+        """Return the error that has ended the last attempt, or an empty text."""
+        return str(self._failure().get("reason", ""))
+
+    def _failure(self) -> dict[str, Any]:
+        """Return the recorded failure, unless the run directory has been deleted or resumed since."""
+        failure: dict[str, Any] = read_object(self._record).get("failure") or {}
+        return failure if failure.get("job") == self.directory.job_number() else {}
+
+    def changed_files(self, present: dict[str, str]) -> list[str]:
+        """Return the user's files whose digests differ from those with which the run has trained."""
+        recorded = read_object(self._record).get("files", {}) if self._has_trained() else {}
+        return sorted(name for name, digest in recorded.items() if present.get(name, digest) != digest)
+
+    def _has_trained(self) -> bool:
+        return self.state().is_final or any(self.directory.checkpoints.glob("*/step-*"))
+
+    def record_start(self) -> None:
+        """Forget the last failure, and record the user's files if the training starts from the beginning."""
+        files = {} if self._has_trained() else {"files": file_digests(self.config(), self.folder)}
+        self._update(failure=None, **files)
+
+    def record_failure(self, reason: str, diverged: bool = False) -> None:
+        """Record why an attempt has ended without a result."""
+        self._update(failure={"reason": reason, "diverged": diverged, "job": self.directory.job_number()})
+
+    def _update(self, **entries: Any) -> None:
+        write_text(self._record, to_json(read_object(self._record) | entries, indent=2) + "\n")
+
+
+def identity(config: Run) -> str:
+    """Return a text that is equal for equal configurations. The folder may have been moved."""
+    return json.dumps(config.model_dump(mode="json", exclude={"run": {"dir"}}), sort_keys=True)
+
+
+def file_digests(run: Run, folder: Path) -> dict[str, str]:
+    """Return a digest for each module, data file and matrix of the user that a configuration names.
+
+    Args:
+        folder: of the sweep. A path that contains it is left out, because every run changes it.
+    """
+    has_published_data = isinstance(run.data, FilesConfig)  # their folder may hold other data sets too
+    settings = flatten(run.model_dump(mode="json", exclude={"data": {"root"}} if has_published_data else None))
+    texts = {key: value for key, value in settings.items() if isinstance(value, str)}
+    modules = [value.partition(":")[0] for value in texts.values() if _USERS_OBJECT.fullmatch(value)]
+    named = [value for key, value in texts.items() if PATH_KEY.fullmatch(key) or key == "exchange.schedule"]
+    paths = {path: path for path in named if not folder.resolve().is_relative_to(Path(path).resolve())}
+    # Files that only the code names are left out: it may write them.
+    return LocalFiles.of_components(modules, {}).code | LocalFiles.of_components([], paths).data
+
+
+def write_text(path: Path, text: str) -> None:
+    """Replace a file atomically."""
+    write_atomically(path, lambda draft: draft.write_text(text))
+
+
+@contextlib.contextmanager
+def locked(path: Path, wait: bool = True) -> Iterator[bool]:
+    """Hold the lock of a file, which forked children do not inherit. Yield False if another process has it."""
+    descriptor = open_to_append(path)
+    try:
+        yield _lock(descriptor, wait)
+    finally:
+        os.close(descriptor)
+
+
+def _lock(descriptor: int, wait: bool) -> bool:
+    try:
+        fcntl.lockf(descriptor, fcntl.LOCK_EX if wait else fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError as error:  # other errors come from file systems without locks, of which each run warns
+        return not isinstance(error, BlockingIOError | PermissionError)
+    return True

@@ -1,0 +1,85 @@
+"""The values of a key on the command line, in the notation of Hydra: `a,b`, `choice(a,b)` and `range(0,3)`."""
+
+from __future__ import annotations
+
+import math
+import re
+from decimal import Decimal
+from typing import NamedTuple
+
+from gosgd.configs.support.errors import ConfigError, clip
+
+MOST_RUNS = 10_000
+_FUNCTION = re.compile(r"(choice|range|glob|interval|shuffle|sort|tag)\((.*)\)", re.DOTALL)
+_NUMBER = re.compile(r"[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d{1,2})?")
+# A quote after a letter is an apostrophe.
+_TOKEN = re.compile(r"""(?<!\w)'[^']*'|(?<!\w)"(?:\\.|[^"\\])*"|\\,|.""", re.DOTALL)
+
+
+class Axis(NamedTuple):
+    """A key with its values.
+
+    Attributes:
+        values: YAML text each.
+        swept: False for a plain override, which all runs share.
+        place: file and line, or None for the command line.
+    """
+
+    key: str
+    values: list[str]
+    swept: bool = True
+    place: str | None = None
+
+
+def parse_axis(word: str) -> Axis:
+    """Parse `key=a,b`. Commas in brackets or quotes, or after a backslash, belong to a value.
+
+    Raises:
+        ConfigError: the word has no key, a value is missing, or a function is invalid.
+    """
+    place = f"override {clip(word, 80)!r}"
+    key, equals, text = word.partition("=")
+    key = key.strip().lstrip("+")  # Hydra needs the sign for a key that the file lacks
+    if not equals or not key:
+        raise ConfigError(f"{place}: got no key and values, expected a.b.c=first,second without spaces")
+    values = _split(text)
+    function = _FUNCTION.fullmatch(text.strip())
+    if function is None and len(values) == 1:
+        return Axis(key, values, swept=False)
+    if function is not None:
+        values = _split(function[2])
+        if function[1] == "range":
+            values = _range(values, place)
+        elif function[1] != "choice":
+            raise ConfigError(f"{place}: got {function[1]}(), expected a,b or choice(a,b) or range(start,stop,step)")
+    if not all(values):
+        raise ConfigError(f"{place}: got an empty value, expected one on each side of a comma; write null for none")
+    return Axis(key, values)
+
+
+def _split(text: str) -> list[str]:
+    values = [""]
+    depth = 0
+    for token in _TOKEN.findall(text):
+        if token in ("[", "{"):
+            depth += 1
+        elif token in ("]", "}"):
+            depth -= 1
+        if token == "," and depth == 0:
+            values.append("")
+        else:
+            values[-1] += "," if token == "\\," else token
+    return [value.strip() for value in values]
+
+
+def _range(arguments: list[str], place: str) -> list[str]:
+    """Return the values of Python's `range`, also for fractions. Decimal arithmetic keeps 3 * 0.1 at 0.3."""
+    if len(arguments) > 3 or not all(map(_NUMBER.fullmatch, arguments)):
+        raise ConfigError(f"{place}: got other arguments than 1 to 3 numbers, expected range(start,stop,step)")
+    if len(arguments) == 1:
+        arguments = ["0", *arguments]
+    start, stop, step = map(Decimal, [*arguments, "1"][:3])
+    count = max(0, math.ceil((stop - start) / step)) if step else 0
+    if not 1 <= count <= MOST_RUNS:
+        raise ConfigError(f"{place}: got {count:,} values, expected 1 to {MOST_RUNS:,}; the end is not included")
+    return [format(start + index * step, "f") for index in range(count)]
