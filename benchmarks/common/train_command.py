@@ -26,78 +26,51 @@ def recipe(name: str) -> Settings:
     return load(name, [], Run).data
 
 
-class Training:
-    """A `gosgd train` process.
+def train(settings: Settings, workers: int, folder: Path) -> dict[str, Any]:
+    """Run `gosgd train` and return the `summary` of the run.
 
     Args:
         folder: run directory; the configuration and the output are written next to it.
-        resume: continue from the checkpoints in the folder.
+
+    Raises:
+        RuntimeError: the command failed; the message contains the end of its output.
     """
-
-    def __init__(self, settings: Settings, workers: int, folder: Path, resume: bool = False) -> None:
-        self.folder = folder
-        config = folder.with_name(f"{folder.name}.yaml")
-        self._log = folder.with_name(f"{folder.name}.log")
-        folder.parent.mkdir(parents=True, exist_ok=True)
-        # JSON is YAML; the run options are the recipe's, and the folder is the one given here.
-        config.write_text(json.dumps(settings | {"run": {**settings.get("run", {}), "dir": str(folder.resolve())}}))
-        self._command = [
-            sys.executable,
-            "-m",
-            "gosgd",
-            "train",
-            str(config.resolve()),
-            "--workers",
-            str(workers),
-        ]
-        if resume:
-            self._command += ["--resume", "auto"]
-        with self._log.open("w") as output:
-            self._process = subprocess.Popen(
-                self._command,
-                cwd=ROOT,
-                stdout=output,
-                stderr=subprocess.STDOUT,
-                stdin=subprocess.DEVNULL,
-                start_new_session=True,
-            )
-
-    def ended(self) -> bool:
-        """Return whether the process has ended."""
-        return self._process.poll() is not None
-
-    def summary(self) -> dict[str, Any]:
-        """Wait for the end and return the summary of the run. If it has diverged, its results are NaN.
-
-        Raises:
-            RuntimeError: the command failed; the message contains the end of its output.
-        """
-        if code := self._process.wait():
-            said = "\n".join(self._log.read_text(errors="replace").splitlines()[-_LAST_LINES:])
-            if "gosgd: training has diverged" in said:
-                return dict.fromkeys((*_MEASURED, "accuracy", "steps", "seconds"), math.nan) | {"diverged": True}
-            raise RuntimeError(f"{' '.join(self._command)} ended with exit code {code}:\n{said}")
-        return _numbers(json.loads(RunDirectory(self.folder).summary.read_text()))
-
-    def stop(self) -> None:
-        """Stop the process if it is running; its workers save checkpoints."""
-        if self.ended():
-            return
-        self._process.terminate()
-        try:
-            self._process.wait(_GRACE_S)
-        except subprocess.TimeoutExpired:
-            self._process.kill()
-            self._process.wait()
-
-
-def train(settings: Settings, workers: int, folder: Path) -> dict[str, Any]:
-    """Run `gosgd train` and return the summary of the run. `Training` describes the arguments."""
-    training = Training(settings, workers, folder)
+    config = folder.with_name(f"{folder.name}.yaml")
+    log = folder.with_name(f"{folder.name}.log")
+    folder.parent.mkdir(parents=True, exist_ok=True)
+    # JSON is YAML; the run options are the recipe's, and the folder is the one given here.
+    config.write_text(json.dumps(settings | {"run": {**settings.get("run", {}), "dir": str(folder.resolve())}}))
+    command = [sys.executable, "-m", "gosgd", "train", str(config.resolve()), "--workers", str(workers)]
+    with log.open("w") as output:
+        process = subprocess.Popen(
+            command, cwd=ROOT, stdout=output, stderr=subprocess.STDOUT, stdin=subprocess.DEVNULL, start_new_session=True
+        )
     try:
-        return training.summary()
+        code = process.wait()
     finally:
-        training.stop()
+        _stop(process)
+    said = "\n".join(log.read_text(errors="replace").splitlines()[-_LAST_LINES:])
+    has_result = code == 0 and RunDirectory(folder).summary.is_file()
+    if not has_result and "gosgd: training has diverged" not in said:
+        raise RuntimeError(f"{' '.join(command)} ended with exit code {code}:\n{said}")
+    return summary(folder)
+
+
+def _stop(process: subprocess.Popen[bytes]) -> None:
+    """Stop a launcher if it is running; its workers save checkpoints."""
+    process.terminate()
+    try:
+        process.wait(_GRACE_S)
+    except subprocess.TimeoutExpired:
+        process.kill()
+        process.wait()
+
+
+def summary(folder: Path) -> dict[str, Any]:
+    """Return the summary of a run that has finished or diverged. In the second case its results are NaN."""
+    if written := RunDirectory(folder).summary_of_last_job():
+        return _numbers(written)
+    return dict.fromkeys((*_MEASURED, "accuracy", "steps", "seconds"), math.nan) | {"diverged": True}
 
 
 def lines(path: Path) -> list[dict[str, Any]]:

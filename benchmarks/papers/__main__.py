@@ -21,6 +21,7 @@ from benchmarks.papers import plots, recipe, recipe_runs, result_pages
 from benchmarks.papers.recipe import SCALES, Recipe
 from gosgd.configs.support.errors import UserError
 from gosgd.launch.argument_parser import Parser
+from gosgd.launch.supervisor.fork_server import ForkServer
 
 RESULTS = Path(__file__).parent.parent.parent / "docs" / "results"
 
@@ -33,8 +34,8 @@ exit codes: 0, success; 1, a recipe was skipped or failed; 2, invalid command li
 Found = dict[str, Any]
 
 
-def find(name: str, scale: str, place: recipe_runs.Workplace, picture: Path, start: bool = True) -> Found:
-    """Run a recipe at a scale, plot it and return the results; without `start` those of its complete runs.
+def find(name: str, scale: str, place: recipe_runs.Workplace, picture: Path, fork_server: ForkServer | None) -> Found:
+    """Run a recipe at a scale, plot it and return the results; without `fork_server` those of its complete runs.
 
     Raises:
         MissingDataError: data files are missing or damaged.
@@ -49,7 +50,7 @@ def find(name: str, scale: str, place: recipe_runs.Workplace, picture: Path, sta
         figures = consensus_figure.figure(picture, **options, title=wanted.source)
         found["rows"] = [{"machines": [machine], "figures": figures}]
     else:
-        found["rows"] = recipe_runs.run_recipe(wanted, scale, place, start)
+        found["rows"] = recipe_runs.run_recipe(wanted, scale, place, fork_server)
         if not found["rows"]:
             raise RuntimeError("no run is complete")
         plots.draw(wanted, found, picture)
@@ -90,7 +91,9 @@ def rewrite(folder: Path) -> None:
     (folder / "README.md").write_text(result_pages.index(kept(folder)))
 
 
-def make(wanted: Sequence[tuple[str, str]], given: argparse.Namespace, folder: Path) -> bool:
+def make(
+    wanted: Sequence[tuple[str, str]], given: argparse.Namespace, folder: Path, fork_server: ForkServer | None
+) -> bool:
     """Run recipes and write results and index; a failure does not stop the following recipes.
 
     Returns:
@@ -106,8 +109,8 @@ def make(wanted: Sequence[tuple[str, str]], given: argparse.Namespace, folder: P
         earlier = _read(folder / f"{name}.json")["rows"] if (folder / f"{name}.json").is_file() else ()
         place = recipe_runs.Workplace(runs, root, backgrounds, earlier)
         try:
-            write(name, find(name, scale, place, folder / f"{name}.png", not given.finished), folder)
-        except (recipe_runs.MissingDataError, RuntimeError) as error:
+            write(name, find(name, scale, place, folder / f"{name}.png", fork_server), folder)
+        except (recipe_runs.MissingDataError, RuntimeError, UserError) as error:
             what = "is skipped" if isinstance(error, recipe_runs.MissingDataError) else "failed"
             report.progress(f"{name} {what}: {error}")
             whole = False
@@ -149,8 +152,11 @@ def main(arguments: list[str] | None = None) -> None:
         parser.exit(2, f"{parser.prog}: {error}\n")
     if word == "pages":
         rewrite(folder)
-    elif not make([(name, scales.get(name, given.scale or "cpu")) for name in names], given, folder):
-        raise SystemExit(1)
+        return
+    wanted = [(name, scales.get(name, given.scale or "cpu")) for name in names]
+    with contextlib.nullcontext() if given.finished else ForkServer() as fork_server:
+        if not make(wanted, given, folder, fork_server):
+            raise SystemExit(1)
 
 
 def _parser() -> argparse.ArgumentParser:

@@ -1,7 +1,7 @@
 """Recipes: a figure or table of a paper as a `gosgd train` job with variations.
 
-Rows, arms and scales change the job. A change that names another component (`name`, `method`) replaces its section;
-other changes are merged key by key. A recipe with `like` is merged into the named recipe in the same way.
+Rows, arms and scales change the job as the variants of a sweep do. A recipe with `like` is merged into the named recipe
+in the same way.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from pydantic import Field
 
 from gosgd.configs.schema_base import Config
 from gosgd.configs.support.errors import UserError
+from gosgd.launch.tools.sweep.combinations import merged
 
 RECIPES = Path(__file__).parent / "recipes"
-_KINDS = ("name", "method")
 _OWN = ("title", "source", "claim", "paper", "reported", "text", "short", "runs_of", "like")
 """Keys that `like` does not inherit."""
 SCALES = ("smoke", "cpu", "paper")
@@ -167,23 +167,6 @@ def _written(name: str) -> Settings:
     if "like" not in own:
         return own
     return merged({key: value for key, value in _written(own["like"]).items() if key not in _OWN}, own)
-
-
-def merged(base: Settings, change: Settings) -> Settings:
-    """Merge a change into `base`."""
-    found = dict(base)
-    for one, other in (("steps", "epochs"), ("epochs", "steps")):
-        if one in change:
-            found.pop(other, None)
-    for key, value in change.items():
-        own = found.get(key)
-        laid_over = isinstance(value, dict) and isinstance(own, dict) and _of_one_kind(own, value)
-        found[key] = merged(own or {}, value) if laid_over else value
-    return found
-
-
-def _of_one_kind(own: Settings, change: Settings) -> bool:
-    return all(word not in change or change[word] == own.get(word) for word in _KINDS)
 
 
 def tasks(recipe: Recipe, scale: str) -> Iterator[Task]:

@@ -3,22 +3,18 @@
 Runs are `gosgd` processes from a fork server.
 """
 
-import contextlib
 import json
 import math
-import os
-import signal
-import threading
 from pathlib import Path
 
 import pytest
-from support.remote_objects import until
 
-from benchmarks.common import consensus_figure, evaluation_curves, synthetic_files, train_command
+from benchmarks.common import consensus_figure, evaluation_curves, synthetic_files
 from benchmarks.papers import __main__ as thesis
 from benchmarks.papers import plots, recipe, recipe_runs, result_pages
+from gosgd.launch.programs.resources import with_periodic_checkpoints
+from gosgd.launch.supervisor.fork_server import ForkServer
 from gosgd.trainers.config import Run
-from gosgd.trainers.run_files.run_directory import RunDirectory
 
 RESULTS = Path(__file__).parent.parent.parent / "docs" / "results"
 
@@ -31,7 +27,7 @@ def test_every_recipe_is_made_of_jobs(name, tmp_path):
         tasks = list(recipe.tasks(wanted, scale)) if wanted.shows != "simulation" else []
         assert tasks or wanted.shows == "simulation"
         for task in tasks:
-            settings = Run.model_validate(place.located(task, wanted.measure))
+            settings = with_periodic_checkpoints(Run.model_validate(place.located(task, wanted.measure)))
             assert settings.run.workers == task.workers
             if wanted.measure == "seconds":
                 assert settings.run.checkpoint_every == 0
@@ -42,19 +38,19 @@ def test_every_recipe_is_made_of_jobs(name, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", recipe.names())
-def test_a_recipe_runs_and_is_presented(name, tmp_path, capsys, started):
+def test_a_recipe_runs_and_is_presented(name, tmp_path, capsys):
     thesis.main([name, "--scale", "smoke", "--out", str(tmp_path)])
     said = capsys.readouterr().err
     page = (tmp_path / "smoke" / f"{name}.md").read_text()
     assert page.startswith(f"# {recipe.read(name).title}\n")
     assert "| --- |" in page and "one thread per worker. " in page
     assert (tmp_path / "smoke" / f"{name}.png").read_bytes().startswith(b"\x89PNG")
-    assert "workers" in said or recipe.read(name).shows == "simulation"
+    assert ": starts" in said or recipe.read(name).shows == "simulation"
     again = {"table_3_1": "table_3_1", "figure_2_4": "figure_2_6"}.get(name)
     if again:
-        before = len(started)
+        before = attempts(tmp_path)
         thesis.main([again, "--scale", "smoke", "--out", str(tmp_path)])
-        assert len(started) == before, "completed runs are not repeated"
+        assert attempts(tmp_path) == before, "completed runs are not repeated"
         assert f"({again}.json)" in (tmp_path / "smoke" / f"{again}.md").read_text()
         assert again != name or (tmp_path / "smoke" / f"{name}.md").read_text() == page
 
@@ -73,95 +69,27 @@ def small(steps, **train):
     return list(recipe.tasks(recipe.Recipe(**words, job=job, scales={"cpu": recipe.Extent()}), "cpu"))
 
 
-HELD = """
-import time
-from pathlib import Path
-
-import torch
-
-def sgd(params, lr):
-    def wait(*_):
-        nonlocal steps
-        steps += 1
-        while steps > 400 and Path(__file__).with_name("held").exists():
-            time.sleep(0.01)
-
-    optimizer, steps = torch.optim.SGD(params, lr), 0
-    optimizer.register_step_pre_hook(wait)
-    return optimizer
-"""
-
-
 @pytest.fixture
-def held_tasks(tmp_path, monkeypatch, started):
-    """Tasks with one run of 3,000 steps, which makes only 400 of them until the file `held` is removed."""
-    (tmp_path / "held_optimizer.py").write_text(HELD)
-    monkeypatch.syspath_prepend(tmp_path)
-    (tmp_path / "held").touch()
-    (task,) = small(3000)
-    yield [task._replace(settings=task.settings | {"optimizer": {"name": "held_optimizer:sgd", "lr": 0.1}})]
-    (tmp_path / "held").unlink(missing_ok=True)
+def forks():
+    with ForkServer() as server:
+        yield server
+
+
+def attempts(folder):
+    """The number of times that a worker 0 has been started."""
+    return len(list(folder.rglob("logs/worker-0/attempt-*")))
 
 
 @pytest.mark.slow
-def test_a_run_that_was_killed_goes_on_from_its_checkpoint(tmp_path, started, held_tasks):
-    tasks, place = held_tasks, recipe_runs.Workplace(tmp_path, tmp_path, None)
-    folder = tmp_path / tasks[0].name
-    checkpoints = folder / "checkpoints" / "worker-0"
-
-    def first():
-        with contextlib.suppress(RuntimeError):
-            recipe_runs.run(tasks, "accuracy", place)
-
-    trying = threading.Thread(target=first)
-    trying.start()
-    until(lambda: list(checkpoints.glob("step-*")))
-    # Stop the launcher first, so that it neither restarts the worker nor dies before it, which would save a checkpoint.
-    started[0].send_signal(signal.SIGSTOP)
-    os.kill(int((folder / "workers" / "0" / "pid").read_text()), signal.SIGKILL)
-    started[0].kill()
-    trying.join()
-    (tmp_path / "held").unlink()
-    step = max(int(path.stem.removeprefix("step-")) for path in checkpoints.glob("step-*"))
-    before = len(train_command.lines(folder / "workers" / "0" / "metrics.jsonl"))
-    assert 0 < step < 3000 and not place.trained(tasks[0])
-
-    (row,) = recipe_runs.run(tasks, "accuracy", place)
-    assert row["steps"] == 3000 and row["figures"] > 10 and len(row["machines"]) == 2
-    went_on = [line["step"] for line in train_command.lines(folder / "workers" / "0" / "metrics.jsonl")[before:]]
-    assert went_on == list(range(step + 10, 3001, 10))
-
-
-@pytest.mark.slow
-def test_a_run_that_a_killed_command_left_behind_is_waited_for(tmp_path, held_tasks, capsys, monkeypatch):
-    progress = recipe_runs.report.progress
-
-    def release_when_it_waits(text):
-        progress(text)
-        if "waits for the run" in text:
-            (tmp_path / "held").unlink()
-
-    monkeypatch.setattr(recipe_runs.report, "progress", release_when_it_waits)
-    tasks, place = held_tasks, recipe_runs.Workplace(tmp_path, tmp_path, None)
-    left = recipe_runs._started(tasks[0], place, "accuracy")
-    until(lambda: RunDirectory(left.folder).running() is not None)
-    (row,) = recipe_runs.run(tasks, "accuracy", place)
-    assert left.summary()["steps"] == row["steps"] == 3000
-    steps = [line["step"] for line in train_command.lines(left.folder / "workers" / "0" / "metrics.jsonl")]
-    assert steps == list(range(10, 3001, 10)), "nothing was trained twice"
-    assert "waits for the run" in capsys.readouterr().err
-
-
-@pytest.mark.slow
-def test_the_first_seed_of_a_tuned_recipe_searches_the_best_arm(tmp_path, started):
+def test_the_first_seed_of_a_tuned_recipe_searches_the_best_arm(tmp_path, forks):
     job = small(20)[0].settings
     arms = {str(rate): {"optimizer": {"lr": rate}} for rate in (1e-8, 1e-7, 1e-6, 0.01, 0.3)}
     words = {"title": "Digits", "source": "nobody", "claim": "none", "shows": "comparison", "tuned": True}
     scales = {"cpu": recipe.Extent(seeds=2)}
     wanted = recipe.Recipe(**words, measure="points", better="low", job=job, arms=arms, scales=scales)
-    rows = recipe_runs.run_recipe(wanted, "cpu", recipe_runs.Workplace(tmp_path, tmp_path, None))
+    rows = recipe_runs.run_recipe(wanted, "cpu", recipe_runs.Workplace(tmp_path, tmp_path, None), forks)
     assert [(float(row["arm"]), row["seed"]) for row in rows] == [(1e-7, 0), (1e-6, 0), (0.01, 0), (0.3, 0), (0.3, 1)]
-    assert len(started) == 5
+    assert attempts(tmp_path) == 5
 
 
 def test_a_tuned_recipe_avoids_arms_that_diverge_or_are_good_with_one_seed_only(tmp_path):
@@ -172,27 +100,26 @@ def test_a_tuned_recipe_avoids_arms_that_diverge_or_are_good_with_one_seed_only(
     for task in recipe.tasks(wanted, "cpu"):
         if task.seed < len(losses.get(task.arm, ())):
             place.keep(task, task._asdict() | {"figures": {"loss": losses[task.arm][task.seed]}})
-    rows = recipe_runs.run_recipe(wanted, "cpu", place)
+    rows = recipe_runs.run_recipe(wanted, "cpu", place, None)
     assert recipe.best_arms(wanted, rows) == {"gossip": "0.008"}
     assert [row["seed"] for row in rows if row["arm"] == "0.008"] == [0, 1, 2]
 
 
 @pytest.mark.slow
-def test_a_run_with_other_settings_is_trained_anew(tmp_path, started, capsys):
+def test_a_run_with_other_settings_is_trained_anew(tmp_path, forks):
     place = recipe_runs.Workplace(tmp_path, tmp_path, None)
     for steps, commands in ((20, 1), (20, 1), (30, 2)):
-        (row,) = recipe_runs.run(small(steps), "accuracy", place)
-        assert (row["steps"], len(started), len(row["machines"])) == (steps, commands, 1)
+        (row,) = recipe_runs.run(small(steps), "accuracy", place, forks)
+        assert (row["steps"], attempts(tmp_path), len(row["machines"])) == (steps, commands, 1)
         assert "settings" not in row
-    assert "its settings have changed" in capsys.readouterr().err
     (tmp_path / f"{small(30)[0].name}.json").unlink()
-    (row,) = recipe_runs.run(small(30), "accuracy", place, start=False)
-    assert (row["steps"], len(started)) == (30, 2), "a complete run directory needs no record"
-    assert recipe_runs.run(small(40), "accuracy", place, start=False) == []
+    (row,) = recipe_runs.run(small(30), "accuracy", place, None)
+    assert (row["steps"], attempts(tmp_path)) == (30, 2), "a complete run directory needs no record"
+    assert recipe_runs.run(small(40), "accuracy", place, None) == []
     (task,) = small(40)
     old = {"row": "", "arm": "", "seed": 0, "steps": 20, "figures": 50.0}
     place.keep(task, old)
-    assert recipe_runs.run([task], "accuracy", place) == [old], "records without settings are valid"
+    assert recipe_runs.run([task], "accuracy", place, forks) == [old], "records without settings are valid"
 
 
 @pytest.mark.slow
@@ -266,15 +193,6 @@ def test_a_recipe_has_the_settings_of_its_stored_runs_and_fixes_the_compensation
 
 def test_the_index_lists_all_stored_results():
     assert (RESULTS / "README.md").read_text() == result_pages.index(thesis.kept(RESULTS))
-
-
-def test_a_change_replaces_a_section_with_another_name_and_is_merged_otherwise():
-    base = {"model": {"name": "cnn", "width": 2.0}, "train": {"epochs": 3, "clip": 1.0}, "seed": 0}
-    other = recipe.merged(base, {"model": {"name": "mlp"}, "train": {"steps": 5}})
-    assert other == {"model": {"name": "mlp"}, "train": {"steps": 5, "clip": 1.0}, "seed": 0}
-    same = recipe.merged(base, {"model": {"dropout": 0.5}})
-    assert same["model"] == {"name": "cnn", "width": 2.0, "dropout": 0.5}
-    assert base["train"] == {"epochs": 3, "clip": 1.0}
 
 
 def test_a_derived_recipe_inherits_the_runs_but_not_the_text():
