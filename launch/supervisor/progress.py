@@ -36,7 +36,7 @@ _DEFAULT_COLUMNS = 80
 
 
 class ProgressBar:
-    """Progress bar over the steps of the job, as `train.steps` counts them; without a terminal, a line every 30 seconds.
+    """Progress bar that counts steps as `train.steps` does; without a terminal, a line every 30 seconds.
 
     Args:
         job: the shared-memory directory.
