@@ -11,6 +11,7 @@ from typing import Any, Generic, TypeVar
 import yaml
 from pydantic import ValidationError
 
+from gosgd.configs import stored_objects
 from gosgd.configs.error_messages import components, problems
 from gosgd.configs.overrides import override
 from gosgd.configs.schema_base import Config
@@ -80,6 +81,7 @@ def read_document(source: str | Path, schema: type[Config]) -> tuple[Path, str, 
         ConfigError: the file cannot be read, or is not a mapping in plain YAML.
     """
     path, raw = _read(source)
+    stored_objects.search_in(path.parent)
     text = _decode(path, raw)
     document = parse(text, lambda line: f"{path}:{line}")
     if not isinstance(document.data, dict):

@@ -8,6 +8,7 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
+from gosgd.configs import stored_objects
 from gosgd.configs.support.errors import UserError
 from gosgd.configs.user_code_location import in_users_code, message
 
@@ -21,6 +22,8 @@ def import_object(path: str) -> Any:
     module_name, _, attribute = path.partition(":")
     if not module_name or not attribute:
         raise UserError(f"got {path!r}, expected 'package.module:name'")
+    if module_name == stored_objects.MODULE:
+        return stored_objects.load(attribute)
     if "/" in module_name or module_name.endswith(".py"):
         module = module_name.removesuffix(".py").strip("./").replace("/", ".")
         raise UserError(f"got {path!r}, expected a module as in an import: '{module}:{attribute}'")

@@ -30,6 +30,8 @@ if TYPE_CHECKING:
         consensus_error,
         consensus_of,
     )
+    from gosgd.launch.errors import RunFailedError
+    from gosgd.launch.python_api.training import train
     from gosgd.trainers.evaluation.stored_run import Run, open_run
     from gosgd.trainers.optim.muon import MuonAdamW
     from gosgd.trainers.user_scripts.job_sampler import JobSampler
@@ -54,12 +56,14 @@ __all__ = [
     "PerSyn",
     "ReplicatedExchange",
     "Run",
+    "RunFailedError",
     "attach",
     "build",
     "consensus_error",
     "consensus_of",
     "open_run",
     "regularizers",
+    "train",
 ]
 
 
@@ -72,6 +76,8 @@ def __getattr__(name: str) -> Any:
         return importlib.import_module("gosgd.trainers.user_scripts.job_sampler").JobSampler
     if name in ("Run", "open_run"):
         return getattr(importlib.import_module("gosgd.trainers.evaluation.stored_run"), name)
+    if name in ("RunFailedError", "train"):
+        return getattr(importlib.import_module("gosgd.launch.python_api.training"), name)
     if name == "MuonAdamW":
         return importlib.import_module("gosgd.trainers.optim").MuonAdamW
     return getattr(importlib.import_module("gosgd.gossip"), name)

@@ -8,6 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from gosgd.configs import stored_objects
 from gosgd.configs.support.errors import UserError
 from gosgd.gossip.devices.device_assignment import own_device
 from gosgd.trainers import data as datasets
@@ -71,6 +72,7 @@ class TrainedModel:
 
     def load(self) -> nn.Module:
         """Return the model on the CPU, in evaluation mode."""
+        stored_objects.load.cache_clear()  # with `lambda: model`, all runs would otherwise share one module
         with generators_kept():
             if isinstance(self.run.model, PretrainedConfig):
                 return ModelFolder(self.directory.path, trust_remote_code=False).load().model.eval()

@@ -1,6 +1,7 @@
 """Files of a run, which only their owner can read.
 
 config.yaml  config.resolved.yaml  env.json      configuration as given and with defaults; environment
+objects/                                         functions, classes and arrays that were given to `gosgd.train`
 lock  job.json                                   lock and shared-memory directory of the running job
 secret                                           secret of a job of `gosgd launch slurm`
 metrics.jsonl                                    evaluations of the consensus model, one JSON object per line
@@ -39,6 +40,7 @@ from typing import Any, NamedTuple
 import torch
 import yaml
 
+from gosgd.configs import stored_objects
 from gosgd.configs.loader import Loaded, dump
 from gosgd.configs.support import format_versions
 from gosgd.configs.support.atomic_files import private_folder, write_atomically
@@ -207,6 +209,7 @@ class RunDirectory:
             (self._environment.name, json.dumps(described, indent=2) + "\n"),
         ):
             write_atomically(self.path / name, lambda draft, text=text: draft.write_text(text))  # type: ignore[misc]
+        stored_objects.copy_into(self.path, dump(loaded.config))
         for folder in (self.checkpoints, self.logs, self.tensorboard, self.traces, self.final, self.path / "workers"):
             private_folder(folder)  # files that libraries write into them are then private, too
 

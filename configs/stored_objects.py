@@ -1,0 +1,79 @@
+"""Finds and loads the Python objects that `gosgd.train` has stored because workers cannot import them.
+
+A configuration names one as `gosgd.objects:NAME`, and its files are in the folder objects/ beside the configuration.
+NAME ends with a digest of the object, so it means the same in every folder.
+
+NAME.cpython-311.pickle    the object, from cloudpickle, whose code runs only in this version of Python
+NAME.txt                   its source, for readers
+NAME.npy                   an array, in place of both
+"""
+
+from __future__ import annotations
+
+import functools
+import pickle
+import re
+import shutil
+import sys
+from pathlib import Path
+from typing import Any
+
+from gosgd.configs.support.atomic_files import write_atomically
+from gosgd.configs.support.errors import UserError
+
+MODULE = "gosgd.objects"
+FOLDER = "objects"
+PICKLE_SUFFIX = f".{sys.implementation.cache_tag}.pickle"
+_REFERENCE = re.compile(rf"{re.escape(MODULE)}:(\w+)")
+
+searched: list[Path] = []
+"""The directories in whose folders objects/ this process looks, the newest last."""
+
+
+def search_in(directory: Path) -> None:
+    """Look for objects in the folder objects/ of a directory first. This loads nothing."""
+    if (directory / FOLDER).is_dir():
+        directory = directory.absolute()
+        searched[:] = [*(other for other in searched if other != directory), directory]
+
+
+@functools.cache
+def load(name: str) -> Any:
+    """Load an object. Like an import, this may run any code.
+
+    Raises:
+        UserError: its file is missing or damaged, or is for another version of Python.
+    """
+    files = {file.name.removeprefix(name): file for file in _files_of(name) if file.suffix != ".txt"}
+    if not files:
+        raise UserError(
+            f"got {MODULE}:{name}, expected its file in {FOLDER}/ beside the configuration; give the"
+            " config.resolved.yaml in the directory of its run, or copy that folder"
+        )
+    if (file := files.get(".npy") or files.get(PICKLE_SUFFIX)) is None:
+        raise UserError(
+            f"got {min(files.values())}, expected a file for {sys.implementation.cache_tag}; use the version of Python"
+            " that has trained the run"
+        )
+    import numpy as np  # most commands start without it
+
+    try:
+        with file.open("rb") as content:
+            return np.load(content, allow_pickle=False) if file.suffix == ".npy" else pickle.load(content)
+    except Exception as error:  # the modules that it imports may raise anything
+        raise UserError(f"{file}: cannot be loaded: {type(error).__name__}: {error}") from error
+
+
+def copy_into(directory: Path, config: str) -> None:
+    """Copy the objects that the text of a configuration names, so that a run needs no other folder."""
+    for name in set(_REFERENCE.findall(config)):
+        for file in _files_of(name):
+            if not (copy := directory / FOLDER / file.name).exists():
+                write_atomically(copy, functools.partial(shutil.copyfile, file))
+
+
+def _files_of(name: str) -> list[Path]:
+    for directory in reversed(searched):
+        if files := [file for file in directory.glob(f"{FOLDER}/*") if file.name.partition(".")[0] == name]:
+            return files
+    return []

@@ -1,0 +1,1 @@
+"""`gosgd.train`: a YAML job that a script or a notebook starts."""

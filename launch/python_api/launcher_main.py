@@ -1,0 +1,98 @@
+"""Entry point of the launcher that `gosgd.train` starts: `launcher_main FOLDER`.
+
+The folder has the request, and receives the outcome.
+"""
+
+from __future__ import annotations
+
+import functools
+import json
+import os
+import shutil
+import signal
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+
+from gosgd.configs import stored_objects
+from gosgd.configs.user_code_location import is_mistake, message
+from gosgd.launch import process_setup
+from gosgd.launch.errors import RunFailedError, convert_path_errors, deprecations_in_one_line
+from gosgd.launch.placement.places import Place, launch
+
+if TYPE_CHECKING:
+    from gosgd.launch.python_api.requested_run import RequestedRun
+
+CALLER = "GOSGD_CALLER"
+"""Environment variable with the id of the process that has called `gosgd.train`."""
+REQUEST, OUTCOME = "request.json", "outcome.json"
+
+
+class Request(NamedTuple):
+    """The arguments of `gosgd train`, and the directories that have stored objects."""
+
+    config: str
+    overrides: list[str]
+    workers: int | None
+    resume: str
+    searched: list[str]
+
+
+class Outcome(NamedTuple):
+    """The directory of the finished run, or the message of an error."""
+
+    directory: str = ""
+    mistake: str = ""
+    failure: str = ""
+
+
+def main(folder: Path) -> None:
+    """Run the requested job. If the caller dies, the workers save and leave, as after SIGTERM."""
+    process_setup.ensure_utf8_mode()
+    process_setup.restore_python_path()
+    process_setup.restore_standard_streams()
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)  # the caller may ignore it
+    process_setup.prctl(process_setup.PR_SET_PDEATHSIG, signal.SIGTERM)
+    try:
+        if _has_caller():
+            outcome = _outcome_of(Request(*json.loads((folder / REQUEST).read_text())))
+            (folder / OUTCOME).write_text(json.dumps(outcome))
+    finally:
+        if not _has_caller():
+            shutil.rmtree(folder, ignore_errors=True)
+
+
+def _has_caller() -> bool:
+    return os.getppid() == int(os.environ[CALLER])
+
+
+def _outcome_of(request: Request) -> Outcome:
+    try:
+        with deprecations_in_one_line(), convert_path_errors():
+            return Outcome(directory=str(_train(request)))
+    except RunFailedError as error:
+        return Outcome(failure=str(error))
+    except Exception as error:
+        if not is_mistake(error):
+            raise
+        return Outcome(mistake=message(error))
+
+
+def _train(request: Request) -> Path:
+    """Run the job to its end, and return its run directory."""
+    for directory in request.searched:
+        stored_objects.search_in(Path(directory))
+
+    @functools.cache
+    def requested() -> RequestedRun:
+        from gosgd.launch.python_api.requested_run import RequestedRun  # after the start of the fork server
+
+        return RequestedRun(request.config, request.overrides, request.workers, request.resume)
+
+    launch(lambda: requested().program, Place())
+    return requested().finished_directory()
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]))
+    process_setup.end_process(0)

@@ -1,0 +1,89 @@
+"""Runs the launcher of `gosgd.train` as a child, shows its output, and stops it at an interrupt.
+
+A launcher handles signals, forks, and seeds the random generators. None of that may happen in a notebook's kernel.
+"""
+
+from __future__ import annotations
+
+import codecs
+import contextlib
+import fcntl
+import os
+import selectors
+import shutil
+import struct
+import subprocess
+import sys
+import termios
+import tty
+from pathlib import Path
+from typing import TextIO
+
+from gosgd.launch.process_setup import python_path
+from gosgd.launch.python_api import launcher_main
+
+_POLL_S = 0.1
+
+
+def run_launcher(folder: Path) -> int:
+    """Return the exit code of the launcher for a request. It has ended also if this raises an exception."""
+    with contextlib.ExitStack() as stack:
+        selector = stack.enter_context(selectors.DefaultSelector())
+        shows_bar = "ipykernel" in sys.modules or (sys.stderr is not None and sys.stderr.isatty())
+        stderr = _channel(sys.stderr, _open_terminal() if shows_bar else os.pipe(), selector, stack)
+        stdout = _channel(sys.stdout, os.pipe(), selector, stack)
+        process = subprocess.Popen(
+            [sys.executable, "-m", launcher_main.__name__, str(folder)],
+            stdin=subprocess.DEVNULL,
+            stdout=stdout,
+            stderr=stderr,
+            env=os.environ | python_path() | {launcher_main.CALLER: str(os.getpid())},
+            start_new_session=True,  # an interrupt must reach it once, whether it went to this process or its group
+        )
+        try:
+            _show_output(process, selector)
+        finally:
+            while process.poll() is None:
+                with contextlib.suppress(KeyboardInterrupt):  # at its second signal, the launcher kills the workers
+                    process.terminate()
+                    _show_output(process, selector)
+        return process.returncode
+
+
+def in_python_terms(text: str) -> str:
+    """Replace the option that the launcher's messages recommend by the argument of `gosgd.train`."""
+    return text.replace("--resume auto", 'resume="auto"')
+
+
+def _open_terminal() -> tuple[int, int]:
+    """Return both ends of a terminal, on which the launcher draws its progress bar."""
+    reader, writer = os.openpty()
+    tty.setraw(writer)
+    columns, lines = shutil.get_terminal_size()
+    fcntl.ioctl(writer, termios.TIOCSWINSZ, struct.pack("4H", lines, columns, 0, 0))
+    return reader, writer
+
+
+def _channel(
+    stream: TextIO, ends: tuple[int, int], selector: selectors.BaseSelector, stack: contextlib.ExitStack
+) -> int:
+    """Return the descriptor whose output goes to a stream of Python. That of a notebook is not a file."""
+    reader, writer = ends
+    stack.callback(os.close, reader)
+    stack.callback(os.close, writer)
+    selector.register(reader, selectors.EVENT_READ, (stream, codecs.getincrementaldecoder("utf-8")("replace")))
+    return writer
+
+
+def _show_output(process: subprocess.Popen[bytes], selector: selectors.BaseSelector) -> None:
+    """Copy the output of the launcher until it has ended."""
+    while True:
+        has_ended = process.poll() is not None
+        ready = selector.select(0 if has_ended else _POLL_S)
+        if has_ended and not ready:
+            return
+        for key, _ in sorted(ready, key=lambda event: event[0].fd):  # the bar comes before the summary
+            stream, decoder = key.data
+            text = decoder.decode(os.read(key.fd, 1 << 16))
+            with contextlib.suppress(OSError, ValueError):  # a closed terminal does not end the training
+                print(in_python_terms(text), end="", file=stream, flush=True)

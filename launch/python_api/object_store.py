@@ -1,0 +1,127 @@
+"""Gives Python objects names that workers can resolve; see `gosgd.configs.stored_objects`."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import hashlib
+import inspect
+import re
+import sys
+import uuid
+from pathlib import Path
+from types import CodeType, SimpleNamespace
+from typing import Any
+
+import cloudpickle
+import numpy as np
+import torch
+
+from gosgd.configs import stored_objects
+from gosgd.configs.support.atomic_files import private_folder
+
+_DIGEST_LENGTH = 10
+_OF_CODE = ("code", "consts", "names", "varnames", "freevars", "argcount", "kwonlyargcount", "flags", "exceptiontable")
+_INCIDENTAL = re.compile(r"_cloudpickle_submodules|__(file|firstlineno|slotnames|signature|pydantic_(?!fields__)\w+)__")
+"""Entries of functions and classes that depend on their place in a file, on addresses, or on earlier use."""
+
+
+class ObjectStore:
+    """Writes the objects of one configuration to the folder objects/ of a directory."""
+
+    def __init__(self, directory: Path) -> None:
+        self._folder = directory / stored_objects.FOLDER
+        self._identity = uuid.uuid4().hex
+
+    def path_of(self, value: Any) -> str:
+        """Return `module:name` for an object, which is stored unless workers can import it."""
+        if path := _import_path(value):
+            return path
+        named = value.func if isinstance(value, functools.partial) else value
+        title = "matrix" if isinstance(value, np.ndarray) else getattr(named, "__name__", type(named).__name__)
+        name = f"{re.sub('[^A-Za-z0-9_]', '', title)}_{digest(value)}"
+        stem = private_folder(self._folder) / name
+        if isinstance(value, np.ndarray):
+            np.save(stem.with_suffix(".npy"), value, allow_pickle=False)
+        else:
+            with stem.with_suffix(stored_objects.PICKLE_SUFFIX).open("wb") as file:
+                _CopyingPickler(file, self._identity).dump(value)
+            with contextlib.suppress(OSError, TypeError):  # Python does not keep the source of every object
+                stem.with_suffix(".txt").write_text(inspect.getsource(named), encoding="utf-8")
+        return f"{stored_objects.MODULE}:{name}"
+
+
+def digest(value: Any) -> str:
+    """Return a digest of an object's code and of all values that it uses.
+
+    Reports group runs by their configuration. So the digest must change with the object, but not with the process that
+    has defined it, as the bytes of its pickle do.
+    """
+    found = hashlib.sha256()
+    _CanonicalPickler(SimpleNamespace(write=found.update)).dump(value)
+    return found.hexdigest()[:_DIGEST_LENGTH]
+
+
+def _import_path(value: Any) -> str | None:
+    module, name = getattr(value, "__module__", ""), getattr(value, "__qualname__", "")
+    found = sys.modules.get(module)
+    if module == "__main__" or getattr(found, "__spec__", None) is None:
+        return None
+    for part in name.split("."):
+        found = getattr(found, part, None)
+    return f"{module}:{name}" if found is value else None
+
+
+class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
+    """Can replace the random id by which cloudpickle recognizes a class that it has pickled by value."""
+
+    def class_id(self, original: str) -> str:
+        return original
+
+    def reducer_override(self, value: Any) -> Any:
+        reduced = super().reducer_override(value)
+        if not isinstance(value, type) or reduced is NotImplemented or len(reduced) == 2:  # pickled by its name
+            return reduced
+        make, (*definition, identity, extra), *state = reduced
+        return (make, (*definition, self.class_id(identity), extra), *state)
+
+
+class _CopyingPickler(_Pickler):
+    """Stores classes as new ones.
+
+    Otherwise `load_model()` would replace the methods of the user's class, which would then ignore later changes of the
+    notebook's variables.
+    """
+
+    def __init__(self, file: Any, identity: str) -> None:
+        super().__init__(file)
+        self._identity = identity
+
+    def class_id(self, original: str) -> str:
+        return f"{original}-{self._identity}"
+
+
+class _CanonicalPickler(_Pickler):
+    """Writes the same bytes for the same definition in any process. They cannot be loaded."""
+
+    def class_id(self, original: str) -> str:
+        return ""
+
+    def persistent_id(self, value: Any) -> Any:
+        """Return what is written in place of a value, or None for the value itself."""
+        if type(value) is str:  # pickle writes a reference for an identical string, but not for an equal one
+            return sys.intern(value)
+        if type(value) in (set, frozenset):
+            return sorted(value, key=repr)
+        if type(value) is dict and any(map(_is_incidental, value)):
+            return {key: entry for key, entry in value.items() if not _is_incidental(key)}
+        if isinstance(value, CodeType):
+            return [getattr(value, f"co_{name}", None) for name in _OF_CODE]
+        if isinstance(value, torch.Tensor) and not torch.nn.parameter.is_lazy(value) and value.layout == torch.strided:
+            content = value.detach().cpu().contiguous().flatten().view(torch.uint8).numpy()  # its pickle has an address
+            return [str(value.dtype), list(value.shape), value.requires_grad, content]
+        return None
+
+
+def _is_incidental(key: Any) -> bool:
+    return isinstance(key, str) and _INCIDENTAL.fullmatch(key) is not None

@@ -1,0 +1,84 @@
+"""Turns the Python values of a configuration into those of YAML."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import numpy as np
+import torch
+
+from gosgd.configs import import_object
+from gosgd.configs.loader import dump_value
+from gosgd.configs.support.errors import UserError
+from gosgd.launch.python_api.object_store import ObjectStore
+
+_SECTION = r"data|task|model|optimizer|optimizer\.schedule|regularizers\.\d+|exchange"
+_IMPORTED = rf"({_SECTION})\.name|exchange\.(method|schedule|peers)|run\.loggers\.\d+"
+"""Keys whose value may be `module:name`."""
+_OF_MAIN = re.compile(r"(?<![\w.])__main__:[\w.]+")
+
+
+def plain_overrides(overrides: Iterable[str] | Mapping[str, Any], store: ObjectStore) -> list[str]:
+    """Return overrides as `KEY=VALUE` texts.
+
+    Raises:
+        UserError: one of them cannot be given to workers.
+    """
+    if isinstance(overrides, Mapping):
+        return [f"{key}={dump_value(plain(value, str(key), store))}" for key, value in overrides.items()]
+    texts = []
+    for text in [overrides] if isinstance(overrides, str) else overrides:
+        if not isinstance(text, str):
+            raise UserError(f"overrides: got {text!r:.60}, expected KEY=VALUE texts, or one dictionary in their place")
+        texts.append(plain(text, text.partition("=")[0], store))
+    return texts
+
+
+def plain(value: Any, key: str, store: ObjectStore) -> Any:
+    """Return the value of a dotted key as YAML can hold it. Components become `module:name`.
+
+    Raises:
+        UserError: it contains an object that is no component, or that cannot be pickled.
+    """
+    if value is None or type(value) in (bool, int, float):
+        return value
+    if isinstance(value, str):  # the main module of a worker is another one
+        return _OF_MAIN.sub(lambda found: _path_of(import_object(found[0]), key, store), str.__str__(value))
+    if isinstance(value, os.PathLike):
+        return os.fsdecode(value)
+    if re.fullmatch(_IMPORTED, key):
+        return _path_of(value, key, store)
+    if isinstance(value, Mapping):
+        return {name: plain(entry, f"{key}.{name}".removeprefix("."), store) for name, entry in value.items()}
+    if re.fullmatch(_SECTION, key):
+        return {"method" if key == "exchange" else "name": _path_of(value, key, store)}
+    if isinstance(value, np.ndarray | np.generic | torch.Tensor):
+        return plain(value.tolist(), key, store)
+    if isinstance(value, list | tuple | range):
+        return [plain(entry, f"{key}.{index}", store) for index, entry in enumerate(value)]
+    if key in ("regularizers", "run.loggers"):
+        raise UserError(f"{key}: got {value!r:.60}, expected a list; put it in brackets")
+    raise UserError(
+        f"{key}: got {value!r:.60}, expected a number, text, list or dictionary; give any other option to your"
+        " component with functools.partial"
+    )
+
+
+def _path_of(value: Any, key: str, store: ObjectStore) -> str:
+    if key == "exchange.schedule" and not callable(value):
+        try:
+            value = np.array(value.tolist() if isinstance(value, torch.Tensor) else value, np.float64, order="C")
+        except (TypeError, ValueError) as error:
+            raise UserError(f"{key}: got {value!r:.60}, expected a function or a matrix of numbers: {error}") from None
+    try:
+        return store.path_of(value)
+    except OSError:
+        raise
+    except Exception as error:  # each type has its own way to refuse
+        raise UserError(
+            f"{key}: got {value!r:.60}, which cannot be sent to the workers ({error}); create that value inside the"
+            " function, or move the function into a module"
+        ) from error

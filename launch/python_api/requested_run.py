@@ -1,0 +1,46 @@
+"""Checks that `gosgd.train` returns only a finished run of the requested configuration."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from gosgd.configs.support.errors import UserError
+from gosgd.launch.errors import RunFailedError
+from gosgd.launch.programs.config_on_resume import changed_settings
+from gosgd.launch.programs.load_config import run_folder, stored_config
+from gosgd.launch.programs.yaml_program import YamlProgram
+from gosgd.trainers.run_files.run_directory import RunDirectory
+
+
+class RequestedRun:
+    """A run before and after its job.
+
+    Raises:
+        UserError: the configuration is invalid.
+    """
+
+    def __init__(self, config: str, overrides: Sequence[str], workers: int | None, resume: str) -> None:
+        self.program = YamlProgram(config=config, overrides=overrides, workers=workers, resume=resume)
+        loaded = self.program.read()
+        self._config = loaded.config
+        self._directory = RunDirectory(run_folder(loaded, resume))
+        self._earlier_job = self._directory.job_number()
+
+    def finished_directory(self) -> Path:
+        """Return the run directory after the launcher has ended without an error.
+
+        Raises:
+            RunFailedError: a signal has stopped the job.
+            UserError: no job was started, because the run had finished with other settings.
+        """
+        directory = self._directory
+        if directory.summary_of_last_job().get("interrupted", True):
+            raise RunFailedError(f"a signal has stopped the job in {directory.path}; continue with --resume auto")
+        stored = stored_config(directory) if directory.job_number() == self._earlier_job else None
+        if stored is not None and (changes := changed_settings(stored, self._config)):
+            raise UserError(
+                f"run.dir: got {directory.path}, which has finished with other settings ({changes[0]}); expected a new"
+                " directory, or a longer training"
+            )
+        return directory.path.absolute()

@@ -1,0 +1,102 @@
+"""The function `gosgd.train`."""
+
+from __future__ import annotations
+
+import json
+import numbers
+import os
+import re
+import tempfile
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from gosgd.configs import stored_objects
+from gosgd.configs.loader import dump_value
+from gosgd.configs.support.errors import UserError
+from gosgd.launch.argument_parser import NOT_RESUMED
+from gosgd.launch.errors import RunFailedError
+from gosgd.launch.process_setup import is_worker
+from gosgd.launch.python_api.launcher_main import CALLER, OUTCOME, REQUEST, Outcome, Request
+from gosgd.launch.python_api.launcher_process import in_python_terms, run_launcher
+from gosgd.launch.python_api.object_store import ObjectStore
+from gosgd.launch.python_api.plain_config import plain, plain_overrides
+from gosgd.launch.supervisor.exit_message import describe_exit
+from gosgd.trainers.evaluation.stored_run import Run, open_run
+
+_CONFIG = "config.yaml"
+
+
+def train(
+    config: str | os.PathLike[str] | Mapping[str, Any],
+    overrides: Sequence[str] | Mapping[str, Any] = (),
+    workers: int | None = None,
+    *,
+    resume: str | os.PathLike[str] = NOT_RESUMED,
+) -> Run:
+    """Train on this machine as `gosgd train` does, and return the finished run.
+
+    Wherever YAML takes `module:name`, a dictionary may have the function or class itself, also one from a notebook's
+    cell. `exchange.schedule` may also be an array.
+
+    Args:
+        config: the name of a recipe, a YAML file, or its content as a dictionary.
+        overrides: `KEY=VALUE` texts, or a dictionary from such keys to values.
+        workers: number of workers; `run.workers` by default.
+        resume: `never`; `auto` to continue the run in `run.dir` if there is one; or the directory of an earlier run.
+
+    Raises:
+        ValueError: the configuration is invalid.
+        RunFailedError: the job has failed, or a signal to its processes has stopped it.
+        KeyboardInterrupt: after an interrupt, once the workers have saved and ended. A second one kills them.
+    """
+    _check_caller()
+    if workers is not None and not isinstance(workers, numbers.Integral):
+        raise UserError(f"workers: got {workers!r}, expected an integer")
+    if not isinstance(resume, str | os.PathLike):
+        raise UserError(f"resume: got {resume!r}, expected 'never', 'auto' or the directory of an earlier run")
+    with tempfile.TemporaryDirectory(prefix="gosgd_train_") as name:
+        folder = Path(name)
+        store = ObjectStore(folder)
+        request = Request(
+            config=_source(config, folder, store),
+            overrides=plain_overrides(overrides, store),
+            workers=None if workers is None else int(workers),
+            resume=os.fspath(resume),
+            searched=[*map(str, stored_objects.searched), name],
+        )
+        (folder / REQUEST).write_text(json.dumps(request))
+        if code := run_launcher(folder):
+            raise RunFailedError(f"the launcher of the job {describe_exit(code)}; see its output above")
+        outcome = Outcome(*json.loads((folder / OUTCOME).read_text()))
+    if outcome.mistake:
+        without_file = re.sub(rf"{re.escape(str(folder / _CONFIG))}(:\d+)?", "config", outcome.mistake)
+        raise UserError(in_python_terms(without_file))
+    if outcome.failure:
+        raise RunFailedError(in_python_terms(outcome.failure))
+    stored_objects.search_in(Path(outcome.directory))  # so that the run's `config` can be trained again
+    return open_run(outcome.directory)
+
+
+def _check_caller() -> None:
+    if CALLER in os.environ:
+        raise UserError(
+            "gosgd.train() was called in a module that its own job imports; put the call under"
+            " `if __name__ == '__main__':`"
+        )
+    if is_worker():
+        raise UserError(
+            "gosgd.train() was called in a worker of torchrun or gosgd, but starts its own workers; run the script with"
+            " python, or use gosgd.attach()"
+        )
+
+
+def _source(config: Any, folder: Path, store: ObjectStore) -> str:
+    """Return the recipe or the file of a configuration. A dictionary becomes a file in the folder."""
+    if isinstance(config, str | os.PathLike):
+        return os.fsdecode(config)
+    if not isinstance(config, Mapping):
+        raise UserError(f"config: got {config!r:.60}, expected the name of a recipe, a YAML file or a dictionary")
+    lines = [f"{dump_value(key)}: {dump_value(value)}\n" for key, value in plain(config, "", store).items()]
+    (folder / _CONFIG).write_text("".join(lines), encoding="utf-8")
+    return str(folder / _CONFIG)
