@@ -14,7 +14,9 @@ from gosgd.launch.programs.yaml_plan import Components
 from gosgd.regularizers.layer_selection import in_evaluation
 from gosgd.trainers import tasks
 from gosgd.trainers.config import Run, method_kind_of_run
+from gosgd.trainers.data.base import Data
 from gosgd.trainers.data.batch import map_tensors
+from gosgd.trainers.data.images.image_folder import MOST_LOADERS, ImageFolderConfig
 
 GIB = 1 << 30
 CPUS_PER_GPU = 4
@@ -48,9 +50,9 @@ def with_periodic_checkpoints(run: Run) -> Run:
     return run.model_copy(update={"run": run.run.model_copy(update={"checkpoint_every": every})})
 
 
-def cpus_of(run: Run, workers: int, gpus: int) -> int:
+def cpus_of(run: Run, workers: int, gpus: int, data: Data | None = None) -> int:
     """Return the CPUs for the workers of one host, which has this number of GPUs for them."""
-    busy = workers * run.train.processes * (run.train.threads + _loader_processes(run))
+    busy = workers * run.train.processes * (run.train.threads + _loader_processes(run, data))
     return max(busy + gpus, CPUS_PER_GPU * gpus)  # the driver of a GPU needs one
 
 
@@ -61,7 +63,8 @@ def memory_of(run: Run, components: Components, workers: int, on_gpus: bool) -> 
     """
     exchange, flat, model = components.exchange, components.flat, components.model
     state = memory_per_worker(run, exchange, flat, model.parameters(), model)
-    process = peak_memory() + _loader_processes(run) * _LOADER_PROCESS + (_COMPILER if run.train.compile else 0)
+    loaders = _loader_processes(run, components.data) * _LOADER_PROCESS
+    process = peak_memory() + loaders + (_COMPILER if run.train.compile else 0)
     if on_gpus:
         # The model is built on the host, and messages go there if the GPUs cannot share memory.
         process += _CUDA_LIBRARIES + state["weights"] + state.get("frozen weights", 0)
@@ -83,8 +86,13 @@ def memory_of(run: Run, components: Components, workers: int, on_gpus: bool) -> 
     return math.ceil(_MARGIN * total / GIB) * GIB
 
 
-def _loader_processes(run: Run) -> int:
-    return getattr(run.data, "loader_workers", None) or 0
+def _loader_processes(run: Run, data: Data | None) -> int:
+    given: int | None = getattr(run.data, "loader_workers", None)
+    if given is not None:
+        return given
+    if data is not None:
+        return data.loader_workers
+    return MOST_LOADERS if isinstance(run.data, ImageFolderConfig) and not run.data.in_memory else 0
 
 
 def _activations(run: Run, components: Components) -> int:

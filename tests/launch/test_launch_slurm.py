@@ -308,6 +308,11 @@ def test_the_memory_of_a_language_model_covers_its_logits(slurm):
     assert requested_gib("runs/gpt/slurm.sh") << 30 > 64 * 4 * (512 * 256 * 256 * 4)
 
 
+@pytest.mark.parametrize(("setting", "cpus"), [("in_memory: true", 32), ("", 48), ("loader_workers: 8", 80)])
+def test_each_loader_process_gets_a_cpu(job, setting, cpus):
+    assert check_job("small.yaml", [f"data={{name: image_folder, root: photos, {setting}}}"], 1, None, 8).cpus == cpus
+
+
 def test_a_job_whose_data_is_elsewhere_asks_for_a_fixed_memory_and_says_so(slurm, capsys):
     assert main(["launch", "slurm", "mnist", "data.root=nowhere", "--nodes", "1", "--gpus-per-node", "2"]) == 0
     assert requested_gib("runs/mnist/slurm.sh") == 32

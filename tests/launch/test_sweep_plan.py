@@ -133,6 +133,14 @@ def test_a_mistake_in_any_run_is_refused_before_anything_is_written(job, capsys,
     assert sorted(job.rglob("*")) == before
 
 
+def test_the_shards_of_every_seed_are_checked(job, capsys):
+    (job / "lottery.py").write_text("def split(labels, workers, rng): return [range(99), range(99 * rng.randint(2))]")
+    command = ["sweep", "small.yaml", "data.partition={name: 'lottery:split'}", "--slurm", "--dry-run"]
+    assert main([*command, "seed=1"]) == 0
+    assert main([*command, "seed=1,2"]) == 2
+    assert re.search("run seed-2: .* gives worker 1 none", capsys.readouterr().err)
+
+
 @pytest.mark.parametrize(
     ("run", "most"),
     [(Resources(2, 1, 0), 4), (Resources(1, 40, 0), 2), (Resources(4, 1, 1), 3), (Resources(8, 1, 2), 1)],

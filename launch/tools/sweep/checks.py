@@ -15,7 +15,7 @@ from gosgd.launch.programs.resources import Resources, cpus_of, memory_of
 from gosgd.launch.programs.yaml_plan import build_components, make_plan
 from gosgd.launch.tools.sweep.combinations import errors_of_run
 from gosgd.launch.tools.sweep.folder import Entry
-from gosgd.launch.tools.sweep.runs import SweepRun
+from gosgd.launch.tools.sweep.runs import SweepRun, identity
 from gosgd.trainers.config import Run
 
 
@@ -27,7 +27,7 @@ class CheckedRun(NamedTuple):
 
 
 def check_runs(entries: Sequence[Entry], most_gpus: int, on_this_host: bool = True) -> list[CheckedRun]:
-    """Build the data and the model of each run that has no result. Runs that differ only in their seed share a check.
+    """Build the data and the model of each run that has no result.
 
     Args:
         most_gpus: that one run may use.
@@ -42,12 +42,19 @@ def check_runs(entries: Sequence[Entry], most_gpus: int, on_this_host: bool = Tr
     for entry in entries:
         if entry.run.state().is_final:
             continue
-        job = entry.loaded.config.model_dump_json(exclude={"seed": True, "run": {"dir"}})
+        job = _checked_settings(entry.loaded.config)
         if job not in needs:
             with errors_of_run(entry.run.name):
                 needs[job] = _check(entry, most_gpus, on_this_host, printed)
         checked[entry.run.name] = CheckedRun(entry.run, needs[job])
     return list(checked.values())
+
+
+def _checked_settings(run: Run) -> str:
+    """Return what the check depends on. The seed matters only if it divides the data, where a shard can be empty."""
+    if getattr(run.data, "partition", None) is None:
+        run = run.model_copy(update={"seed": 0})
+    return identity(run)
 
 
 def _check(entry: Entry, most_gpus: int, on_this_host: bool, printed: set[str]) -> Resources:
@@ -59,7 +66,8 @@ def _check(entry: Entry, most_gpus: int, on_this_host: bool, printed: set[str]) 
         with _without_repeated_lines(printed):
             make_plan(entry.loaded, "auto", components=components)
     workers = run.run.workers
-    return Resources(cpus_of(run, workers, gpus), memory_of(run, components, workers, gpus > 0), gpus)
+    cpus = cpus_of(run, workers, gpus, components.data)
+    return Resources(cpus, memory_of(run, components, workers, gpus > 0), gpus)
 
 
 def _gpus_of(run: Run, most: int) -> int:

@@ -38,7 +38,7 @@ _IMAGES_INSPECTED = 200
 # The limits do not depend on the machine, because all hosts must skip the same damaged images.
 _MOST_IMAGES_IN_MEMORY = 100_000
 _MOST_BYTES_IN_MEMORY = 256 * 2**20
-_MOST_LOADERS = 4
+MOST_LOADERS = 4
 _PIXELS_PER_EVALUATION = 1000 * 64 * 64
 _UNREAD_IMAGES = (".cr2", ".dcm", ".dng", ".exr", ".heic", ".heif", ".jxl", ".nef", ".psd", ".svg", ".tga")
 
@@ -236,7 +236,7 @@ def _is_in_memory(config: ImageFolderConfig, form: ImageFormat, splits: list[Spl
 
 
 def _loader_workers(in_memory: bool) -> int:
-    return 0 if in_memory else min(_MOST_LOADERS, usable_processors())
+    return 0 if in_memory else min(MOST_LOADERS, usable_processors())
 
 
 def _source(split: Split, form: ImageFormat, in_memory: bool) -> Source:
