@@ -21,6 +21,7 @@ def gather(job: Job, name: str, value: Any, timeout_s: float = PATIENCE_S) -> li
     Args:
         value: of this worker; anything but None that JSON can hold.
     """
+    name = f"gathered-{name}"
     result = job.directory.path / f"{name}.json"
     if not result.exists():
         _put(job, f"{name}-{job.rank}", value)

@@ -111,6 +111,7 @@ def test_a_late_worker_gets_the_values_with_which_the_others_have_begun():
         assert gather(first, "size", 5, timeout_s=0) == [5, None]
         assert gather(late, "size", 7) == [5, None]
         directory.give_up(1)
-        assert gather(first, "other", 6) == [6, None]
+        directory.of_shard(1)  # the folder of a worker's second process
+        assert gather(first, "shard", 6) == [6, None]
     finally:
         directory.remove()
