@@ -33,11 +33,10 @@ for step in range(1, 13):
         time.sleep(2)  # rank 1 reaches the all-reduce meanwhile
         os.kill(int(os.environ["LAUNCHER_PID"]), signal.SIGTERM)
         os.kill(os.getpid(), signal.SIGKILL)
-    model.eval()
-    # Random numbers cannot be compressed, so one large result fills a segment of the journal.
-    total = loss.item() * torch.rand(9000 if step == 2 else 1)
-    dist.all_reduce(total)
-    model.train()
-    history.append(total.sum().item())
+    # Random numbers can hardly be compressed, so the results of the second step fill a segment of the journal.
+    for size in [2000] * 5 if step == 2 else [1]:
+        total = loss.item() * torch.rand(size)
+        dist.all_reduce(total)
+        history.append(total.sum().item())
 if rank == 0:
     torch.save({"model": model.module.state_dict(), "average": average.state_dict(), "history": history}, "result.pt")
