@@ -87,6 +87,8 @@ def _options_of_old_component(section: dict[str, Any], registry: Registry[Any], 
         before, after = (registry.option_names(str(name)) for name in (old, new))
     except ValueError:  # an unknown component, which is reported later
         return []
+    if new != old and new in registry.names():
+        after -= set(getattr(registry.config(new), "not_inherited", ()))
     return [option for option in section if option in before - after]
 
 

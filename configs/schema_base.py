@@ -22,6 +22,8 @@ class Config(BaseModel):
     )
     alternatives: ClassVar[tuple[str, ...]] = ()
     """Options of which exactly one must have a value."""
+    not_inherited: ClassVar[tuple[str, ...]] = ()
+    """Options that do not keep their value when an override replaces another component by this one."""
 
     @model_validator(mode="after")
     def _check_alternatives(self) -> Self:

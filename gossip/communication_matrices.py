@@ -9,22 +9,27 @@ errors and simulations are derived from the schedule.
 
 from __future__ import annotations
 
+import functools
+import hashlib
+import itertools
+import math
 from abc import ABC, abstractmethod
-from collections.abc import Hashable, Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Hashable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
 from fractions import Fraction
 from typing import Any, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
 
+from gosgd.gossip import periods
+
 Matrix = NDArray[np.float64]
 Row = Hashable
 """Index of a row of the stacked state; a replay uses the names of workers and messages instead."""
 CENTER = 0
 """Row of the central variable w~."""
-_STEPS = 100
-"""Steps over which a schedule that is a function of the step is averaged."""
+_TOLERANCE = 1e-6
 
 
 class StackedState(Protocol):
@@ -40,6 +45,21 @@ class Move(ABC):
     def vectors(self) -> int:
         """Weight vectors that are sent for this move."""
         return 1
+
+    @property
+    def key(self) -> Hashable:
+        """A value that equal moves share."""
+        return repr(self)
+
+    @property
+    def entries(self) -> int:
+        """Number of stored coefficients."""
+        return 1
+
+    @property
+    def is_identity(self) -> bool:
+        """Whether the move is known to change nothing."""
+        return False
 
     @abstractmethod
     def apply(self, state: StackedState) -> None:
@@ -165,13 +185,52 @@ class Mix(Move):
 
     @property
     def vectors(self) -> int:
-        """Each worker receives the rows with a coefficient in its row of K. Worker 1 also stores w~."""
-        keepers = np.maximum(np.array(self.rows, int), 1)
-        readers, sources = np.nonzero(self.matrix)
-        sent = keepers[readers] != keepers[sources]
-        return len({*zip(keepers[readers][sent].tolist(), sources[sent].tolist(), strict=True)})
+        return len(self.messages[0])
+
+    @functools.cached_property
+    def messages(self) -> tuple[NDArray[np.intp], NDArray[np.intp]]:
+        """The reading worker and the source of each message, as rows in ascending order.
+
+        Each worker receives the rows with a coefficient in its row of K. Worker 1 also stores w~.
+        """
+        rows = np.array(self.rows, int)
+        keepers = np.maximum(rows, 1)
+        targets, sources = np.nonzero(self.matrix)
+        needs = np.zeros((keepers.max() + 1, keepers.max() + 1), bool)
+        needs[keepers[targets], rows[sources]] = True
+        needs[keepers, rows] = False
+        readers, read = np.nonzero(needs)
+        return readers, read
+
+    @functools.cached_property
+    def key(self) -> Hashable:
+        return repr(self.rows), hashlib.sha256(np.asarray(self.matrix).tobytes()).digest()
+
+    @property
+    def entries(self) -> int:
+        return len(self.rows) ** 2
+
+    @functools.cached_property
+    def is_identity(self) -> bool:
+        return np.array_equal(self.matrix, np.eye(len(self.rows)))
+
+    @functools.cached_property
+    def preserves_mean(self) -> bool:
+        """Whether the columns sum to 1."""
+        return are_ones(self.matrix.sum(0))
+
+    @property
+    def uses_center(self) -> bool:
+        """Whether the first row, which is w~ in a move of all rows, reads or is read."""
+        return bool(self.matrix[0, 1:].any() or self.matrix[1:, 0].any())
 
     def apply(self, state: StackedState) -> None:
+        if isinstance(state, np.ndarray) and list(self.rows) == list(range(len(self.rows))):
+            matrix = np.asarray(self.matrix, state.dtype)
+            # A simulation has the shape [rows, repeats, D]. One product for each repeat stays in the cache.
+            for block in state.swapaxes(0, 1) if state.ndim == 3 else [state]:
+                block[: len(matrix)] = matrix @ block[: len(matrix)]
+            return
         mixed = {
             target: sum(float(k) * state[row] for row, k in zip(self.rows, coefficients, strict=True) if k)
             for target, coefficients, unit in zip(self.rows, self.matrix, np.eye(len(self.rows)), strict=True)
@@ -179,6 +238,10 @@ class Mix(Move):
         }
         for target, value in mixed.items():
             state[target][...] = value
+
+
+class Push(Mix):
+    """A column-stochastic matrix P. `gosgd.gossip.schedules.push_sum.Masses` turns it into a move of the weights."""
 
 
 @dataclass(frozen=True)
@@ -220,9 +283,11 @@ class Together(Rule):
     Attributes:
         move: the move, or a function of the step that returns a move or None.
         always: whether the workers are equal at all times, because gradients are averaged instead of weights.
+        period: the steps after which a function returns the same moves again. By default it is searched for.
     """
 
     always: bool = False
+    period: int | None = None
 
     def at(self, step: int) -> Move | None:
         """The move at a step, counted from 0."""
@@ -234,8 +299,23 @@ class Together(Rule):
     def moves(self) -> list[tuple[float, Move]]:
         if not callable(self.move):
             return [(float(self.rate), self.move)]
-        found = [self.at(step) for step in range(_STEPS)]
-        return [(1 / _STEPS, move) for move in found if move is not None]
+        return [(1 / self.exchanges.steps, move) for move in self.exchanges.moves]
+
+    @functools.cached_property
+    def exchanges(self) -> periods.Exchanges[Any]:
+        """The moves of one period, or of the first steps if no period is found."""
+        return self.search(periods.MOST_MOVES)
+
+    def search(self, most_moves: int) -> periods.Exchanges[Any]:
+        """Return `exchanges` after a look at no more than so many moves."""
+        if self.period is not None:
+            return periods.of_known_period(self.at, self._due_steps(), self.period)
+        return periods.search(self.at, self._due_steps(), most_moves)
+
+    def _due_steps(self) -> Iterator[int]:
+        rate = Fraction(self.rate)
+        for count in itertools.count(math.floor(self.offset * rate) + 1) if rate else ():
+            yield -(-count * rate.denominator // rate.numerator) - 1 - self.offset
 
 
 @dataclass(frozen=True)
@@ -295,6 +375,38 @@ def matrix_at(schedule: Schedule, step: int, workers: int) -> Matrix | None:
     return matrix(made, workers) if made else None
 
 
+def as_one_rule(schedule: Schedule, workers: int) -> Together:
+    """Return a rule that makes the moves of a step as one `Mix` of all rows; see `matrix_at`."""
+    rows = range(workers + 1)
+    first = schedule[0] if len(schedule) == 1 else None
+    if not isinstance(first, Together) or first.before:
+
+        def product(step: int) -> Mix | None:
+            found = matrix_at(schedule, step, workers)
+            return None if found is None else Mix(rows, found)
+
+        return Together("the first exchange", product)
+
+    def whole(step: int) -> Mix | None:
+        move = first.at(step)
+        if move is None or (isinstance(move, Mix) and isinstance(move.rows, range) and move.rows == rows):
+            return move
+        return Mix(rows, matrix([move], workers))
+
+    return replace(first, move=whole)
+
+
+def is_sequence_of_matrices(schedule: Schedule) -> bool:
+    """Return whether all workers make all moves together after their step, and some move is a function of the step."""
+    together = all(isinstance(rule, Together) and not rule.before and not rule.always for rule in schedule)
+    return together and any(callable(rule.move) for rule in schedule)
+
+
+def are_ones(sums: NDArray[Any]) -> bool:
+    """Return whether the sums of rows or columns are 1, up to the rounding of float32."""
+    return bool(np.abs(sums - 1).max() <= _TOLERANCE)
+
+
 def first_exchange(schedule: Schedule, workers: int) -> tuple[str, Matrix]:
     """The description of the first exchange of a schedule, and its K [M + 1, M + 1]."""
     for rule in schedule:
@@ -307,7 +419,7 @@ def expected_matrix(schedule: Schedule, workers: int) -> Matrix:
     """E K [M + 1, M + 1] of one step of every worker, the mean over random choices and steps of the schedule."""
     identity = total = np.eye(workers + 1)
     for rule in schedule:
-        changes = [rate * (matrix([move], workers) - identity) for rate, move in rule.moves()]
+        changes = (rate * (matrix([move], workers) - identity) for rate, move in rule.moves())
         step = sum(changes, start=identity)
         if not isinstance(rule, Together):  # M steps of random workers
             step = np.linalg.matrix_power(symmetrized(step), workers)
@@ -341,4 +453,4 @@ def spectral_gap(matrix: Matrix) -> float:
     """
     block = matrix if matrix[1:, 0].any() else matrix[1:, 1:]
     moduli = np.sort(np.abs(np.linalg.eigvals(block)))[::-1]
-    return float(1.0 - moduli[1]) if len(moduli) > 1 else 1.0
+    return max(0.0, round(float(1.0 - moduli[1]), 13)) if len(moduli) > 1 else 1.0

@@ -4,7 +4,8 @@ epsilon(t) = sum_m ||w_m - mean||^2 after t steps from a consensus, with updates
 
 All coordinates have the same covariance C [n, n] over the rows of the stacked state, and a step is C <- K (C + Q) K^T.
 Workers are exchangeable, so C has at most nine different entries, and a step is an affine map of these entries. The map
-is computed by applying the moves of the schedule to the rows and columns of C.
+is computed by applying the moves of the schedule to the rows and columns of C. Graphs do not treat all workers
+alike, so gosgd.gossip.analysis.matrix_error computes the whole of C for them.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from gosgd.gossip.analysis import matrix_error
 from gosgd.gossip.analysis.simulator import Clock, DeliveryName, Method, Settings, simulate
 from gosgd.gossip.communication_matrices import (
     Average,
@@ -28,7 +30,9 @@ from gosgd.gossip.communication_matrices import (
     WithCenter,
     WithPeer,
     all_workers,
+    as_one_rule,
     expected_matrix,
+    is_sequence_of_matrices,
     matrix,
     spectral_gap,
     symmetrized,
@@ -81,6 +85,8 @@ def expected(
         found = (workers - 1) * _since_average(averages, workers, steps, clock)
     elif _known(schedule, workers, clock):
         found = Recursion(schedule, workers, clock).expected(steps)
+    elif is_sequence_of_matrices(schedule) and workers <= matrix_error.MOST_WORKERS:
+        found = matrix_error.expected(as_one_rule(schedule, workers), workers, steps, workers if clock == "tick" else 1)
     else:
         return None
     return dimension * variance * found
@@ -91,9 +97,12 @@ def stationary(
 ) -> Level | None:
     """The long-run error, simulated if there is no exact value; None if the simulation would take too long."""
     schedule = method.exchanges(workers)
-    rates = [sum(rate for rate, _ in rule.moves()) for rule in schedule]
     if workers == 1:
         return Level(0.0, None)
+    if is_sequence_of_matrices(schedule) and workers <= matrix_error.MOST_WORKERS and clock == "round":
+        level = matrix_error.stationary(as_one_rule(schedule, workers).exchanges, workers)
+        return None if level is None else Level(*level)
+    rates = [sum(rate for rate, _ in rule.moves()) for rule in schedule]
     if not any(rates):
         return Level(math.inf, None)
     if (averages := _averages(schedule)) is not None:

@@ -19,13 +19,14 @@ from numpy.typing import NDArray
 
 from gosgd.configs.support.errors import UserError
 from gosgd.gossip.communication_matrices import Flush, Move, Rule, Schedule, Together, WithCenter
+from gosgd.gossip.schedules.push_sum import Masses
 
 Clock = Literal["round", "tick"]
 DeliveryName = Literal["instant", "queued"]
 Pair = tuple[int, int]
 """A repeat and a worker, both counted from 0."""
 _BLOCK = 1 << 18
-"""Random numbers that are drawn at a time with the clock `tick`."""
+"""Numbers that fit into the cache. So many are measured at a time, and drawn at a time with the clock `tick`."""
 _FEW = 1000
 """Largest number of workers whose weights are summed in their own precision."""
 
@@ -138,12 +139,14 @@ class Simulation:
     def __init__(self, schedule: Schedule, settings: Settings) -> None:
         self.settings = settings
         self.sent, self.events, self.seconds = 0.0, 0, 0.0
-        accumulates = any(isinstance(move, Flush) for rule in schedule for _, move in rule.moves())
+        may_flush = [rule for rule in schedule if isinstance(rule, WithCenter) or not callable(rule.move)]
+        accumulates = any(isinstance(move, Flush) for rule in may_flush for _, move in rule.moves())
         rows = 1 + settings.workers * (1 + accumulates)
         self.state = np.zeros((settings.repeats, rows, settings.dimension), settings.dtype)
         self.weights = self.state[:, 1 : settings.workers + 1]
         self._accumulators = self.state[:, settings.workers + 1 :] if accumulates else None
         self._schedule = schedule
+        self._push_sum = Masses(settings.workers)
         self._counts = np.zeros((settings.repeats, settings.workers), np.int64)
         self._generator = np.random.default_rng([settings.seed, 1])
         self.peers = random.Random(repr((settings.seed, "peers")))
@@ -165,6 +168,8 @@ class Simulation:
         first = int(active is None and step % self.settings.slow > 0)
         turn = Turn(step, self._counts, self._generator, active, first)
         updates = updates[:, first:] if active is None else updates
+        if not self._push_sum.are_equal:
+            updates = updates / self._push_sum.values[turn.rows[1], None].astype(updates.dtype)
         self.before_update(turn)
         self.weights[turn.rows] += updates
         if self._accumulators is not None:
@@ -191,7 +196,7 @@ class Simulation:
         if isinstance(rule, Together):
             move = rule.at(turn.round or 0) if rule.always or turn.round is not None else None
             if move is not None:
-                move.apply(self.state.swapaxes(0, 1))
+                self._push_sum.advance(move).apply(self.state.swapaxes(0, 1))
                 # With the clock `tick`, a step belongs to one worker, and so does a move with `always`.
                 steps = workers if rule.always and self.settings.clock == "tick" else 1
                 self.sent += len(self.state) * move.vectors / steps
@@ -209,16 +214,23 @@ class Simulation:
 
     def effective_workers(self) -> float:
         """1 / sum lambda_m^2, mean over the repeats: M if all workers have the same weight in w~."""
-        return float(self.settings.workers)
+        return float(self.settings.workers**2 / (self._push_sum.values**2).sum())
 
     def error(self) -> NDArray[np.float64]:
         """[R], the consensus error epsilon = sum_m ||w_m - mean||^2 (thesis section 2.5.1)."""
-        # sum ||g_m||^2 - ||sum g_m||^2 / M with the gaps g to the first worker, which stay small when w~ does not.
-        gaps = self.weights - self.weights[:, :1]
-        total = gaps.sum(1, dtype=gaps.dtype if gaps.shape[1] <= _FEW else np.float64)
-        squares = np.einsum("rmd,rmd->rm", gaps, gaps).sum(1, dtype=np.float64)
-        mean_square = np.einsum("rd,rd->r", total, total).astype(np.float64) / gaps.shape[1]
-        return np.asarray(np.maximum(0.0, squares - mean_square))
+        together = max(1, _BLOCK // self.weights[0].size)
+        starts = range(0, len(self.weights), together)
+        return np.concatenate([_errors(self.weights[start : start + together]) for start in starts])
+
+
+def _errors(weights: NDArray[Any]) -> NDArray[np.float64]:
+    """[R], the consensus errors of weights [R, M, D]."""
+    # sum ||g_m||^2 - ||sum g_m||^2 / M with the gaps g to the first worker, which stay small when w~ does not.
+    gaps = weights - weights[:, :1]
+    total = gaps.sum(1, dtype=gaps.dtype if gaps.shape[1] <= _FEW else np.float64)
+    squares = np.einsum("rmd,rmd->rm", gaps, gaps).sum(1, dtype=np.float64)
+    mean_square = np.einsum("rd,rd->r", total, total).astype(np.float64) / gaps.shape[1]
+    return np.asarray(np.maximum(0.0, squares - mean_square))
 
 
 class Method(Protocol):

@@ -1,103 +1,35 @@
-"""Exchange by a user-defined schedule of communication matrices (thesis (2.9), (2.10)).
+"""Exchange by a schedule of communication matrices (thesis (2.9), (2.10)).
 
 W(t+1) = K(t) W(t+1/2) with K(t) [M+1, M+1] row-stochastic; row and column 0 belong to w~, which worker 0 keeps.
+A column-stochastic matrix runs as push-sum, see gosgd.gossip.schedules.push_sum.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any, ClassVar, Literal
+from datetime import timedelta
+from typing import Any, ClassVar
 
 import numpy as np
 import torch
-import torch.distributed as dist
-from numpy.typing import NDArray
 from torch import Tensor
+from torch.optim import Optimizer
 
-from gosgd.configs.support.errors import UserError
-from gosgd.configs.user_components import check_call, import_callable
-from gosgd.gossip.communication_matrices import Matrix, Mix, Schedule, Together, matrix_at
+from gosgd.gossip import periods
+from gosgd.gossip.communication_matrices import Mix, Push, as_one_rule
+from gosgd.gossip.job import SILENCE_S
 from gosgd.gossip.kinds.lockstep import Lockstep
 from gosgd.gossip.methods.base import METHODS, log
 from gosgd.gossip.methods.collective import Collective
+from gosgd.gossip.methods.matrix_options import CHECKED_MOVES, SEED_ADVICE, MatrixConfig
 from gosgd.gossip.methods.method_config import MethodConfig
-from gosgd.gossip.weight_means import mean_by_shares
-
-_TOLERANCE = 1e-6
-
-
-class MatrixConfig(MethodConfig):
-    """Options of `matrix`.
-
-    Attributes:
-        schedule: `package.module:function`, called as `function(step, workers)` after each local step, counted from 0.
-            It returns K(t), [M+1, M+1] with w~ in row and column 0 or [M, M] without it, or None for no exchange. All
-            workers must get the same matrices: draw random ones from a generator seeded with the step.
-    """
-
-    method: Literal["matrix"] = "matrix"
-    schedule: str
-
-    def check(self, workers: int) -> None:
-        """Import the schedule and check its first matrix."""
-        function = import_callable("schedule", self.schedule, "a function of step and workers")
-        check_call("schedule", self.schedule, function, 0, workers)
-        self.matrix(0, workers)
-
-    def matrix(self, step: int, workers: int) -> Matrix | None:
-        """K [M + 1, M + 1] of a step, or None if there is no exchange.
-
-        Raises:
-            UserError: the user's matrix is invalid, see `checked`.
-        """
-        given = import_callable("schedule", self.schedule)(step, workers)
-        return None if given is None else checked(given, workers, f"{self.schedule}, step {step}")
-
-    def exchanges(self, workers: int) -> Schedule:
-
-        def move(step: int) -> Mix | None:
-            matrix = self.matrix(step, workers)
-            return None if matrix is None else Mix(range(workers + 1), matrix)
-
-        return [Together("the first exchange of the schedule", move)]
-
-
-def checked(given: Any, workers: int, where: str) -> Matrix:
-    """A user's matrix as float64 [M+1, M+1], its rows divided by their sums.
-
-    The division removes rounding errors that would accumulate: with thirds in float32, equal weights grow by 3 % in a
-    million steps.
-
-    Args:
-        given: an array, tensor or nested list.
-        workers: M.
-        where: source of the matrix, for the error message.
-
-    Raises:
-        UserError: its shape is wrong, it has an entry that is not finite or below 0, or a row whose sum is not 1.
-    """
-    try:
-        matrix = np.array(given, np.float64)
-    except (TypeError, ValueError) as error:
-        raise UserError(f"{where}: got {type(given).__name__}, expected a matrix of numbers: {error}") from None
-    if matrix.shape == (workers, workers):
-        whole = np.eye(workers + 1)
-        whole[1:, 1:] = matrix
-        matrix = whole
-    if matrix.shape != (workers + 1, workers + 1):
-        size = f"[{workers + 1}, {workers + 1}] (row 0 for w~) or [{workers}, {workers}]"
-        raise UserError(f"{where}: got a matrix of shape {list(matrix.shape)}, expected {size} for {workers} workers")
-    if not np.isfinite(matrix).all() or (matrix < 0).any():
-        row, column = np.argwhere(~(np.isfinite(matrix) & (matrix >= 0)))[0]
-        raise UserError(f"{where}: got {matrix[row, column]:g} in row {row}, column {column}, expected 0 or more")
-    row = int(np.argmax(np.abs(matrix.sum(1) - 1)))
-    if abs(matrix[row].sum() - 1) > _TOLERANCE:
-        raise UserError(
-            f"{where}: got a sum of {matrix[row].sum():g} in row {row}, expected 1, so that equal weights stay equal;"
-            " divide the row by its sum"
-        )
-    scaled: Matrix = matrix / matrix.sum(1, keepdims=True)
-    return scaled
+from gosgd.gossip.queue.learning_rate_scaling import LearningRateScaling
+from gosgd.gossip.queue.mass import TOTAL
+from gosgd.gossip.schedules import mixing
+from gosgd.gossip.schedules.agreement import Agreement
+from gosgd.gossip.schedules.neighbour_exchange import NeighbourExchange
+from gosgd.gossip.schedules.push_sum import Masses
+from gosgd.gossip.schedules.stochastic_matrices import checked as checked
+from gosgd.gossip.weight_means import average_in_group
 
 
 @METHODS.register(MatrixConfig)
@@ -113,76 +45,209 @@ class MatrixExchange(Collective):
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
+        workers = self.job.workers
+        self._rule = as_one_rule(self.options.with_seed(self.seed).exchanges(workers), workers)
+        # A function may have a state, so a worker calls it once for each step and never looks ahead.
+        self._is_function = self._rule.period is None
+        known = [] if self._is_function else self._rule.exchanges.moves
+        self._may_use_center = self._is_function or any(move.uses_center for move in known)
+        self._may_push = self._is_function or any(isinstance(move, Push) for move in known)
+
         self._rows = {self.job.rank + 1: self.flat.vector}
-        if self.job.rank == 0:
+        if self.job.rank == 0 and self._may_use_center:
             self._rows[0] = torch.empty_like(self.flat.vector)
-        self._schedule = self.options.exchanges(self.job.workers)
         self._central = self._restored = False
+        self._neighbours: NeighbourExchange | None = None
+        self._agreement: Agreement | None = None
+        self._first_moves: dict[int, Mix] | None = None  # by step, until they have been checked
         self._exchanges = self._sent = 0
 
+        self._masses = Masses(workers)
+        self._has_loaded_masses = self._lr_factor_was_read = False
+        self._scaling = LearningRateScaling(lambda: self.lr_factor)
+        self.tracer.lr_factor = lambda: self._scaling.applied
+        if self._may_push:
+            self._scaling.search(one for module in (self._model, *self._other_modules) for one in module.parameters())
+
+    # ---- start
+
+    def overlap(self, optimizer: Optimizer) -> None:
+        """Name an optimizer of the weights. Push-sum divides its learning rate by the mass of this worker."""
+        super().overlap(optimizer)
+        if self._may_push:
+            self._scaling.end_search()
+            self._scaling.attach(optimizer)
+
     def _weights_ready(self) -> None:
-        """w~ starts at the workers' weights or at its value in a checkpoint."""
+        """Set w~ and the masses, unless they come from a checkpoint, and compare the schedules of the workers."""
         super()._weights_ready()
-        if self.job.rank == 0 and (self.steps == 0 or not self._restored):
-            self._rows[0].copy_(self.flat.vector)
+        if 0 in self._rows:
+            if self.steps == 0 or not self._restored:
+                self._rows[0].copy_(self.flat.vector)
+            self._record_center(self._rows[0])
+        if self._may_push and not self._has_loaded_masses:
+            for move in filter(None, map(self._rule.at, range(self.steps))):
+                self._masses.advance(move)
+        self._publish_with_mass()
+        if self.job.workers > 1:
+            self._compare_schedules()
+            if self.job.rank == 0 and not self.job.supervised:  # a launcher has looked at the schedule
+                self._check_schedule()
+
+    def _compare_schedules(self) -> None:
+        timeout = timedelta(seconds=SILENCE_S) if self in self._group_users else None
+        self._agreement = Agreement(self.job.workers, timeout)
+        self._agreement.announce(
+            [] if self._is_function else self._rule.exchanges.moves,
+            "got different matrices on the workers, expected the same schedule, tau and file on all of them",
+            settings=(self._rule.rate, self._rule.period),
+        )
+        self._agreement.wait()
+
+    def _check_schedule(self) -> None:
+        """Warn about the matrices now if they are known, and otherwise when the first ones have been applied."""
+        if not self._is_function:
+            for warning in self.options.warnings(self.job.workers):
+                log.warning("%s", warning)
+        elif self.steps == 0:
+            self._first_moves = {}
+
+    def _check_first_moves(self) -> None:
+        if self._first_moves is not None and self.steps:
+            for problem in mixing.problems(periods.search(self._first_moves.get, range(self.steps), self.steps)):
+                log.warning("schedule: %s", problem)
+        self._first_moves = None
+
+    # ---- steps
 
     def step(self) -> None:
         """Count the step and exchange if the schedule has a matrix for it."""
         self.count_step()
-        matrix = matrix_at(self._schedule, self.steps - 1, self.job.workers)
-        if matrix is not None:
-            self._exchange(matrix)
-            self._exchanges += 1
+        self._check_lr_factor()
+        move = self._move_after(self.steps - 1)
+        if move is None:
+            return
+        self._exchange(self._masses.advance(move))
+        self._exchanges += 1
+        self._publish_with_mass()
+        if self._first_moves is not None:
+            self._first_moves[self.steps - 1] = move
+            if len(self._first_moves) == CHECKED_MOVES:
+                self._check_first_moves()
 
-    def _exchange(self, matrix: Matrix) -> None:
-        keepers = [0, *range(self.job.workers)]
-        rank, known, operations = self.job.rank, dict(self._rows), []
-        device = self.flat.vector.device
-        by_gloo = dist.is_initialized() and dist.get_backend() == "gloo"
-        wire = torch.device("cpu") if by_gloo else device  # gloo cannot send from GPU memory
-        for source, keeper in enumerate(keepers):
-            readers = {keepers[row] for row in np.flatnonzero(matrix[:, source])} - {keeper}
-            if keeper == rank:
-                sent = self._rows[source].to(wire)
-                operations += [dist.P2POp(dist.isend, sent, reader, tag=source) for reader in sorted(readers)]
-                self._sent += len(readers)
-            elif rank in readers:
-                known[source] = torch.empty_like(self.flat.vector, device=wire)
-                operations.append(dist.P2POp(dist.irecv, known[source], keeper, tag=source))
-        for work in dist.batch_isend_irecv(operations) if operations else []:
-            work.wait()
-        known = {source: vector.to(device) for source, vector in known.items()}
-        new = {row: combine(matrix[row], known) for row in self._rows}
-        for row, value in new.items():
-            self._rows[row].copy_(value)
-        self._central |= not np.array_equal(matrix[0], np.eye(len(matrix))[0])
+    def _move_after(self, step: int) -> Mix | None:
+        """Return the move of a step, once it is certain that all workers make it."""
+        move = self._rule.at(step)
+        assert move is None or isinstance(move, Mix)
+        if self._agreement is not None and self._is_function and self._rule.due(step):
+            complaint = f"step {step}: got different matrices on the workers, expected the same; {SEED_ADVICE}"
+            self._agreement.announce([move] if move else [], complaint)
+            if move is not None and move.vectors:
+                self._agreement.wait()
+        return move
+
+    def _exchange(self, move: Mix) -> None:
+        if self._neighbours is None:
+            self._neighbours = NeighbourExchange(self._rows, self.job.rank, self.job.workers)
+        self._sent += self._neighbours.mix(move)
+        self._central |= bool(move.matrix[0, 1:].any())
+        self._record_collective_move("mix", matrix=move.matrix.tolist() if self.tracer.on else None)
+
+    # ---- push-sum
+
+    @property
+    def _own_mass(self) -> float:
+        return float(self._masses.values[self.job.rank])
+
+    @property
+    def lr_factor(self) -> float:
+        """1 / mass for push-sum, and otherwise 1. A loop without an optimizer multiplies its update by this."""
+        self._lr_factor_was_read = True
+        return 1 / self._own_mass
+
+    def _check_lr_factor(self) -> None:
+        if not self._lr_factor_was_read and self._own_mass != 1:
+            self._lr_factor_was_read = True
+            log.warning(
+                "push-sum divides each update by the worker's mass, but no optimizer of the model has made a step;"
+                " multiply the update by exchange.lr_factor"
+            )
+
+    def _publish_with_mass(self) -> None:
+        """Let the published weights of this worker count with its present mass."""
+        shares = int(TOTAL * self._own_mass / self.job.workers)
+        self._consensus.masses = [shares] * self.transport.blocks
+
+    def _mean_by_mass(self, weights: Tensor) -> Tensor:
+        return average_in_group(weights.mul_(self._own_mass), self.group, self.job.workers)
+
+    def publish(self) -> None:
+        """Publish a snapshot of the weights; in a job on several hosts, compute the consensus instead."""
+        super().publish()
+        if self.job.hosts is not None and not self._masses.are_equal:
+            mean = self._mean_by_mass(self.flat.vector.clone())
+            self._mean = self._mean and self._mean._replace(vector=mean)
+
+    def average(self) -> None:
+        """Give all workers their mean by mass."""
+        if self._masses.are_equal:
+            super().average()
+            return
+        self._mean_by_mass(self.flat.vector)
+        matrix = np.eye(self.job.workers + 1)
+        matrix[1:, 1:] = self._masses.values / self.job.workers
         self._record_collective_move("mix", matrix=matrix.tolist())
 
+    # ---- end
+
     def _leave(self, timeout_s: float) -> bool:
-        if not self._central:
-            return super()._leave(timeout_s)
-        inference = np.eye(self.job.workers + 1)
-        inference[1] = inference[0]  # worker 0's model takes w~
-        self._exchange(inference)
-        return self._leave_group()
+        if self._agreement is not None:
+            self._agreement.leave(
+                f"got an exchange on another worker after the {self.steps} steps of this one, expected equally many"
+            )
+        self._check_first_moves()
+        if self._central:
+            inference = np.eye(self.job.workers + 1)
+            inference[1] = inference[0]  # worker 0's model takes w~
+            self._exchange(Mix(range(len(inference)), inference))
+        else:
+            self.average()
+        holds_consensus = self._leave_group()
+        if self._agreement is not None:
+            self._agreement.close()
+            self._agreement = None
+        return holds_consensus
+
+    def release(self, last: bool) -> None:
+        """Do the second half of `close`, after which the optimizers are as they were before."""
+        self._scaling.close()
+        super().release(last)
+
+    # ---- state
 
     def central(self) -> Tensor | None:
         """w~ [D] on worker 0, if the schedule has changed it."""
         return self._rows.get(0) if self._central else None
 
     def stats(self) -> dict[str, float | None]:
-        """Numbers of exchanges and of sent vectors."""
-        return {"exchanges": self._exchanges, "sent": self._sent}
+        """Numbers of exchanges and of sent vectors and bytes; for push-sum also this worker's share of the mass."""
+        sent_bytes = self._sent * self.flat.vector.nbytes
+        mass = {} if self._masses.are_equal else {"mass": self._own_mass / self.job.workers}
+        return {"exchanges": self._exchanges, "sent": self._sent, "sent_bytes": sent_bytes, **mass}
 
     def state_dict(self) -> dict[str, Any]:
-        """w~ on worker 0, and whether the schedule has changed it."""
+        """w~ on worker 0, whether the schedule has changed it, and the masses of all workers."""
         kept = {"center": self._rows[0].clone()} if 0 in self._rows else {}
-        return {"central": self._central, **kept}
+        return {"central": self._central, "masses": self._masses.values.tolist(), **kept}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore a state; if it comes from another worker than 0, w~ starts with worker 0's weights."""
         self._check_state(state, "central")
-        self._central = state["central"]
+        self._central = state["central"] and self._may_use_center
+        self._has_loaded_masses = True
+        # Another number of workers begins with equal masses, and so does a checkpoint from before push-sum existed.
+        if self._may_push and len(state.get("masses", ())) == self.job.workers:
+            self._masses.values = np.array(state["masses"], np.float64)
         if 0 not in self._rows:
             return
         if "center" in state:
@@ -192,15 +257,3 @@ class MatrixExchange(Collective):
             log.warning(
                 "matrix: w~ starts with worker 0's weights, because the checkpoint of another worker was loaded"
             )
-
-
-def combine(coefficients: NDArray[np.float64], rows: Mapping[int, Tensor]) -> Tensor:
-    """sum_j k_j row_j over the rows with k_j != 0.
-
-    Args:
-        coefficients: [n], at least one not zero.
-        rows: vectors [D] by index; those with k_j = 0 may be missing.
-    """
-    sources = np.flatnonzero(coefficients).tolist()
-    vectors = [rows[source] for source in sources]
-    return mean_by_shares(vectors, coefficients[sources].tolist(), out=torch.empty_like(vectors[0]))

@@ -48,9 +48,8 @@ def alternatives(config: MethodConfig, workers: int) -> Iterator[tuple[str, Meth
     """
     if workers == 1:
         return
-    schedule = config.exchanges(workers)
-    sent = messages(schedule, workers)
-    rate = min((sum(rate for rate, _ in rule.moves()) for rule in schedule), default=0.0)
+    sent = messages(config.exchanges(workers), workers)
+    rate = config.exchange_rate(workers)
     for other in sorted({rate / 2, min(config.highest_rate(workers), 2 * rate)} - {rate}):
         if changed := config.at_rate(other):
             found = config.model_copy(update=changed)
@@ -69,8 +68,8 @@ def alternatives(config: MethodConfig, workers: int) -> Iterator[tuple[str, Meth
 def named(config: MethodConfig, shown: Iterable[str] = ()) -> str:
     """A method as in YAML, with the options that differ from the defaults and those in `shown`."""
     words = [f"method: {getattr(config, 'method', type(config).__name__)}"]
-    for key, field in type(config).model_fields.items():
-        value = getattr(config, key)
-        if key not in ("method", "trace") and value is not None and (value != field.default or key in shown):
+    defaults = {key: field.default for key, field in type(config).model_fields.items()}
+    for key, value in config:
+        if key not in ("method", "trace") and value is not None and (value != defaults.get(key) or key in shown):
             words.append(f"{key}: {value:g}" if isinstance(value, float) else f"{key}: {value}")
     return ", ".join(words)

@@ -56,6 +56,14 @@ class MethodConfig(Config):
         """Return the options for `rate` exchanges of a worker per step, or none if the rate cannot be chosen."""
         return {}
 
+    def exchange_rate(self, workers: int) -> float:
+        """Return the exchanges of a worker per step, which `at_rate` changes."""
+        return min((sum(rate for rate, _ in rule.moves()) for rule in self.exchanges(workers)), default=0.0)
+
+    def with_seed(self, seed: int) -> Self:
+        """Return options whose schedule makes the random choices of a job with this seed."""
+        return self
+
     @classmethod
     def automatic(cls) -> dict[str, Any]:
         """Return the options with which the method chooses its rate during the training, or none if it cannot."""
@@ -108,6 +116,10 @@ class MethodConfig(Config):
     def message_bytes(self, dimension: int, dtype: torch.dtype) -> int:
         """Return the bytes of a message with weights of D elements."""
         return dimension * dtype.itemsize
+
+    def warnings(self, workers: int) -> list[str]:
+        """Return what is valid for this number of workers, but probably a mistake."""
+        return []
 
     def check(self, workers: int) -> None:
         """Check the options for a number of workers before a job starts.

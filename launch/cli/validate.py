@@ -9,6 +9,7 @@ from __future__ import annotations
 from argparse import ArgumentParser, Namespace
 
 from gosgd.launch.argument_parser import add_config
+from gosgd.launch.errors import say
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -21,6 +22,8 @@ def run(given: Namespace) -> int:
 
     loaded = read(given.config, given.overrides)
     if "workers" in loaded.config.run.model_fields_set:  # otherwise --workers or torchrun gives their number
-        exchange_options(loaded)
+        _, exchange = exchange_options(loaded)
+        for warning in exchange.with_seed(loaded.config.seed).warnings(loaded.config.run.workers):
+            say(f"warning: {warning}")
     print(f"{loaded.path}: valid")
     return 0

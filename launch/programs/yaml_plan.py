@@ -268,6 +268,8 @@ def make_plan(
         for change in changed_settings(stored, run):
             print(f"{directory.path}: {change}", file=sys.stderr)
     _report_reading(data)
+    for warning in exchange.with_seed(run.seed).warnings(run.run.workers):
+        say(f"warning: {warning}")
     if warning := tokenizer_warning(model, data):
         say(f"warning: {one_line(warning)}")
     return plan

@@ -1,5 +1,7 @@
 """User-defined schedules of communication matrices, for `exchange: {method: matrix}`."""
 
+import os
+
 import numpy as np
 
 
@@ -42,3 +44,40 @@ def no_matrix(step, workers):
 
 def of_step_only(step):
     return None
+
+
+def average_every(step, workers, period=200):
+    return None if (step + 1) % period else averaging(step, workers)
+
+
+def halves(step, workers):
+    """Two groups without an edge between them."""
+    return np.kron(np.eye(2), averaging(step, workers // 2))
+
+
+def push(step, workers):
+    """Column-stochastic: a directed ring, in which every second time the first worker also sends to the third."""
+    edges = np.eye(workers) + np.roll(np.eye(workers), 1, 0)
+    edges[2, 0] = step % 2 == 0
+    return edges / edges.sum(0)
+
+
+def by_rank(step, workers, differs):
+    """From step 3 on, the workers disagree."""
+    if step < 3 or os.environ["RANK"] == "0":
+        return averaging(step, workers)
+    return {"time": None, "edges": np.eye(workers), "entries": (np.eye(workers) + 1 / workers) / 2}[differs]
+
+
+def reference(matrices, start, updates):
+    """The weights [T, M, D] after each step, and their final mean, as in algorithm 1 of Assran et al. 2019.
+
+    With row-stochastic matrices all masses stay 1, so that this is W <- K (W + update).
+    """
+    numerators, masses, after = start.copy(), np.ones((len(start), 1)), []
+    for matrix, update in zip(matrices, updates, strict=True):
+        numerators = numerators + update(numerators / masses)
+        if matrix is not None:
+            numerators, masses = matrix @ numerators, matrix @ masses
+        after.append(numerators / masses)
+    return np.array(after), numerators.mean(0)

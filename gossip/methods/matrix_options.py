@@ -1,0 +1,135 @@
+"""Options of the method `matrix`."""
+
+from __future__ import annotations
+
+import itertools
+import math
+import os
+from fractions import Fraction
+from typing import Any, ClassVar, Literal
+
+from pydantic import ConfigDict, Field, PrivateAttr, field_validator, model_validator
+from typing_extensions import Self
+
+from gosgd.configs.support.errors import UserError, describe
+from gosgd.gossip.communication_matrices import Matrix, Schedule, Together, matrix_at
+from gosgd.gossip.methods.method_config import MethodConfig
+from gosgd.gossip.periods import MOST_MOVES, ScheduleEndedError
+from gosgd.gossip.schedules import mixing, sources
+from gosgd.gossip.schedules.graphs import GRAPHS
+from gosgd.gossip.schedules.sources import FixedMatrices, MatrixFunction
+
+CHECKED_MOVES = 200
+"""A schedule counts as sound if its first so many moves are."""
+SEED_ADVICE = "draw random matrices from np.random.default_rng([seed, step]), with the same seed on all workers"
+_ARGUMENTS_OF_BUILD = ("seed", "job", "model", "process_group")
+
+
+class MatrixConfig(MethodConfig):
+    """Options of `matrix`. Further keys are passed to the function of a user.
+
+    Attributes:
+        schedule: the name of a graph, a `.npy` or `.csv` file, or `package.module:function`; in Python also a function
+            or an array.
+        tau: local steps between two exchanges. With 2.5, there are two exchanges in five steps.
+    """
+
+    model_config = ConfigDict(extra="allow")
+    # In 0.5.0, `exchange.method=matrix` dropped the `tau` of the method in the file.
+    not_inherited: ClassVar[tuple[str, ...]] = ("tau",)
+    method: Literal["matrix"] = "matrix"
+    schedule: Any
+    tau: int | float = Field(default=1, ge=1)
+    _seed: int = PrivateAttr(0)
+
+    @field_validator("schedule")
+    @classmethod
+    def _check_type(cls, schedule: Any) -> Any:
+        if isinstance(schedule, os.PathLike):
+            return os.fspath(schedule)
+        if not callable(schedule) and not isinstance(schedule, (str, *sources.ARRAY_TYPES)):
+            raise UserError(f"got {describe(schedule)}, expected a graph such as ring, a file or 'module:function'")
+        return schedule
+
+    @model_validator(mode="after")
+    def _check_further_keys(self) -> Self:
+        for key in _ARGUMENTS_OF_BUILD:
+            if key in (self.model_extra or {}):
+                fix = "; a parameter `seed` without a default gets the seed of the job" if key == "seed" else ""
+                raise UserError(f"got the key {key!r}, which gosgd uses itself, expected another name{fix}")
+        return self
+
+    @classmethod
+    def at_rate(cls, rate: float) -> dict[str, Any]:
+        return {"tau": 1 / rate}
+
+    def exchange_rate(self, workers: int) -> float:
+        """Return 1 / tau. A function may leave out some of these exchanges."""
+        return 1 / self.tau
+
+    def with_seed(self, seed: int) -> Self:
+        seeded = self.model_copy()
+        seeded._seed = seed
+        return seeded
+
+    @property
+    def is_built_in(self) -> bool:
+        """Whether the schedule is one of the named graphs."""
+        return isinstance(self.schedule, str) and self.schedule in GRAPHS
+
+    def check(self, workers: int) -> None:
+        """Load the schedule and check its first matrix."""
+        self._source(workers)(0)
+
+    def matrix(self, step: int, workers: int) -> Matrix | None:
+        """The matrix [M + 1, M + 1] after a step, or None if there is no exchange.
+
+        Raises:
+            UserError: the user's matrix is invalid.
+        """
+        return matrix_at(self.exchanges(workers), step, workers)
+
+    def exchanges(self, workers: int) -> Schedule:
+        """After every tau-th step, all workers apply the next matrix."""
+        return [self._rule(self._source(workers))]
+
+    def warnings(self, workers: int) -> list[str]:
+        """Look ahead in the schedule, and name what keeps the workers from converging to their mean."""
+        if self.is_built_in or workers == 1:
+            return []
+        source, found = self._source(workers), []
+        if isinstance(source, FixedMatrices) and any(move.uses_center for move in source.moves):
+            found.append(
+                f"the matrix has {workers + 1} rows for {workers} workers, so the first is the central variable"
+            )
+        if isinstance(source, MatrixFunction) and "tau" in source.parameters and self.tau != 1:
+            found.append(f"the function is called every {self.tau:g} steps, and its own `tau` keeps its default")
+        try:
+            rule = self._rule(source)
+            if not _is_repeatable(source):
+                found.append(
+                    f"two calls for one step return different matrices, so workers may disagree; {SEED_ADVICE}"
+                )
+            elif mixing.problems(rule.search(CHECKED_MOVES)):  # a rare exchange may yet connect the graph
+                found += mixing.problems(rule.search(MOST_MOVES))
+        except UserError as error:  # the job may end before that step
+            return [str(error)]
+        return [f"{sources.name_of(self.schedule)}: {text}" for text in found]
+
+    def _source(self, workers: int) -> FixedMatrices | MatrixFunction:
+        return sources.load(self.schedule, self.model_extra or {}, workers, self._seed)
+
+    def _rule(self, source: FixedMatrices | MatrixFunction) -> Together:
+        tau = Fraction(self.tau).limit_denominator(1000)
+        period = int(tau * math.lcm(len(source.moves), tau.denominator)) if isinstance(source, FixedMatrices) else None
+        event = "the first exchange of the schedule"
+        return Together(event, lambda step: source((step + 1) // tau - 1), 1 / tau, period=period)
+
+
+def _is_repeatable(source: FixedMatrices | MatrixFunction) -> bool:
+    """Return whether the first moves depend on nothing but their step."""
+    pairs = ((source(index), source(index)) for index in range(CHECKED_MOVES))
+    try:
+        return all(one and other and one.key == other.key for one, other in itertools.islice(filter(any, pairs), 20))
+    except ScheduleEndedError:
+        return True

@@ -1,0 +1,1 @@
+"""Schedules of communication matrices for the method `matrix`: graphs, files and functions of users."""

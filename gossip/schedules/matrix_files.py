@@ -1,0 +1,121 @@
+"""Reads communication matrices from .npy and .csv files."""
+
+from __future__ import annotations
+
+import codecs
+import csv
+import re
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from gosgd.configs.support.errors import UserError, describe
+
+SUFFIXES = (".npy", ".csv")
+_DELIMITERS = ";\t|, "
+"""If several of them fit a file, the first applies: a comma may also be the decimal separator."""
+_NUMBER = re.compile(r"([+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?) *(?:/ *([1-9]\d*)|(%))?")
+
+
+class _Line(NamedTuple):
+    number: int
+    cells: list[str]
+
+
+def read_matrices(path: Path) -> NDArray[Any]:
+    """Return one matrix [n, n] or several [T, n, n]. In a CSV file they stand below each other.
+
+    Raises:
+        UserError: the file cannot be read, or has no square matrices of numbers.
+    """
+    try:
+        return _read_npy(path) if path.suffix.lower() == ".npy" else _read_csv(path)
+    except OSError as error:
+        raise UserError(f"{path}: cannot be read ({error.strerror}), expected a file with a matrix") from None
+
+
+def _read_npy(path: Path) -> NDArray[Any]:
+    try:
+        return np.array(np.lib.format.open_memmap(path, "r"))
+    except (ValueError, EOFError) as error:
+        raise UserError(f"{path}: got no array of numbers ({error}), expected a file from numpy.save") from None
+
+
+def _read_csv(path: Path) -> NDArray[np.float64]:
+    content = path.read_bytes()
+    is_wide = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    text = content.decode("utf-16" if is_wide else "utf-8-sig", errors="replace")  # only labels have other letters
+    try:
+        lines = _without_labels(_split(text))
+    except csv.Error as error:
+        raise UserError(f"{path}: got no CSV ({error}), expected one line for each row of the matrix") from None
+    if not lines:
+        raise UserError(f"{path}: got no numbers, expected one line for each row of the matrix")
+    size = len(lines[0].cells)
+    rows = []
+    for number, cells in lines:
+        if len(cells) != size:
+            raise UserError(f"{path}:{number}: got {len(cells)} entries, expected {size} as in line {lines[0].number}")
+        rows.append([_value(cell) for cell in cells])
+        if None in rows[-1]:
+            column = rows[-1].index(None)
+            raise UserError(
+                f"{path}:{number}: got {describe(cells[column])} as entry {column + 1}, expected a number such as 0,"
+                " 0.25 or 1/3"
+            )
+    if len(rows) % size:
+        raise UserError(
+            f"{path}: got {len(rows)} rows of {size} entries, expected a square matrix, or several below each other"
+        )
+    return np.array(rows, np.float64).reshape(-1, size, size)
+
+
+def _split(text: str) -> list[_Line]:
+    """Return the lines that are not empty, split at the delimiter that makes most of them end in two numbers."""
+    texts = [line.partition("#")[0].strip(" \x1a") for line in text.splitlines()]
+
+    def split_at(delimiter: str) -> list[_Line]:
+        lines = []
+        reader = csv.reader(texts, delimiter=delimiter, skipinitialspace=True)
+        for row in reader:
+            cells = [cell.strip() for cell in row]
+            while cells and not cells[-1]:
+                cells.pop()
+            if cells:
+                lines.append(_Line(reader.line_num, cells))
+        return lines
+
+    def fitting_lines(lines: list[_Line]) -> int:
+        return sum(len(cells) > 1 and None not in map(_value, cells[-2:]) for _, cells in lines)
+
+    used = [delimiter for delimiter in _DELIMITERS if delimiter in text]
+    return max(map(split_at, used or ","), key=fitting_lines)
+
+
+def _without_labels(lines: list[_Line]) -> list[_Line]:
+    """Remove titles, and the names or numbers of columns and rows that spreadsheets and pandas write."""
+    lines = [line for line in lines if any(_value(cell) is not None or cell.lower() == "nan" for cell in line.cells)]
+    size = len(lines) - 1
+    # The row 0, 1 can also belong to a matrix, but then the number of rows is even.
+    if size > 1 and len(lines[0].cells) - size in (0, 1) and _counts_up(lines[0].cells[-size:]):
+        lines = lines[1:]
+    first = [line.cells[0] for line in lines]
+    are_names = all(_value(cell) is None for cell in first)
+    if are_names or (len(lines[0].cells) == len(lines) + 1 and _counts_up(first)):
+        return [_Line(number, cells[1:]) for number, cells in lines]
+    return lines
+
+
+def _counts_up(cells: list[str]) -> bool:
+    return any(cells == [str(first + index) for index in range(len(cells))] for first in (0, 1))
+
+
+def _value(cell: str) -> float | None:
+    """Return the value of a number, a fraction or a percentage. No entry has thousands, so a comma is a point."""
+    match = _NUMBER.fullmatch(cell.replace(",", "."))
+    if match is None:
+        return None
+    number, denominator, percent = match.groups()
+    return float(number) / (100 if percent else float(denominator or 1))

@@ -1,0 +1,121 @@
+"""Turns the option `schedule` into the move of each exchange."""
+
+from __future__ import annotations
+
+import inspect
+import os
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from torch import Tensor
+
+from gosgd.configs.support.errors import UserError, suggestion
+from gosgd.configs.user_code_location import message
+from gosgd.configs.user_components import check_call, import_object, signature
+from gosgd.gossip.communication_matrices import Mix
+from gosgd.gossip.periods import ScheduleEndedError
+from gosgd.gossip.schedules.graphs import GRAPHS, PERIODIC_GRAPHS, RANDOM_GRAPHS
+from gosgd.gossip.schedules.matrix_files import SUFFIXES, read_matrices
+from gosgd.gossip.schedules.stochastic_matrices import as_array, move_of
+
+ARRAY_TYPES = (np.ndarray, Tensor, list, tuple)
+_REMEMBERED_MATRICES = 16
+
+
+class FixedMatrices:
+    """One matrix [n, n], or matrices [T, n, n] that take turns."""
+
+    def __init__(self, name: str, given: Any, workers: int) -> None:
+        array = as_array(given, name)
+        matrices = array if array.ndim == 3 and len(array) else [array]
+        self.moves = [
+            move_of(matrix, workers, f"{name}, matrix {index + 1}" if len(matrices) > 1 else name)
+            for index, matrix in enumerate(matrices)
+        ]
+
+    def __call__(self, index: int) -> Mix:
+        return self.moves[index % len(self.moves)]
+
+
+class MatrixFunction:
+    """A function that returns the matrix of an exchange, or None. A parameter `seed` without a default gets `seed`."""
+
+    def __init__(
+        self, name: str, function: Callable[..., Any], options: Mapping[str, Any], workers: int, seed: int
+    ) -> None:
+        self.parameters = signature(function).parameters
+        needs_seed = "seed" in list(self.parameters)[2:] and self.parameters["seed"].default is inspect.Parameter.empty
+        self._options = {**options, "seed": seed} if needs_seed else options
+        check_call("schedule", name, function, 0, workers, **self._options)
+        self._name, self._function, self._workers = name, function, workers
+        self._known: dict[tuple[tuple[int, ...], bytes], Mix] = {}  # most functions return the same few matrices
+
+    def __call__(self, index: int) -> Mix | None:
+        where = f"{self._name}, step {index}"
+        try:
+            given = self._function(index, self._workers, **self._options)
+        except Exception as error:  # the user's function may raise anything
+            kind = ScheduleEndedError if index and isinstance(error, LookupError | StopIteration) else UserError
+            raise kind(f"{where}: {type(error).__name__}: {message(error)}") from error
+        if given is None:
+            return None
+        array = as_array(given, where)
+        key = array.shape, array.tobytes()
+        move = self._known.get(key) or move_of(array, self._workers, where)
+        if len(self._known) < _REMEMBERED_MATRICES:
+            self._known[key] = move
+        return move
+
+
+def name_of(schedule: Any) -> str:
+    """Return the name of a schedule in messages."""
+    return schedule if isinstance(schedule, str) else getattr(schedule, "__name__", "schedule")
+
+
+def is_schedule(name: str) -> bool:
+    """Return whether a name stands for a schedule. `package.module:name` may also be a class, such as an exchange."""
+    if name in GRAPHS or name.lower().endswith(SUFFIXES):
+        return True
+    found = import_object(name) if ":" in name else None
+    return isinstance(found, ARRAY_TYPES) or (callable(found) and not isinstance(found, type))
+
+
+def load(schedule: Any, options: Mapping[str, Any], workers: int, seed: int) -> FixedMatrices | MatrixFunction:
+    """Return a function from the index of an exchange to its move.
+
+    Raises:
+        UserError: the schedule is not found, or does not suit the options or the number of workers.
+    """
+    name = name_of(schedule)
+    found = find(schedule, workers) if isinstance(schedule, str) else schedule
+    if callable(found):
+        return MatrixFunction(name, found, options, workers, seed)
+    if not isinstance(found, ARRAY_TYPES):
+        raise UserError(
+            f"schedule {name!r} is a {type(found).__name__}, expected a function of step and workers, or an array"
+        )
+    if options:
+        key = next(iter(options))
+        raise UserError(
+            f"got unknown key {key!r} for {name}, expected schedule, tau or trace; only a function takes further keys"
+            + suggestion(key, ("schedule", "tau", "trace"))
+        )
+    return FixedMatrices(name, found, workers)
+
+
+def find(name: str, workers: int) -> Any:
+    """Return the matrices or the function that a name stands for."""
+    if name in PERIODIC_GRAPHS:
+        return PERIODIC_GRAPHS[name](workers)
+    if name in RANDOM_GRAPHS:
+        return RANDOM_GRAPHS[name]
+    if name.lower().endswith(SUFFIXES):
+        return read_matrices(Path(os.path.expanduser(name)))  # noqa: PTH111 (pathlib raises for an unknown user)
+    if ":" in name:
+        return import_object(name)
+    raise UserError(
+        f"got unknown schedule {name!r}, expected one of {', '.join(GRAPHS)}, a .npy or .csv file, or"
+        f" 'package.module:function'{suggestion(name, GRAPHS)}"
+    )

@@ -1,0 +1,72 @@
+"""Checks that a user's matrix is row-stochastic or column-stochastic, and makes a move of it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+from torch import Tensor
+
+from gosgd.configs.support.errors import UserError
+from gosgd.gossip.communication_matrices import Matrix, Mix, Push, are_ones
+
+
+def as_array(given: Any, where: str) -> Matrix:
+    """Return a copy in float64 of an array, a tensor or nested lists. `where` begins the message of a `UserError`."""
+    try:
+        array = given.detach().cpu().double().numpy() if isinstance(given, Tensor) else np.asarray(given)
+        if np.iscomplexobj(array):
+            raise TypeError("its entries are complex")
+        return np.array(array, np.float64)
+    except (TypeError, ValueError) as error:
+        raise UserError(f"{where}: got {type(given).__name__}, expected a matrix of numbers: {error}") from None
+
+
+def move_of(given: Any, workers: int, where: str) -> Mix:
+    """Return the move of a user's matrix, see `checked`."""
+    matrix = checked(given, workers, where)
+    return (Mix if are_ones(matrix.sum(1)) else Push)(range(workers + 1), matrix)
+
+
+def checked(given: Any, workers: int, where: str) -> Matrix:
+    """A user's matrix as float64 [M+1, M+1]. Its rows, or else its columns, are divided by their sums.
+
+    The division removes rounding errors that would accumulate: with thirds in float32, equal weights grow by 3 % in a
+    million steps.
+
+    Args:
+        given: an array, tensor or nested list.
+        workers: M.
+        where: source of the matrix, for the error message.
+
+    Raises:
+        UserError: its shape is wrong, an entry is not finite or below 0, or neither its rows nor its columns sum to 1.
+    """
+    matrix = as_array(given, where)
+    if matrix.shape == (workers, workers):
+        whole = np.eye(workers + 1)
+        whole[1:, 1:] = matrix
+        matrix = whole
+    if matrix.shape != (workers + 1, workers + 1):
+        size = f"[{workers + 1}, {workers + 1}] (row 0 for w~) or [{workers}, {workers}]"
+        raise UserError(f"{where}: got a matrix of shape {list(matrix.shape)}, expected {size} for {workers} workers")
+    if not np.isfinite(matrix).all() or (matrix < 0).any():
+        row, column = np.argwhere(~(np.isfinite(matrix) & (matrix >= 0)))[0]
+        raise UserError(f"{where}: got {matrix[row, column]:g} in row {row}, column {column}, expected 0 or more")
+    row_sums, column_sums = matrix.sum(1), matrix.sum(0)
+    if are_ones(row_sums):
+        matrix /= row_sums[:, None]
+    elif are_ones(column_sums) and not Mix(range(workers + 1), matrix).uses_center:
+        if not row_sums.all():
+            raise UserError(
+                f"{where}: got only zeros in row {np.argmin(row_sums)}, expected that each worker of push-sum keeps or"
+                " receives some mass; give it an entry on the diagonal"
+            )
+        matrix /= column_sums
+    else:
+        row = int(np.argmax(np.abs(row_sums - 1)))
+        raise UserError(
+            f"{where}: got a sum of {row_sums[row]:.7g} in row {row}, expected 1, so that equal weights stay equal;"
+            " divide each row by its sum, or each column of a matrix [M, M] for push-sum"
+        )
+    return matrix
