@@ -57,6 +57,24 @@ def fill_template(template: Path, **values: Any) -> str:
     return environment.get_template(template.name).render(values)
 
 
+def check_writable(path: Path) -> None:
+    """Raise a `UserError` for a file that cannot be written, before the work for it is done."""
+    if path.is_dir() or not path.parent.is_dir():
+        what = "is a folder" if path.is_dir() else f"is in {path.parent}, which is not a folder"
+        raise UserError(f"got {path}, which {what}; expected a file in a folder that exists")
+    if not os.access(path if path.exists() else path.parent, os.W_OK):
+        raise UserError(f"got {path}, which cannot be written; expected a file that you can write to")
+
+
+def check_plot_file(path: Path) -> None:
+    """Raise a `UserError` if the file of `--plot` cannot be drawn."""
+    kinds = (".png", ".pdf", ".svg")
+    if path.suffix.lower() not in kinds:
+        raise UserError(f"--plot: got {path}, expected a file that ends in {', '.join(kinds)}")
+    check_writable(path)
+    load_pyplot("--plot")
+
+
 @contextlib.contextmanager
 def complete_or_removed(path: Path) -> Iterator[None]:
     """Remove a new file that cannot be written completely, and name it in the error."""

@@ -3,6 +3,7 @@
 examples:
   gosgd explain digits
   gosgd explain job.yaml exchange.rho=0.02 --workers 64
+  gosgd explain digits exchange='{method: matrix, schedule: base_graph}' --workers 6 --plot graph.png
   gosgd explain gpt --workers 8 --hosts 2 --bandwidth 100Mbit/s --step-time 0.5s
 """
 
@@ -12,12 +13,14 @@ import json
 import math
 import re
 from argparse import ArgumentParser, ArgumentTypeError, Namespace
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from gosgd.configs.support.byte_sizes import size as format_size
 from gosgd.configs.support.errors import UserError
 from gosgd.launch.argument_parser import add_config, duration
-from gosgd.launch.errors import DONE
+from gosgd.launch.errors import DONE, say
+from gosgd.launch.output import check_plot_file, complete_or_removed
 from gosgd.launch.tools.advice import Cluster, advice_for
 
 if TYPE_CHECKING:
@@ -54,6 +57,7 @@ def add_arguments(parser: ArgumentParser) -> None:
         help=f"duration of a step, for --bandwidth (default: {_STEP_S:g}s)",
     )
     parser.add_argument("--hosts", type=int, metavar="N", help="for --bandwidth (default: one for each worker)")
+    parser.add_argument("--plot", type=Path, metavar="FILE.png", help="draw the graph of each exchange")
     parser.add_argument("--json", action="store_true", help="print the figures as JSON")
 
 
@@ -63,18 +67,32 @@ def run(given: Namespace) -> int:
     Raises:
         UserError: the configuration is invalid, or it names a user-defined method without a schedule.
     """
-    from gosgd.gossip.communication_matrices import expected_matrix, first_exchange, spectral_gap
+    from gosgd.gossip.communication_matrices import (
+        as_one_rule,
+        expected_matrix,
+        first_exchange,
+        is_sequence_of_matrices,
+        spectral_gap,
+    )
     from gosgd.gossip.methods.method_comparison import alternatives, named
     from gosgd.launch.programs.load_config import exchange_options, locate_errors, read
+    from gosgd.launch.tools import schedule_view
 
+    if given.plot is not None:
+        check_plot_file(given.plot)
     loaded = read(given.config, given.overrides, given.workers)
     job = loaded.config
     count = job.run.workers
     _check_link(given, count)
     _, exchange = exchange_options(loaded)
+    exchange = exchange.with_seed(job.seed)
     with locate_errors(loaded, "exchange"):
         schedule = exchange.exchanges(count)
-    event, matrix = first_exchange(schedule, count)
+        event, matrix = first_exchange(schedule, count)
+        exchanges = as_one_rule(schedule, count).exchanges if is_sequence_of_matrices(schedule) else None
+    warnings = exchange.warnings(count)
+    for warning in warnings:
+        say(f"warning: {warning}")
     flat, memory, unknown = _weights(job, exchange)
     link = None if given.bandwidth is None else _link(given, job, memory.get("weights"), unknown)
     rows = [_row(named(exchange), exchange, count, flat)]
@@ -90,11 +108,17 @@ def run(given: Namespace) -> int:
         "exchange": matrix.tolist(),
         "spectral_gap": spectral_gap(matrix),
         "spectral_gap_step": spectral_gap(expected_matrix(schedule, count)),
+        "schedule": exchanges and schedule_view.figures_of(exchanges, count),
+        "warnings": warnings,
         "this": rows[0],
         "others": rows[1:],
         "link": link,
     }
     print(json.dumps(figures, indent=2) if given.json else describe(figures, unknown))
+    if given.plot is not None:
+        matrices = [move.matrix for move in exchanges.moves] if exchanges and exchanges.moves else [matrix]
+        with complete_or_removed(given.plot):
+            schedule_view.draw(given.plot, named(exchange) if exchanges else f"{named(exchange)}\n{event}", matrices)
     return DONE
 
 
@@ -155,6 +179,8 @@ def describe(figures: dict[str, Any], unknown: str) -> str:
     """The text that the command prints."""
     size = figures["vector_bytes"]
     vector = f"weights of {format_size(size)} each" if size else f"weights of unknown size ({unknown})"
+    rows = [figures["this"], *figures["others"]]
+    width = max(50, *(len(row["exchange"]) for row in rows))
     lines = [
         f"{figures['name']}: {figures['workers']} workers, {vector}",
         *_memory_lines(figures["memory"], figures["processes"]),
@@ -163,17 +189,27 @@ def describe(figures: dict[str, Any], unknown: str) -> str:
         f"K of {figures['event']}",
         *format_matrix(figures["exchange"]),
         "",
-        f"spectral gap of this exchange {figures['spectral_gap']:.4g},"
-        f" of the expected matrix of one step of every worker {figures['spectral_gap_step']:.4g}",
+        *_rate_lines(figures),
         "",
-        "per worker and step                                   vectors       bytes   consensus error / (D s^2)",
-        *(_line(row) for row in [figures["this"], *figures["others"]]),
+        f"{'per worker and step':<{width}}    vectors       bytes   consensus error / (D s^2)",
+        *(_line(row, width) for row in rows),
         "",
         "Consensus error: long-run mean of sum_m ||w_m - mean||^2 for workers of equal speed and messages merged at",
         "once; D elements, s^2 the variance of one local update of a coordinate. Simulated where no formula is known.",
         *_link_lines(figures["link"]),
     ]
     return "\n".join(lines)
+
+
+def _rate_lines(figures: dict[str, Any]) -> list[str]:
+    from gosgd.launch.tools import schedule_view
+
+    if figures["schedule"]:
+        return schedule_view.describe(figures["schedule"])
+    return [
+        f"spectral gap of this exchange {figures['spectral_gap']:.4g},"
+        f" of the expected matrix of one step of every worker {figures['spectral_gap_step']:.4g}"
+    ]
 
 
 def _link_lines(link: dict[str, Any] | None) -> list[str]:
@@ -198,12 +234,12 @@ def _memory_lines(memory: dict[str, int], processes: int) -> list[str]:
     return [f"memory of a worker without activations and data: {format_size(whole)} ({parts}){each}"]
 
 
-def _line(row: dict[str, Any]) -> str:
+def _line(row: dict[str, Any], width: int) -> str:
     error = "grows without bound" if row["grows"] else "not known" if row["error"] is None else f"{row['error']:.4g}"
     if row["sem"] is not None:
         error += f" +- {row['sem']:.2g} (simulated)"
     size = "-" if row["bytes"] is None else format_size(row["bytes"])
-    return f"  {row['exchange']:<50} {row['messages']:>8.3g}  {size:>10}   {error}"
+    return f"  {row['exchange']:<{width}} {row['messages']:>8.3g}  {size:>10}   {error}"
 
 
 def format_matrix(matrix: list[list[float]]) -> list[str]:

@@ -1,0 +1,110 @@
+"""What `gosgd explain` shows of a schedule of matrices: its period, its rate and a picture of its graphs."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from gosgd.gossip.communication_matrices import Matrix, Mix, Push
+from gosgd.gossip.periods import Exchanges
+from gosgd.gossip.schedules.mixing import rate_of
+from gosgd.launch.output import load_pyplot
+
+_MOST_PANELS, _PANELS_A_ROW = 12, 4
+_MOST_LABELS = 32
+_SOURCES = {
+    "period": "from the product over the period",
+    "expectation": "estimated from E[K^T K] as for independent random matrices",
+    "product": "estimated from the product of these matrices",
+}
+
+
+def figures_of(exchanges: Exchanges[Mix], workers: int) -> dict[str, Any]:
+    """Return the entry `schedule` of `gosgd explain --json`."""
+    rate = rate_of(exchanges)
+    factor = rate.factor if workers > 1 else 0.0
+    count = len(exchanges.moves)
+    peers = [int(np.bincount(move.messages[0]).max(initial=0)) for move in exchanges.moves]
+    return {
+        "period": exchanges.steps if exchanges.is_periodic else None,
+        "exchanges": count,
+        "searched_steps": exchanges.searched,
+        "gap_per_exchange": 1 - factor,
+        "gap_per_step": 1 - factor ** (max(1, count) / exchanges.steps),
+        "gap_source": rate.source,
+        "exact_after": rate.exact_after,
+        "most_peers": max(peers, default=0),
+        "push_sum": any(isinstance(move, Push) for move in exchanges.moves),
+    }
+
+
+def describe(figures: dict[str, Any]) -> list[str]:
+    """Return the lines for the result of `figures_of`."""
+    exchanges, searched = _counted(figures["exchanges"], "exchange"), figures["searched_steps"]
+    if figures["period"] is None:
+        lines = [f"no period in the first {searched:,} steps; all figures are about their {exchanges}"]
+    else:
+        seen = "" if searched is None else f" (holds for the first {searched:,} steps)"
+        lines = [f"period: {exchanges} in {_counted(figures['period'], 'step')}{seen}"]
+    if figures["exact_after"]:
+        lines.append(f"exact consensus after {_counted(figures['exact_after'], 'exchange')}: the spectral gap is 1")
+    elif figures["exchanges"]:
+        lines.append(
+            f"spectral gap {figures['gap_per_exchange']:.4g} per exchange and {figures['gap_per_step']:.4g} per step,"
+            f" {_SOURCES[figures['gap_source']]}"
+        )
+    lines.append(f"a worker receives at most {_counted(figures['most_peers'], 'vector')} in an exchange")
+    if figures["push_sum"]:
+        lines.append("push-sum: the columns sum to 1, so the matrices move masses, by which the workers are weighted")
+    return lines
+
+
+def _counted(count: int, noun: str) -> str:
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
+
+
+def draw(path: Path, title: str, matrices: Sequence[Matrix]) -> None:
+    """Draw the graphs of the first matrices [M + 1, M + 1], with the workers on a circle around w~."""
+    pyplot = load_pyplot("--plot")
+    shown = matrices[:_MOST_PANELS]
+    columns = min(_PANELS_A_ROW, len(shown))
+    rows = -(-len(shown) // columns)
+    side = 6.0 if columns == 1 else 3.4
+    figure, axes = pyplot.subplots(
+        rows, columns, figsize=(side * columns, side * rows + 0.7), squeeze=False, constrained_layout=True
+    )
+    for axis in axes.flat:
+        axis.set(xlim=(-1.15, 1.15), ylim=(-1.15, 1.15), aspect="equal")
+        axis.set_axis_off()
+    for number, (axis, matrix) in enumerate(zip(axes.flat, shown, strict=False), 1):
+        _draw_graph(axis, matrix)
+        if len(matrices) > 1:
+            axis.set_title(f"exchange {number} of {len(matrices):,}", fontsize=10)
+    legend = "Arrows point to the receiver. Larger entries are darker."
+    figure.suptitle(f"{title}\n{legend}", fontsize=10, parse_math=False)
+    figure.savefig(path, dpi=110)
+    pyplot.close(figure)
+
+
+def _draw_graph(axis: Any, matrix: Matrix) -> None:
+    workers = len(matrix) - 1
+    angles = 2 * np.pi * np.arange(workers) / workers
+    places = np.vstack([[0, 0], np.column_stack([np.sin(angles), np.cos(angles)])])
+    radius = min(0.11, 1.6 / workers)
+    targets, sources = np.nonzero(matrix - np.diag(matrix.diagonal()))
+    if len(targets):
+        arrows = places[targets] - places[sources]
+        margins = radius * arrows / np.linalg.norm(arrows, axis=1, keepdims=True)
+        colors = np.zeros((len(arrows), 4))
+        colors[:, 3] = np.clip(0.15 + np.abs(matrix[targets, sources]), 0, 1)
+        starts, lengths = places[sources] + margins, arrows - 2 * margins
+        in_data_units = {"angles": "xy", "scale_units": "xy", "scale": 1}
+        axis.quiver(*starts.T, *lengths.T, color=colors, width=0.005, headwidth=6, headlength=6, **in_data_units)
+    circle = load_pyplot("--plot").Circle
+    for row in range(0 if 0 in targets or 0 in sources else 1, workers + 1):
+        axis.add_patch(circle(places[row], radius, color="C0" if row else "C1"))
+        if workers <= _MOST_LABELS:
+            axis.text(*places[row], row or "w~", color="white", ha="center", va="center", fontsize=8)
