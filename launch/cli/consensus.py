@@ -5,6 +5,7 @@ examples:
   gosgd consensus --methods gosgd,easgd,none --rhos 0.02 --clock tick --steps 20000
   gosgd consensus --rhos 0.1 --real --json -
   gosgd consensus --methods gosgd,gosgd_uniform --slow 5
+  gosgd consensus --methods gosgd,ring,one_peer_exponential --rhos 0.1
 """
 
 from __future__ import annotations
@@ -16,7 +17,11 @@ from gosgd.launch.argument_parser import add_value
 
 def add_arguments(parser: ArgumentParser) -> None:
     names = "gosgd, gosgd_uniform, gosgd_adaptive, easgd_async, pairwise or package.module:Class"
-    add_value(parser, "--methods", "gosgd,persyn", "NAMES", f"exchange methods such as {names}")
+    schedules = "a graph such as ring, a .npy or .csv file, or package.module:function"
+    add_value(parser, "--methods", "gosgd,persyn", "NAMES", f"methods such as {names}, or schedules: {schedules}")
+    parser.add_argument(
+        "--option", action="append", default=[], metavar="KEY=VALUE", help="argument of the functions in --methods"
+    )
     add_value(parser, "--rhos", "0.01,0.1,0.4", "RATES", "exchanges of a worker per step, or auto")
     add_value(parser, "--workers", 8, "M", "number of workers")
     add_value(parser, "--dim", 1000, "D", "weights of a worker")

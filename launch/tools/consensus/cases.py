@@ -10,12 +10,17 @@ from typing import Any, Literal
 from pydantic import Field
 
 from gosgd.configs.support.errors import UserError, suggestion
+from gosgd.configs.user_components import signature
+from gosgd.configs.yaml_document import parse
 from gosgd.gossip.communication_matrices import Average, Schedule, WithPeer, messages
 from gosgd.gossip.kinds.base import Kind
 from gosgd.gossip.methods import METHODS
+from gosgd.gossip.methods.matrix_options import MatrixConfig
 from gosgd.gossip.methods.method_comparison import Variant, variants
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.queue.automatic_rate import AUTO, FIRST_RHO
+from gosgd.gossip.schedules import sources
+from gosgd.gossip.schedules.graphs import GRAPHS
 
 
 class PairwiseConfig(MethodConfig):
@@ -62,29 +67,23 @@ class Case:
 
 
 def cases(given: argparse.Namespace) -> list[Case]:
-    """The cases that `--methods`, `--rhos` and `--alpha` select.
+    """The cases that `--methods`, `--option`, `--rhos` and `--alpha` select.
 
     Raises:
         UserError: one of them is wrong.
     """
     names = _words(given.methods, "--methods", "gosgd,persyn")
     rates = {word: _rate(word) for word in _words(given.rhos, "--rhos", "0.01,0.1,0.4")}
-    known = {**variants(), "pairwise": Variant(None, PairwiseConfig, {})}
+    selected = _with_options({name: _variant(name) for name in names}, given.option, given.workers)
     found = []
-    for name in names:
-        if name not in known and ":" not in name:
-            raise UserError(
-                f"--methods: got unknown method {name!r}, expected some of {', '.join(known)} or package.module:Class"
-                f"{suggestion(name, known)}"
-            )
-        variant = known[name] if name in known else Variant(name, METHODS.get(name).Options, {})
+    for name, variant in selected.items():
         given_alpha = {"alpha": given.alpha} if "alpha" in variant.config.model_fields else {}
         # The simulation has the moves of a method without compensation, so live workers must make the same ones.
         plain = {"compensate": False} if "compensate" in variant.config.model_fields else {}
         for word, rho in rates.items() if variant.config.at_rate(1.0) else [("", None)]:
             automatic = variant.config.automatic() if word == AUTO else {}
             try:
-                config = variant.at(rho or 0.0, **given_alpha, **plain, **automatic)
+                config = variant.at(rho or 0.0, **given_alpha, **plain, **automatic).with_seed(given.seed)
             except ZeroDivisionError:
                 raise UserError(
                     f"got --rhos {rho:g} for a method with a period of round(1/rho) steps, expected above 0"
@@ -96,6 +95,41 @@ def cases(given: argparse.Namespace) -> list[Case]:
     if given.alpha is not None and not any("alpha" in type(case.config).model_fields for case in found):
         raise UserError(f"--alpha: got {given.alpha:g} for {', '.join(names)}, expected easgd among --methods")
     return found
+
+
+def _variant(name: str) -> Variant:
+    known = {**variants(), "pairwise": Variant(None, PairwiseConfig, {})}
+    if name in known:
+        return known[name]
+    if sources.is_schedule(name):
+        return Variant("matrix", MatrixConfig, {"schedule": name})
+    if ":" in name:
+        return Variant(name, METHODS.get(name).Options, {})
+    raise UserError(
+        f"--methods: got unknown method {name!r}, expected some of {', '.join([*known, *GRAPHS])}, a .npy or .csv file"
+        f" or package.module:name{suggestion(name, [*known, *GRAPHS])}"
+    )
+
+
+def _with_options(selected: dict[str, Variant], options: list[str], workers: int) -> dict[str, Variant]:
+    """Give each `KEY=VALUE` to all schedules that are functions with this parameter."""
+    schedules = {name: sources.find(name, workers) for name, one in selected.items() if one.config is MatrixConfig}
+    for option in options:
+        key, equals, text = option.partition("=")
+        if not equals or key in MatrixConfig.model_fields:
+            raise UserError(f"--option: got {option}, expected KEY=VALUE for a function; --rhos sets tau")
+        takers = [name for name, found in schedules.items() if _takes(found, key)]
+        if not takers:
+            raise UserError(f"--option: got {key}, expected a parameter of a function in --methods")
+        value = parse(text, lambda _: "--option", (key,)).data
+        for name in takers:
+            selected[name] = selected[name]._replace(options={**selected[name].options, key: value})
+    return selected
+
+
+def _takes(schedule: Any, key: str) -> bool:
+    parameters = signature(schedule).parameters.values() if callable(schedule) else ()
+    return any(one.name == key or one.kind is one.VAR_KEYWORD for one in parameters)
 
 
 def _words(text: str, option: str, example: str) -> list[str]:

@@ -48,7 +48,7 @@ class LiveWorker:
         """Start a method with all weights 0."""
         settings = self._settings
         job = Job(self._rank, settings.workers, self._rank, directory, supervised=True)
-        options = case.config.model_dump(exclude={"method"}, exclude_none=True)
+        options = case.config.model_dump(exclude={"method"}, exclude_none=True) | (case.config.model_extra or {})
         self._model = RandomModel(settings.dimension)
         assert case.live is not None
         self._exchange: gossip.Exchange = gossip.build(case.live, self._model, job=job, seed=settings.seed, **options)
@@ -56,11 +56,13 @@ class LiveWorker:
         self._generator = np.random.default_rng([settings.seed, self._rank])
         self._exchange.start()
 
-    def step(self, number: int) -> tuple[bytes, int]:
+    def step(self, number: int) -> tuple[bytes, float]:
         """Make a random update and exchange, unless the slow worker rests; returns the weights and the mass."""
         if self._rank or number % self._settings.slow == 0:
             self._update()
-        return bytes(self._model.weight.detach().numpy()), self._exchange.mass
+        exchange = self._exchange
+        mass = exchange.mass if exchange.kind.has_mass else 1 / exchange.lr_factor  # the latter is that of push-sum
+        return bytes(self._model.weight.detach().numpy()), mass
 
     def _update(self) -> None:
         noise = self._generator.standard_normal(self._settings.dimension, dtype=np.float32)
@@ -70,7 +72,7 @@ class LiveWorker:
         gradient = self._model.weight.grad
         assert gradient is not None
         with torch.no_grad():
-            self._model.weight.add_(gradient)
+            self._model.weight.add_(gradient, alpha=self._exchange.lr_factor)
         self._exchange.step()
 
     def close(self) -> float | None:
@@ -118,7 +120,7 @@ def _measure(pool: WorkerPool, case: Case, settings: Settings) -> Curve:
     return Curve(case, steps, errors, None, None, errors[late].mean(), None, messages, effective[late].mean())
 
 
-def _error_and_workers(found: list[tuple[bytes, int]]) -> tuple[float, float]:
+def _error_and_workers(found: list[tuple[bytes, float]]) -> tuple[float, float]:
     """The consensus error, and the effective number of workers; methods without mass weigh all alike."""
     w = np.stack([np.frombuffer(weights, np.float32) for weights, _ in found]).astype(np.float64)
     masses = np.array([mass for _, mass in found], np.float64)

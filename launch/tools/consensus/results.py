@@ -88,8 +88,8 @@ def report(curves: list[Curve], live: list[Curve], settings: Settings) -> str:
     """The table that the command prints; levels are divided by dimension and variance."""
     scale = settings.dimension * settings.variance
     measured = {id(curve.case): curve for curve in live}
-    header = ["method", "rho", "messages", "level", "+-", "theory", "workers"]
-    rows = [[*header, *(["live level", "messages", "workers"] if live else [])]]
+    header = ["method", "rho", "messages", "level", "+-", "theory", "effective workers"]
+    rows = [[*header, *(["live level", "messages", "effective workers"] if live else [])]]
     for curve in curves:
         late = curve.steps >= since(settings)
         rows.append(
@@ -117,7 +117,7 @@ def report(curves: list[Curve], live: list[Curve], settings: Settings) -> str:
         "",
         f"level: error / (dim x variance), mean over steps {since(settings)} to {settings.steps} with its standard"
         " error; theory: the same mean of the exact expectation (-: unknown); messages: vectors sent per worker and"
-        " step; workers: effective number, 1 / sum of the squared shares in the consensus model",
+        " step; effective workers: 1 / sum of the squared shares in the consensus model",
     ]
     assumptions = {(curve.case.method, curve.case.config.assumption()) for curve in curves}
     lines += [f"{method}: {assumption}" for method, assumption in sorted(assumptions) if assumption]

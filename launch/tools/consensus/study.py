@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
 import sys
 from pathlib import Path
 
@@ -13,8 +12,8 @@ from gosgd.configs.support.errors import UserError
 from gosgd.configs.support.usable_memory import available_memory
 from gosgd.gossip.analysis import expected_error
 from gosgd.gossip.analysis.simulator import Settings, compare
-from gosgd.launch.errors import DONE
-from gosgd.launch.output import complete_or_removed, load_pyplot
+from gosgd.launch.errors import DONE, say
+from gosgd.launch.output import check_plot_file, check_writable, complete_or_removed
 from gosgd.launch.process_setup import add_working_directory_to_path
 from gosgd.launch.tools.consensus.cases import Case, cases
 from gosgd.launch.tools.consensus.results import Curve, document, report, since
@@ -39,16 +38,18 @@ def run(given: argparse.Namespace) -> int:
         for case in chosen:
             if case.live:
                 case.method_kind().check_unequal_speeds()
-    for path, kinds in ((given.plot, (".png", ".pdf", ".svg")), (given.json, ())):
-        if path is not None and (kinds or path != "-"):
-            _check_writable(Path(path), kinds)
     if given.plot is not None:
-        load_pyplot("--plot")
+        check_plot_file(Path(given.plot))
+    if given.json not in (None, "-"):
+        check_writable(Path(given.json))
     if given.real:
         from gosgd.launch.tools.consensus.live_workers import check
 
         check(chosen, settings)
     _check_memory(settings, len(chosen))
+    for case in {case.method: case for case in chosen}.values():
+        for warning in case.config.warnings(settings.workers):
+            say(f"warning: {warning}")
     curves = _simulated(chosen, settings)
     live: list[Curve] = []
     if given.real:
@@ -91,16 +92,6 @@ def _settings(given: argparse.Namespace) -> Settings:
         seed=given.seed,
         slow=given.slow,
     )
-
-
-def _check_writable(path: Path, kinds: tuple[str, ...]) -> None:
-    if kinds and path.suffix.lower() not in kinds:
-        raise UserError(f"--plot: got {path}, expected a file that ends in {', '.join(kinds)}")
-    if path.is_dir() or not path.parent.is_dir():
-        what = "is a folder" if path.is_dir() else f"is in {path.parent}, which is not a folder"
-        raise UserError(f"got {path}, which {what}; expected a file in a folder that exists")
-    if not os.access(path if path.exists() else path.parent, os.W_OK):
-        raise UserError(f"got {path}, which cannot be written; expected a file that you can write to")
 
 
 def _check_memory(settings: Settings, methods: int) -> None:
