@@ -54,6 +54,7 @@ class CompiledWithFallback:
         try:
             if self._compiled is None:
                 check_compiler_cache()
+                announce_compilation(f"a kernel of {self._function.__module__}")
                 self._compiled = torch.compile(self._function, dynamic=True, fullgraph=True)
             return self._compiled(largest, *others)
         except Exception as error:  # missing and broken compilers raise different errors on each platform
@@ -64,6 +65,12 @@ class CompiledWithFallback:
                 str(getattr(error, "inner_exception", error)).strip().partition("\n")[0],
             )
             return self._plain(largest, *others)
+
+
+def announce_compilation(subject: str) -> None:
+    """Log that a compilation begins. A program that has not set up logging shows only warnings, so it gets one."""
+    level = logging.INFO if _log.hasHandlers() else logging.WARNING
+    _log.log(level, "compiling %s with torch.compile; this can take minutes", subject)
 
 
 def check_compiler_cache() -> None:

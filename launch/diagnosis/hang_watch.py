@@ -13,7 +13,7 @@ from gosgd.launch.diagnosis.local_ranks import LocalRanks, StackFiles
 from gosgd.launch.diagnosis.patience import Patience
 from gosgd.launch.diagnosis.pauses import News, Pauses
 from gosgd.launch.diagnosis.rank_state import Activity, DiagnosisFiles, HostDiagnosis, RankState
-from gosgd.launch.diagnosis.text import describe_findings, describe_places
+from gosgd.launch.diagnosis.text import describe_findings, describe_places, describe_ranks
 from gosgd.trainers.user_scripts.health.findings import Finding
 
 _OTHER_HOSTS_S = 5.0
@@ -74,6 +74,9 @@ class HangWatch:
         steps = self._view.total_steps() / max(1, len(self._here))
         news = self._pauses.look(states, steps, {state.pid for state in self._here})
         title = f"no step for {self._pauses.seconds:.0f} s"
+        if news is News.COMPILATION:
+            ranks = describe_ranks(state.rank for state in states if state.activity is Activity.COMPILES)
+            return [f"compiling with torch.compile on {ranks}; this can take minutes"]
         if news is News.HANG:
             return [f"{title}; the job may hang:", *self._places_and_stacks(states, title)]
         if news is News.LONG_WORK:

@@ -15,13 +15,16 @@ from gosgd.launch.diagnosis.rank_state import Activity, RankState
 _STEPS = 3
 """A job whose steps are long may pause for this many of them."""
 _COMPARED_STEPS = 5
-_AT_WORK = {Activity.STARTS, Activity.WORKS}
+_LONGEST_COMPILATION = 20
+"""Multiple of the patience after which a compilation is reported like other long work."""
+_AT_WORK = {Activity.STARTS, Activity.WORKS, Activity.COMPILES}
 _HARMLESS = {*_AT_WORK, Activity.WAITS, Activity.ENDED}
 
 
 class News(Enum):
     """What the user does not know yet."""
 
+    COMPILATION = auto()
     LONG_WORK = auto()
     HANG = auto()
     END_OF_HANG = auto()
@@ -44,6 +47,7 @@ class Pauses:
         """For each place that the user has seen, the length of a pause there that is no news."""
         self._present_hang: set[object] = set()
         self._has_told_of_work = False
+        self._compiled_at = self._announced_at = -math.inf
         self.seconds = 0.0
 
     def look(self, states: Sequence[RankState], steps: float, processes: Collection[int]) -> News | None:
@@ -56,6 +60,13 @@ class Pauses:
         now = time.monotonic()
         self.seconds = now - self._progress_at
         progress = steps, [state.progress for state in states if any(state.progress)], processes
+        if any(state.activity is Activity.COMPILES for state in states):
+            self._compiled_at = now
+            # The first compilation is announced at once, and a later one if it holds up the job.
+            holds_up = progress == self._progress and self.seconds >= self._patience.seconds
+            if self._announced_at == -math.inf or (holds_up and self._announced_at < self._progress_at):
+                self._announced_at = now
+                return News.COMPILATION
         if progress != self._progress:
             self._progress, self._progress_at = progress, now
             return self._end_pause(max([steps, *(state.progress[0] for state in states if state.progress)]))
@@ -66,6 +77,9 @@ class Pauses:
             return self._note_hang(causes)
         if all(state.activity is Activity.WAITS and state.is_still for state in running):
             return self._note_hang(running)
+        has_just_compiled = now - self._compiled_at <= self._patience.seconds
+        if has_just_compiled and self.seconds < _LONGEST_COMPILATION * self._patience.seconds:
+            return None
         return None if any(state.catches_up for state in states) else self._note_work(running)
 
     def _end_pause(self, steps: float) -> News | None:

@@ -26,7 +26,8 @@ class Activity(str, Enum):
 
     STARTS = "starts"
     WORKS = "works"
-    """It moves through its code, or evaluates, saves, imports or compiles."""
+    """It moves through its code, or evaluates, saves or imports."""
+    COMPILES = "compiles"
     STANDS = "stands"
     WAITS = "waits"
     """For other ranks."""

@@ -45,7 +45,8 @@ from gosgd.trainers.user_scripts.ranks.waits import Wait
 _STILL = 0.9
 """The fraction of the samples in which a thread that stands still is at its line. It may be polling there."""
 _LONG_FUNCTIONS = re.compile(r"(^|_)(eval|evaluate|evaluation|validate|validation|save|compile|find_and_load)(_|$)")
-_LONG_FILES = ("/torch/_dynamo/convert_frame.py", "/torch/_inductor/compile_fx.py", "/torch/distributed/checkpoint/")
+_CHECKPOINTS = "/torch/distributed/checkpoint/"
+_COMPILER = ("/torch/_dynamo/convert_frame.py", "/torch/_inductor/compile_fx.py")
 _WAITS_FOR_GPU = re.compile(r"""\.(item|cpu|tolist|synchronize)\(|\.to\(["']cpu""")
 _LOADER = "/torch/utils/data/dataloader.py"
 _COLLECTIVES = "/torch/distributed/distributed_c10d.py"
@@ -146,6 +147,8 @@ class Reporter:
         self._add_wait(state, stack)
         if state.wait is not None:
             state.activity = Activity.WAITS
+        elif _is_in_compiler(stack):
+            state.activity = Activity.COMPILES
         else:
             if self._wait[0] is not None:  # the samples of a wait that has ended would look like standing still
                 self._samples.clear()
@@ -173,7 +176,7 @@ class Reporter:
         """Tell what a thread does that has not left its line."""
         if any(one.file.endswith(_LOADER) and one.function == "_try_get_data" for one in stack):
             return Activity.WAITS_FOR_LOADER
-        if self._is_long_work(stack):
+        if self._is_long_work(stack) or _is_in_compiler(stack):
             return Activity.WORKS
         if self._may_wait_for_gpu(stack):
             return Activity.WAITS_FOR_GPU
@@ -181,7 +184,7 @@ class Reporter:
         return Activity.STANDS if any(origin_of(one.file) is Origin.USER for one in stack) else Activity.WORKS
 
     def _is_long_work(self, stack: Stack) -> bool:
-        return any(_LONG_FUNCTIONS.search(one.function) or any(map(one.file.count, _LONG_FILES)) for one in stack)
+        return any(_LONG_FUNCTIONS.search(one.function) or _CHECKPOINTS in one.file for one in stack)
 
     def _may_wait_for_gpu(self, stack: Stack) -> bool:
         """Judge by the lines of the user and of the innermost call: the driver could block this thread too."""
@@ -195,6 +198,12 @@ class Reporter:
         stacks = current_stacks()
         threads = (one for one in threading.enumerate() if one is not self._thread and one.ident in stacks)
         return "".join(f"Thread {one.name}:\n{format_stack(stacks[one.ident or 0], self._folder)}" for one in threads)
+
+
+def _is_in_compiler(stack: Stack) -> bool:
+    """Return whether a thread compiles. Every optimizer imports these files, which does not count."""
+    outermost = next((one for one in stack if one.file.endswith(_COMPILER)), None)
+    return outermost is not None and outermost.function != "<module>"
 
 
 def _is_in_exchange(stack: Stack) -> bool:

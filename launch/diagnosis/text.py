@@ -14,6 +14,7 @@ _MOST_HOSTS = 3
 _VERBS = {
     Activity.STARTS: ("is starting", "are starting"),
     Activity.WORKS: ("is working", "are working"),
+    Activity.COMPILES: ("is compiling", "are compiling"),
     Activity.STANDS: ("stands still", "stand still"),
     Activity.WAITS: ("waits", "wait"),
     Activity.WAITS_FOR_LOADER: ("waits for a batch", "wait for a batch"),
@@ -49,7 +50,12 @@ def describe_places(states: Sequence[RankState], most: int = _MOST_LINES) -> lis
 def _order(group: Sequence[RankState]) -> tuple[bool, bool, int, int]:
     """The few ranks that differ from the others are the likely cause."""
     first = group[0]
-    return first.activity is Activity.WAITS, first.activity is Activity.WORKS, len(group), first.rank
+    return (
+        first.activity is Activity.WAITS,
+        first.activity in (Activity.WORKS, Activity.COMPILES),
+        len(group),
+        first.rank,
+    )
 
 
 def _describe(group: Sequence[RankState]) -> str:

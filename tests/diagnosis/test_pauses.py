@@ -1,5 +1,7 @@
 """What the supervisor tells of a job that makes no steps."""
 
+from types import SimpleNamespace
+
 from gosgd.launch.diagnosis.patience import Patience
 from gosgd.launch.diagnosis.pauses import News, Pauses
 from gosgd.launch.diagnosis.rank_state import Activity, RankState
@@ -20,3 +22,21 @@ def test_long_work_is_told_once_for_its_place_also_if_a_wait_for_it_is_recognize
     assert pause(10, 7, Activity.WAITS) == [None, News.LONG_WORK, None]
     assert pause(20, 7, Activity.WORKS) == [None, None, None]
     assert pause(30, 9, Activity.WAITS) == [None, News.LONG_WORK, None]
+
+
+def test_a_compilation_is_announced_and_is_no_pause_unless_it_does_not_end(monkeypatch):
+    clock = SimpleNamespace(monotonic=lambda: 0.0)
+    monkeypatch.setattr("gosgd.launch.diagnosis.pauses.time", clock)
+    pauses = Pauses(Patience(15.0))
+
+    def look(seconds, step, *activities):
+        clock.monotonic = lambda: seconds
+        return pauses.look([RankState(rank=rank, activity=one) for rank, one in enumerate(activities)], step, ())
+
+    compiling = Activity.COMPILES, Activity.WAITS
+    assert look(0, 0, Activity.WORKS) is None
+    assert [look(seconds, 0, *compiling) for seconds in (1, 20, 100)] == [News.COMPILATION, None, None]
+    assert look(105, 0, Activity.WORKS) is None
+    assert look(106, 9, Activity.WORKS) is None
+    assert [look(seconds, 9, *compiling) for seconds in (107, 125, 500)] == [None, News.COMPILATION, News.LONG_WORK]
+    assert look(501, 9, Activity.COMPILES, Activity.STANDS) is News.HANG

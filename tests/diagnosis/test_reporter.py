@@ -5,6 +5,7 @@ import subprocess
 import sys
 
 import pytest
+import torch
 
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_directory import JobDirectory
@@ -35,6 +36,24 @@ def test_the_time_of_a_wait_that_has_ended_does_not_count_as_standing_still():
         directory.remove()
     assert activities[39:42] == [Activity.WAITS, Activity.WORKS, Activity.WORKS]
     assert activities[-1] is Activity.STANDS
+
+
+@pytest.mark.slow
+def test_a_thread_in_the_compiler_is_compiling():
+    directory = JobDirectory.create(1, 1)
+    reporter = Told(Job(0, 1, 0, directory, supervised=True))
+    reporter.wait = None
+
+    def backend(graph, inputs):
+        reporter.report()
+        return graph
+
+    try:
+        torch.compile(lambda x: x + 1, backend=backend)(torch.ones(1))
+    finally:
+        os.close(reporter._dump)
+        directory.remove()
+    assert reporter.state.activity is Activity.COMPILES
 
 
 COLLECTS_THREAD_LOCALS = """
