@@ -1,4 +1,4 @@
-"""Base class of all regularizers: hooks on a model's layers, weighting, and the registry.
+"""Base class of all regularizers: choice of layers, weighting, and the registry.
 
 Each regularizer is one file: its options, a pure function, and a subclass of `Regularizer`. In the forward pass
 `observe` extracts the data for the loss from each call of a layer; `losses` then computes one scalar for each layer.
@@ -6,23 +6,38 @@ Each regularizer is one file: its options, a pure function, and a subclass of `R
 
 from __future__ import annotations
 
-import logging
+import contextlib
 from abc import abstractmethod
-from typing import Annotated, Any, ClassVar
+from collections.abc import Iterator, Mapping
+from contextvars import ContextVar
+from fnmatch import fnmatchcase
+from typing import Annotated, Any, ClassVar, Literal
 
 import torch
 from pydantic import Field
 from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
-from gosgd.configs.component_registry import Registry
+from gosgd.configs.component_registry import Custom, Registry
 from gosgd.configs.schema_base import Config
 from gosgd.configs.support.errors import UserError
-from gosgd.regularizers.layer_selection import Layers, factors, named_layers, preactivation_layers
+from gosgd.regularizers.data_flow import Flow, Place, trace
+from gosgd.regularizers.layer_selection import (
+    Layers,
+    arguments_of,
+    check_reached,
+    factors,
+    linear_layers,
+    named_layers,
+    preactivation_layers,
+    whole_layers,
+    widened,
+)
+from gosgd.regularizers.placement import activated_layers, describe_place, places_of
+from gosgd.regularizers.recorder import Observation, Recorder
 
-REGULARIZERS: Registry[type[Regularizer]] = Registry("regularizer")
-"""Regularizers by their names in the configuration."""
-_log = logging.getLogger("gosgd")
+At = Literal["activation", "layer"]
+_TRACED_SAMPLES = 2
 _CHECKED_EVERY = 50
 """Calls between two checks that the loss is finite, on devices where the check forces a synchronization."""
 
@@ -32,13 +47,42 @@ class RegularizerConfig(Config):
 
     Attributes:
         weight: factor of the regularizer in the loss.
-        layers: names of layers, or patterns such as `features.*`; by default the regularizer selects them.
+        layers: names of modules, or patterns such as `features.*`; by default the regularizer selects them.
+        at: `activation`: what enters the activation function after a layer, so after a normalization or a residual
+            sum; `layer`: the layer's own output.
         layer_weights: factors of layers by name or pattern, such as `{"head.*": 0.1}`; 1 for other layers.
     """
+
+    earlier_values: ClassVar[Mapping[str, Any]] = {"at": "layer"}
+    """Values of the options that a stored run lacks, because its release did not have them."""
 
     weight: float = Field(default=1e-4, ge=0)
     layers: list[str] | None = Field(default=None, min_length=1)
     layer_weights: dict[str, Annotated[float, Field(ge=0)]] = Field(default_factory=dict)
+    at: At = "activation"
+
+
+class CustomRegularizer(Custom):
+    """Options of a user's regularizer. `at` is among them, so that a run stores it."""
+
+    earlier_values: ClassVar[Mapping[str, Any]] = RegularizerConfig.earlier_values
+
+    at: At = "activation"
+
+
+REGULARIZERS: Registry[type[Regularizer]] = Registry("regularizer", custom=CustomRegularizer)
+"""Regularizers by their names in the configuration."""
+_defaults: ContextVar[tuple[Any, At] | None] = ContextVar("defaults", default=None)
+
+
+@contextlib.contextmanager
+def default_arguments(example_inputs: Any, at: At) -> Iterator[None]:
+    """Context in which `Regularizer` gets these arguments even if the constructor of a subclass does not take them."""
+    token = _defaults.set((example_inputs, at))
+    try:
+        yield
+    finally:
+        _defaults.reset(token)
 
 
 class Regularizer(nn.Module):
@@ -46,7 +90,8 @@ class Regularizer(nn.Module):
 
     Args:
         model: the model to regularize. It gets forward hooks, and may be compiled or wrapped afterwards.
-        example_inputs: a batch of inputs [N, ...], from which regularizers determine the shapes of their parameters.
+        example_inputs: a batch of inputs [N, ...]: a tensor, a tuple or a dictionary. One pass in evaluation mode shows
+            where the activations are, and their shapes. Without it, that pass is made with the first training batch.
         options: options of the regularizer, such as `weight` and `layers`.
 
     Attributes:
@@ -59,57 +104,145 @@ class Regularizer(nn.Module):
     Options: ClassVar[type[RegularizerConfig]]
     needs_classes: ClassVar[bool] = False
     """Whether the targets must be classes [K]; otherwise only their device is used."""
+    _is_built_in: ClassVar[bool] = False
+    """Whether `observe` itself handles 16 bits, padding and later changes in place, which saves a copy."""
 
-    def __init__(self, model: nn.Module, *, example_inputs: Tensor | None = None, **options: Any) -> None:
+    def __init_subclass__(cls, **arguments: Any) -> None:
+        super().__init_subclass__(**arguments)
+        if "observe" in vars(cls):
+            cls._is_built_in = vars(cls).get("_is_built_in", False)
+
+    def __init__(self, model: nn.Module, *, example_inputs: Any = None, **options: Any) -> None:
         super().__init__()
+        if (defaults := _defaults.get()) is not None:
+            example_inputs = defaults[0] if example_inputs is None else example_inputs
+            if defaults[1] != "activation":  # otherwise the default of `Options` applies
+                options.setdefault("at", defaults[1])
         self.options = self.Options.of(**options)
-        self.layers: Layers = self.find(model)
-        self._factors = factors(self.layers, self.options.layer_weights)
-        self._seen: dict[str, list[Any]] = {}
-        self._deferred: list[tuple[str, tuple[Tensor, ...], Tensor]] = []
-        self._evaluated = False
-        self._calls, self._warned = 0, False
-        self._handles: list[RemovableHandle] = [model.register_forward_pre_hook(self._model_hook(model))]
-        self._handles += [
-            layer.register_forward_hook(self._layer_hook(name, layer)) for name, layer in self.layers.items()
-        ]
+        self._calls = 0
+        self._flow: Flow | None = None
+        self._relative_length: Tensor | None = None
+        # Of the call that `observe` is given; see `Observation`.
+        self._has_units_last = False
+        self._token_mask: Tensor | None = None
+        self._handles: list[RemovableHandle] = []
+        self._recorder = Recorder(model, self._observe_safely)
+        if self._follows and example_inputs is not None:
+            # A model may need its GPU, or a task's own way to call it. The first training batch has both.
+            with contextlib.suppress(Exception):
+                self._flow = trace(model, *arguments_of(example_inputs), _TRACED_SAMPLES)
+        try:
+            self._choose_layers()
+        except UserError:
+            self._recorder.remove()
+            raise
+        if self._follows and self._flow is None:
+            self._recorder.before_first_pass = self._trace_first_batch
+
+    # ---- the choice of layers
+
+    @property
+    def _follows(self) -> bool:
+        """Whether the output of a layer is followed to its activation."""
+        return self.options.at == "activation"
 
     def find(self, model: nn.Module) -> Layers:
-        """Select the layers to regularize: those in the options, else all layers before the classifier."""
+        """Select the layers to regularize: those in the options, else all that an activation function follows.
+
+        With `at: layer`, and until the model has run, the default is all layers before the classifier.
+        """
+        among = whole_layers if self._follows else linear_layers
         if self.options.layers is not None:
-            return named_layers(model, self.options.layers)
-        return preactivation_layers(model)
+            return named_layers(model, self.options.layers, among)
+        if not self._follows or self._flow is None:
+            return preactivation_layers(model, among)
+        if activated := activated_layers(model, self._flow):
+            return activated
+        layers = preactivation_layers(model, among)
+        self._recorder.warn_once(
+            "%s has found no activation function after a layer of %s, and takes all layers before the classifier;"
+            " select modules with the option `layers`",
+            *(type(self).__name__, type(model).__name__),
+        )
+        return layers
 
-    # Hooks are functions, not methods, so that a copy of the model does not contain a copy of the regularizer.
-    def _model_hook(self, model: nn.Module) -> Any:
-        def hook(module: nn.Module, inputs: Any) -> None:
-            if module is model:
-                self._seen = {}
-                self._deferred = []
-                self._evaluated = False
+    def _choose_layers(self) -> None:
+        model, flow = self._recorder.model, self._flow or {}
+        self.layers: Layers = self.find(model)
+        self._places = {name: places_of(flow[name], self._follows) for name in self.layers if name in flow}
+        left_out: Layers = {}
+        if self._follows and flow and self.options.layers is None:
+            left_out = {name: layer for name, layer in whole_layers(model).items() if name not in self.layers}
+        self._factors = factors([*self.layers, *left_out], self.options.layer_weights)
+        for pattern in self.options.layer_weights:
+            if not any(fnmatchcase(name, pattern) for name in self.layers):
+                self._recorder.warn_once("layer_weights: %r fits only layers that are not regularized", pattern)
+        untraced = {name: layer for name, layer in left_out.items() if name not in flow}
+        self._recorder.watch(self.layers, self._places, untraced, includes_frozen=self._follows)
 
-        return hook
+    def _trace_first_batch(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        self._flow = trace(self._recorder.model, args, kwargs)
+        self._choose_layers()
 
-    def _layer_hook(self, name: str, layer: nn.Module) -> Any:
-        def hook(module: nn.Module, inputs: tuple[Tensor, ...], output: Tensor) -> None:
-            if module is not layer:
-                return  # the hook of a copied model
-            if not (module.training and torch.is_grad_enabled()):
-                self._evaluated = True
-                return
-            if not isinstance(output, Tensor):
-                raise UserError(f"got a {type(output).__name__} from layer {name!r}, expected a tensor; omit it")
-            if torch.compiler.is_compiling():  # `observe` runs outside the compiled graph, in `forward`
-                self._deferred.append((name, inputs, output.clone()))
-                return
-            if not output.numel():
-                return  # an expert that no sample of the batch was sent to
-            with torch.autocast(output.device.type, enabled=False):
-                found = self.observe(name, inputs, output)
-            if torch._C._current_graph_task_id() < 0:  # otherwise the backward pass repeats a checkpointed block
-                self._seen.setdefault(name, []).append(found)
+    def _require_shapes(self, example_inputs: Any) -> None:
+        """Make sure that `_places_of` knows every layer.
 
-        return hook
+        Raises:
+            UserError: there is no example, or it does not reach a layer.
+        """
+        if self._flow is None:
+            if example_inputs is None:
+                raise UserError(
+                    f"got no example_inputs, expected a batch to learn the shapes of {', '.join(self.layers)} from:"
+                    " pass example_inputs=inputs of any training batch"
+                )
+            self._flow = trace(self._recorder.model, *arguments_of(example_inputs))
+            self._choose_layers()
+        check_reached([name for name in self.layers if name not in self._places])
+
+    def _places_of(self, layer: str) -> list[Place]:
+        """Place and shape of each observed call of a layer in the example."""
+        return [place for place in self._places.get(layer, ()) if place is not None]
+
+    def describe_layers(self) -> dict[str, str]:
+        """Return for each layer which tensor is regularized, in words."""
+        unknown = "its own output" if self._recorder.before_first_pass is None else "decided in the first step"
+        described = {}
+        for name in self.layers:
+            texts = [describe_place(self._recorder.model, name, place) for place in self._places_of(name)]
+            described[name] = "; ".join(dict.fromkeys(texts)) or unknown
+        return described
+
+    # ---- one forward pass
+
+    def set_mask(self, mask: Tensor, relative_length: Tensor | None = None) -> None:
+        """Mark the padding of the next forward pass. A model that gets an `attention_mask` does not need this.
+
+        Args:
+            mask: [K, T], true for tokens and false for padding.
+            relative_length: if the pass is a part of a batch, its tokens per sequence divided by those of the batch.
+                Means over tokens are multiplied by it, so that all tokens of the batch count equally.
+        """
+        self._recorder.padding.given, self._relative_length = mask != 0, relative_length
+
+    @property
+    def has_seen_mask(self) -> bool:
+        """Whether the model has been called with an `attention_mask`."""
+        return self._recorder.padding.has_seen_mask
+
+    def _observe_safely(self, observation: Observation) -> Any:
+        layer, inputs, output, self._has_units_last, mask = observation
+        self._token_mask = mask if self._is_built_in else None
+        if not self._is_built_in:
+            output = self._own_copy(output, mask)
+            if type(self).observe is not Regularizer.observe:
+                inputs = tuple(self._own_copy(one, mask) if isinstance(one, Tensor) else one for one in inputs)
+        return self.observe(layer, inputs, output)
+
+    def _own_copy(self, tensor: Tensor, mask: Tensor | None) -> Tensor:
+        if mask is not None and tensor.shape[:2] == mask.shape:
+            return widened(self._recorder.padding.tokens_of(tensor, mask))
+        return widened(tensor, copy=True)
 
     def scale(self, layer: str, output: Tensor, terms: int = 1) -> float:
         """Return the scale for a gradient that `observe` computes. It is the weight of the loss, and never 0.
@@ -124,12 +257,14 @@ class Regularizer(nn.Module):
         return self.options.weight * self._factors[layer] or 1.0
 
     def observe(self, layer: str, inputs: tuple[Tensor, ...], output: Tensor) -> Any:
-        """Return the data that `losses` needs from one call of a layer. This runs in the forward pass without autocast.
+        """Return the data that `losses` needs from one call of a layer. This runs once, without autocast.
+
+        The tensors are copies in float32 or float64. If the batch has a mask, they are [tokens, D] without the padding.
 
         Args:
             layer: name of the layer.
             inputs: inputs of the call.
-            output: output of the call. Later layers may change it in place.
+            output: what enters the activation function, or with `at: layer` the output of the call.
         """
         return output
 
@@ -154,6 +289,11 @@ class Regularizer(nn.Module):
     def smallest_batch(self) -> int:
         """Fewest samples for which the loss is defined."""
         return 1
+
+    @property
+    def _is_mean_over_tokens(self) -> bool:
+        """Whether the share of a pass is proportional to its size."""
+        return self.share_of(0, 1.0) == 2 * self.share_of(0, 0.5)
 
     def share_of(self, start: int, fraction: float) -> float:
         """Return the factor of a pass's loss in that of the whole batch. By default the loss is a mean over samples.
@@ -185,21 +325,14 @@ class Regularizer(nn.Module):
         Raises:
             UserError: the model has not run since the last call.
         """
-        with torch.autocast(targets.device.type, enabled=False):
-            for name, inputs, output in self._deferred:
-                if output.numel():
-                    self._seen.setdefault(name, []).append(self.observe(name, inputs, output))
-        self._deferred = []
-        seen, self._seen = self._seen, {}
+        seen = self._recorder.collect()
+        length, self._relative_length = self._relative_length, None
         if not seen:
-            if self._evaluated:
-                self._evaluated = False
-                return torch.zeros((), device=targets.device)
-            raise UserError(
-                "got no activations, expected a forward pass of the model in training mode before this call"
-            )
+            return torch.zeros((), device=targets.device)
         with torch.autocast(targets.device.type, enabled=False):
             found = self.losses(seen, targets)
+            if length is not None and self._is_mean_over_tokens:
+                found = {name: loss * length if name in self._recorder.masked else loss for name, loss in found.items()}
             zero = torch.zeros((), device="cpu")  # a single number on the CPU can be added to one on any device
             total = sum((self._factors[name] * loss for name, loss in found.items()), start=zero)
             if self._finite(found, total) and self.training:
@@ -212,9 +345,8 @@ class Regularizer(nn.Module):
         if torch.compiler.is_compiling() or (total.device.type != "cpu" and self._calls % _CHECKED_EVERY != 1):
             return True
         finite = bool(total.isfinite())
-        if not finite and not self._warned:
-            self._warned = True
-            _log.warning(
+        if not finite:
+            self._recorder.warn_once(
                 "activations of layer %r are NaN, infinite or too large for %s; lower the learning rate or clip"
                 " gradients",
                 next((name for name, loss in found.items() if not loss.isfinite()), "?"),
@@ -226,5 +358,4 @@ class Regularizer(nn.Module):
         """Remove the hooks from the model."""
         for handle in self._handles:
             handle.remove()
-        self._seen = {}
-        self._deferred = []
+        self._recorder.remove()

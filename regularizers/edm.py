@@ -10,7 +10,7 @@ from torch import Tensor, nn
 
 from gosgd.configs.support.errors import UserError
 from gosgd.regularizers.base import REGULARIZERS, Regularizer, RegularizerConfig
-from gosgd.regularizers.layer_selection import Layers, preactivation_layers, units_second, width
+from gosgd.regularizers.layer_selection import Layers, widened, width
 
 
 class EdmConfig(RegularizerConfig):
@@ -56,6 +56,7 @@ class Edm(Regularizer):
 
     Options = EdmConfig
     options: EdmConfig
+    _is_built_in = True
 
     @property
     def smallest_batch(self) -> int:
@@ -63,14 +64,14 @@ class Edm(Regularizer):
         return 2
 
     def find(self, model: nn.Module) -> Layers:
-        """Select the layers in the options, else those before the classifier that have at least `groups` units.
+        """Select the layers in the options, else those of the default that have at least `groups` units.
 
         Raises:
             UserError: there is no such layer.
         """
+        layers = super().find(model)
         if self.options.layers is not None:
-            return super().find(model)
-        layers = preactivation_layers(model)
+            return layers
         wide = {name: layer for name, layer in layers.items() if (width(layer) or 0) >= self.options.groups}
         if not wide:
             sizes = ", ".join(f"{name} ({width(layer)} units)" for name, layer in layers.items())
@@ -79,8 +80,10 @@ class Edm(Regularizer):
 
     def observe(self, layer: str, inputs: tuple[Tensor, ...], output: Tensor) -> Tensor:
         """Means of the groups, [samples, groups]."""
-        units = units_second(self.layers[layer], output)
-        return group_means(units if units.dtype == torch.float64 else units.float(), self.options.groups)
+        if self._token_mask is not None:
+            output = self._recorder.padding.tokens_of(output, self._token_mask)
+        units = output.flatten(1, -2).mT if self._has_units_last and output.dim() > 2 else output
+        return group_means(widened(units), self.options.groups)
 
     def losses(self, seen: dict[str, list[Any]], targets: Tensor) -> dict[str, Tensor]:
         """Loss of each layer over the samples of all its calls.

@@ -9,6 +9,8 @@ from torch import Tensor
 
 from gosgd.regularizers.base import REGULARIZERS, Regularizer, RegularizerConfig
 from gosgd.regularizers.gradient_injection import loss_with_gradient
+from gosgd.regularizers.layer_selection import widened
+from gosgd.regularizers.padding import for_elements
 
 
 class MeanSquareConfig(RegularizerConfig):
@@ -23,8 +25,7 @@ def mean_square_loss(y: Tensor) -> Tensor:
     Args:
         y: pre-activations of a layer, of any shape.
     """
-    wide = y.float() if y.dtype in (torch.float16, torch.bfloat16) else y
-    return wide.square().mean()
+    return widened(y).square().mean()
 
 
 @REGULARIZERS.register(MeanSquareConfig)
@@ -32,13 +33,20 @@ class MeanSquare(Regularizer):
     """Penalises the mean square of the pre-activations."""
 
     Options = MeanSquareConfig
+    _is_built_in = True
 
     def observe(self, layer: str, inputs: tuple[Tensor, ...], output: Tensor) -> Any:
         """Mean square with its gradient, and number of elements."""
         count = output.numel()
         scale = self.scale(layer, output, count)
-        y = output.detach()
-        return loss_with_gradient(output, mean_square_loss(y), y * (2 * scale / count), scale=scale), count
+        y, mask = output.detach(), self._token_mask
+        if mask is not None:
+            y = torch.where(for_elements(mask, y), y, 0.0)
+        mean = loss_with_gradient(output, mean_square_loss(y), y * (2 * scale / count), scale=scale)
+        if mask is None:
+            return mean, count
+        filled = mask.sum().clamp_min(1).to(mean.dtype) / mask.numel()
+        return mean / filled, count * filled
 
     def losses(self, seen: dict[str, list[Any]], targets: Tensor) -> dict[str, Tensor]:
         """Mean square of each layer over all its calls."""

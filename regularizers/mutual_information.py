@@ -15,8 +15,9 @@ from torch.nn import functional
 
 from gosgd.configs.support.errors import UserError
 from gosgd.regularizers.base import REGULARIZERS, Regularizer, RegularizerConfig
-from gosgd.regularizers.layer_selection import Layers, attribute_name, device_and_dtype, preactivation_layers, probe
+from gosgd.regularizers.layer_selection import Layers, attribute_name, device_and_dtype, probe
 from gosgd.regularizers.mutual_information_critic import Critic, CriticTrainer, donsker_varadhan, paired
+from gosgd.regularizers.padding import for_elements
 
 INPUT_SIDE = 32
 """Side to which larger images are reduced by averaging for the critic."""
@@ -72,10 +73,11 @@ class MutualInformation(Regularizer):
     Options = MutualInformationConfig
     needs_classes = True
     options: MutualInformationConfig
+    _is_built_in = True
 
     def __init__(self, model: nn.Module, *, example_inputs: Tensor | None = None, **options: Any) -> None:
         super().__init__(model, example_inputs=example_inputs, **options)
-        seen = probe(model, self.layers, example_inputs)
+        self._require_shapes(example_inputs)
         if not isinstance(example_inputs, Tensor):
             raise UserError("mutual_information: got a model with several inputs, expected one tensor")
         ((x, logits),) = probe(model, {"": model}, example_inputs)[""]
@@ -83,11 +85,13 @@ class MutualInformation(Regularizer):
         size = features(x, INPUT_SIDE).shape[1] if self.options.toward == "input" else self._classes
         critics: dict[str, Critic] = {}
         self._trainers: dict[str, CriticTrainer] = {}
-        for name, calls in seen.items():
-            device, dtype = device_and_dtype(self.layers[name])
+        for name, layer in self.layers.items():
+            device, dtype = device_and_dtype(layer, model)
             with torch.random.fork_rng(devices=[]):
                 torch.manual_seed(0)  # the initial critic is the same in all workers
-                width = features(calls[0][1], self.options.side).shape[1]
+                width = features(
+                    torch.zeros(1, *self._places_of(name)[0].shape[1:], device="cpu"), self.options.side
+                ).shape[1]
                 critics[name] = Critic(size, width, self.options.hidden, self.options.rank).to(device, dtype)
             self._trainers[name] = CriticTrainer(critics[name], self.options.rate, self.options.critic_lr)
         if self.options.exchange_critic:
@@ -107,9 +111,9 @@ class MutualInformation(Regularizer):
 
     def find(self, model: nn.Module) -> Layers:
         """Select the layers in the options, else the last one before the classifier."""
+        layers = super().find(model)
         if self.options.layers is not None:
-            return super().find(model)
-        layers = preactivation_layers(model)
+            return layers
         last = next(reversed(layers))
         return {last: layers[last]}
 
@@ -122,6 +126,8 @@ class MutualInformation(Regularizer):
 
     def observe(self, layer: str, inputs: tuple[Tensor, ...], output: Tensor) -> Tensor:
         """Representation with noise, [K, F]."""
+        if self._token_mask is not None:
+            output = torch.where(for_elements(self._token_mask, output), output, 0.0)
         clean = features(output.clone(), self.options.side)  # later layers may change `output` in place
         scale: float = self.options.variance**0.5
         return clean + scale * torch.randn_like(clean)

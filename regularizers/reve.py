@@ -5,7 +5,7 @@ Z is the part of the representation that the classifier uses.
 
 from __future__ import annotations
 
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 import torch
 from pydantic import Field
@@ -16,8 +16,23 @@ from torch.utils.hooks import RemovableHandle
 from gosgd.configs.support.errors import UserError
 from gosgd.regularizers.base import REGULARIZERS, Regularizer, RegularizerConfig
 from gosgd.regularizers.densities import VARIANCE_FLOOR, log_density
-from gosgd.regularizers.layer_selection import Layers, is_head, linear_layers, named_layers
+from gosgd.regularizers.layer_hooks import hook_of
+from gosgd.regularizers.layer_selection import (
+    Layers,
+    is_head,
+    linear_layers,
+    named_layers,
+    tensor_of,
+    whole_layers,
+    widened,
+)
 from gosgd.regularizers.row_space import FactoredLinear, row_space
+
+ONE_CLASS = (
+    "REVE needs one class for each sample. A language model has one for each token, and more classes than dimensions:"
+    " its classifier uses the whole representation, so there is no part Z to single out, and each draw of noise would"
+    " need all logits again. Use shade or vcl"
+)
 
 
 def max_plus_min(scores: Tensor) -> Tensor:
@@ -95,6 +110,7 @@ class ReveConfig(RegularizerConfig):
 
     Attributes:
         layers: name of the classifier, if it is not the model's last linear layer or 1×1 convolution.
+        at: has no effect, because REVE takes the input of the classifier.
         variance: σ² of the noise on the representation.
         draws: number of noise samples for each sample of the batch; S in the thesis.
         variable: `z`, the part of the representation that the classifier uses, or `y`, the whole representation.
@@ -114,6 +130,14 @@ class ReveConfig(RegularizerConfig):
     variance_floor: float = Field(default=VARIANCE_FLOOR, gt=0)
 
 
+class _Scored(NamedTuple):
+    """Input h [K, T, D] and scores [K, T, C] of a linear classifier of positions, and the mask [K, T] of tokens."""
+
+    h: Tensor
+    scores: Tensor
+    mask: Tensor | None
+
+
 @REGULARIZERS.register(ReveConfig)
 class Reve(Regularizer):
     """Computes the REVE loss (thesis, eq. 5.13) on the input of the classifier.
@@ -124,8 +148,9 @@ class Reve(Regularizer):
     Options = ReveConfig
     needs_classes = True
     options: ReveConfig
+    _is_built_in = True
 
-    def __init__(self, model: nn.Module, *, example_inputs: Tensor | None = None, **options: Any) -> None:
+    def __init__(self, model: nn.Module, *, example_inputs: Any = None, **options: Any) -> None:
         super().__init__(model, example_inputs=example_inputs, **options)
         (self._name,) = self.layers
         self._batches = 0
@@ -138,6 +163,25 @@ class Reve(Regularizer):
             ]
             self._handles += self._order_hooks
         self._basis: Tensor | None = None  # not a buffer, because the mean of several bases is not a basis
+        self._logits: Tensor | None = None
+        self._selects_token: bool | None = None
+        self._handles.append(model.register_forward_hook(hook_of(model, self._keep_logits)))
+
+    @property
+    def _follows(self) -> bool:
+        return False
+
+    @property
+    def _is_mean_over_tokens(self) -> bool:
+        return False  # it is a mean over sequences, whatever their lengths
+
+    def describe_layers(self) -> dict[str, str]:
+        """Return the classifier."""
+        return {self._name: "its input"}
+
+    def _keep_logits(self, inputs: Any, result: Any) -> None:
+        logits = tensor_of(result)
+        self._logits = logits.detach() if logits is not None and logits.dim() == 2 else None
 
     @property
     def smallest_batch(self) -> int:
@@ -161,6 +205,11 @@ class Reve(Regularizer):
             )
         if named and len(layers) > 1:
             raise UserError(f"got layers {', '.join(layers)}, expected the one that returns the logits")
+        if name not in whole_layers(model) or hasattr(layers[name], "base_layer"):
+            raise UserError(
+                f"got {name!r}, a classifier with an adapter, expected one with a single matrix of weights; train it in"
+                " full with modules_to_save"
+            )
         return {name: layers[name]}
 
     def _order_hook(self, name: str, layer: nn.Module) -> Any:
@@ -170,21 +219,43 @@ class Reve(Regularizer):
 
         return hook
 
-    def observe(self, layer: str, inputs: tuple[Tensor, ...], output: Tensor) -> Tensor:
+    def observe(self, layer: str, inputs: tuple[Tensor, ...], output: Tensor) -> Tensor | _Scored:
         """Input of the classifier, [K, D] or [K, positions, D]."""
-        h = inputs[0]
+        h = widened(inputs[0])
         if not isinstance(self.layers[layer], nn.Linear):
-            h = h.flatten(2).mT
-        elif h.dim() > 2:
-            h = h.flatten(1, -2)
-        return h if h.dtype == torch.float64 else h.float()
+            return h.flatten(2).mT
+        if h.dim() == 3:
+            return _Scored(h, output.detach(), self._token_mask)
+        return h.flatten(1, -2) if h.dim() > 2 else h
+
+    def _representation(self, observed: Tensor | _Scored) -> Tensor:
+        """The input of the classifier, at the one position whose scores the model returns if there is one.
+
+        The classifiers of GPT-2 and Llama score all tokens, and return the scores of the last.
+        """
+        if isinstance(observed, Tensor):
+            return observed
+        h, scores, mask = observed
+        if self._logits is not None and self._logits.shape == scores[:, 0].shape:
+            returned = (scores == self._logits[:, None]).all(2)
+            if self._selects_token is None and scores.isfinite().all() and not returned.all():
+                self._selects_token = bool(returned.any(1).all())  # only once, because it waits for the device
+            if self._selects_token is not False:
+                # In 16 bits several positions may have these scores. The last token among them is taken.
+                rank = torch.arange(1, h.shape[1] + 1, device=h.device) + (0 if mask is None else h.shape[1] * mask)
+                return h.take_along_dim((returned * rank).argmax(1)[:, None, None], dim=1).squeeze(1)
+        if mask is not None:
+            self._recorder.warn_once("REVE pools the scores of all positions, including the padding")
+        return h
 
     def losses(self, seen: dict[str, list[Any]], targets: Tensor) -> dict[str, Tensor]:
         """Loss of the batch, averaged over the calls of the classifier.
 
         Raises:
-            UserError: another layer was called after the classifier.
+            UserError: another layer was called after the classifier, or there is a target for each token.
         """
+        if targets.numel() != len(targets):
+            raise UserError(f"got targets {list(targets.shape)}, expected [{len(targets)}]: {ONE_CLASS}")
         if self._order_hooks and self._last_called != self._name:
             raise UserError(
                 f"got layer {self._last_called!r} called after {self._name!r}, which was taken for the classifier;"
@@ -193,7 +264,7 @@ class Reve(Regularizer):
         for handle in self._order_hooks:  # the order of the layers is known after one pass
             handle.remove()
         self._order_hooks = []
-        calls = [self._loss(h, targets) for h in seen[self._name]]
+        calls = [self._loss(self._representation(call), targets.flatten()) for call in seen[self._name]]
         return {self._name: torch.stack(calls).mean()}
 
     def _loss(self, h: Tensor, targets: Tensor) -> Tensor:

@@ -13,14 +13,8 @@ from gosgd.configs.support.compile_with_fallback import CompiledWithFallback
 from gosgd.configs.support.errors import UserError
 from gosgd.regularizers.base import REGULARIZERS, Regularizer, RegularizerConfig
 from gosgd.regularizers.gradient_injection import loss_with_gradient
-from gosgd.regularizers.layer_selection import (
-    attribute_name,
-    device_and_dtype,
-    probe,
-    units_last,
-    units_second,
-    width,
-)
+from gosgd.regularizers.layer_selection import attribute_name, device_and_dtype, width
+from gosgd.regularizers.padding import for_elements
 
 Form = Literal["exp", "sigmoid"]
 Reduction = Literal["mean", "sum"]
@@ -74,7 +68,7 @@ def _broadcastable(mu: Tensor, y: Tensor) -> Tensor:
 
 
 def _loss_and_statistics(
-    y: Tensor, mu0: Tensor, mu1: Tensor, scale: Tensor, gradient: Tensor, sigmoid: bool
+    y: Tensor, mu0: Tensor, mu1: Tensor, scale: Tensor, gradient: Tensor, sigmoid: bool, counted: Tensor | None
 ) -> tuple[Tensor, Tensor]:
     """Compute loss, gradient and statistics of one layer in one pass over its activations.
 
@@ -83,13 +77,18 @@ def _loss_and_statistics(
         mu0, mu1: [D] or [C].
         scale: of the gradient.
         gradient: output with the shape of y for scale times the gradient of the loss.
+        counted: [K, 1], 1 for tokens and 0 for padding.
 
     Returns:
         The loss: the sum over all elements of sum_b p(b | y) (y - mu^b)^2. Then the sums over samples of p(0 | y),
         p(1 | y), p(0 | y) y and p(1 | y) y for each neuron, [4, D].
     """
     x = y.to(mu0.dtype)
+    if counted is not None:
+        x = torch.where(counted > 0, x, 0.0)  # padding may hold any value
     p0, p1 = modes(x, "sigmoid" if sigmoid else "exp")
+    if counted is not None:
+        p0, p1 = p0 * counted, p1 * counted  # every term below has one of them as a factor
     slope = p0 * p1 if sigmoid else torch.where(x > 0, p0, 0.0)  # of p(1 | y)
     below, above = x - _broadcastable(mu0, y), x - _broadcastable(mu1, y)
     far, near = below.square(), above.square()
@@ -106,15 +105,21 @@ _PART = 1 << 20
 """Number of elements processed at once on a CPU; with the intermediate results they fit into its cache."""
 
 
-def _loss_in_parts(y: Tensor, mu0: Tensor, mu1: Tensor, scale: float, form: Form) -> tuple[Tensor, Tensor, Tensor]:
+def _loss_in_parts(
+    y: Tensor, mu0: Tensor, mu1: Tensor, scale: float, form: Form, counted: Tensor | None = None
+) -> tuple[Tensor, Tensor, Tensor]:
     """Apply `_loss_and_statistics` to parts of the activations that fit into the cache."""
     gradient = torch.empty_like(y)
     rows = len(y) if y.device.type != "cpu" else max(1, _PART * len(y) // max(1, y.numel()))
     factor = torch.full((), scale, dtype=mu0.dtype, device=y.device)  # no copy from the host
-    parts = [
-        _compiled_loss(some, mu0, mu1, factor, into, form == "sigmoid")
-        for some, into in zip(torch.split(y, rows), torch.split(gradient, rows), strict=True)
-    ]
+    if rows >= len(y):
+        loss, statistics = _compiled_loss(y, mu0, mu1, factor, gradient, form == "sigmoid", counted)
+        return loss, gradient, statistics
+    parts = []
+    for start in range(0, len(y), rows):
+        some = slice(start, start + rows)
+        of_part = None if counted is None else counted[some]
+        parts.append(_compiled_loss(y[some], mu0, mu1, factor, gradient[some], form == "sigmoid", of_part))
     losses, sums = zip(*parts, strict=True)
     return torch.stack(losses).sum(), gradient, torch.stack(sums).sum(0)
 
@@ -137,8 +142,8 @@ class Shade(Regularizer):
 
     Args:
         model: the model to regularize. It gets forward hooks.
-        example_inputs: a batch of inputs [N, ...]. It is needed for `statistics: position`, and for named layers other
-            than linear layers and convolutions.
+        example_inputs: a batch of inputs [N, ...]. It is needed for `statistics: position`, and with `at: layer` for
+            modules that do not state their width.
         options: the fields of `ShadeConfig`.
 
     Raises:
@@ -147,33 +152,56 @@ class Shade(Regularizer):
 
     Options = ShadeConfig
     options: ShadeConfig
+    _is_built_in = True
 
-    def __init__(self, model: nn.Module, *, example_inputs: Tensor | None = None, **options: Any) -> None:
-        super().__init__(model, **options)
-        self._batch: dict[str, tuple[Tensor, int]] = {}
+    def __init__(self, model: nn.Module, *, example_inputs: Any = None, **options: Any) -> None:
+        super().__init__(model, example_inputs=example_inputs, **options)
+        self._batch: dict[str, tuple[Tensor, int | Tensor]] = {}
         self._collected: dict[str, tuple[Tensor, Tensor]] = {}
-        for name, shape in self._neurons(model, example_inputs).items():
-            device, dtype = device_and_dtype(self.layers[name])
-            # Moving averages of each neuron (algorithm 5): E(Y | B = 0), E(Y | B = 1), p(B = 0), p(B = 1).
-            start = torch.tensor([-1.0, 1.0, 0.5, 0.5], device=device, dtype=dtype)
-            self.register_buffer(attribute_name(name), start.reshape(4, *[1] * len(shape)).repeat(1, *shape))
+        lacks_width = None in map(width, self.layers.values()) and self._recorder.before_first_pass is None
+        if self.options.statistics == "position" or lacks_width:
+            self._require_shapes(example_inputs)
+        self._create_averages()
 
-    def _neurons(self, model: nn.Module, example_inputs: Tensor | None) -> dict[str, tuple[int, ...]]:
-        """Shape of the statistics of each layer."""
-        per_position = self.options.statistics == "position"
-        widths = {name: width(layer) for name, layer in self.layers.items()}
-        if not per_position and None not in widths.values():
-            return {name: (count,) for name, count in widths.items() if count is not None}
-        outputs = {name: made[0][1] for name, made in probe(model, self.layers, example_inputs).items()}
-        if per_position:
-            return {name: tuple(output.shape[1:]) for name, output in outputs.items()}
-        return {name: tuple(units_second(self.layers[name], output).shape[1:2]) for name, output in outputs.items()}
+    def _trace_first_batch(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        super()._trace_first_batch(args, kwargs)
+        self._create_averages()
+
+    def _create_averages(self) -> None:
+        """Give each layer moving averages, unless it has some of the right shape."""
+        for name, layer in self.layers.items():
+            shape, existing = self._neurons(name), self._buffers.get(attribute_name(name))
+            if existing is None or existing.shape[1:] != shape:
+                device, dtype = device_and_dtype(layer, self._recorder.model)
+                # Moving averages of each neuron (algorithm 5): E(Y | B = 0), E(Y | B = 1), p(B = 0), p(B = 1).
+                start = torch.tensor([-1.0, 1.0, 0.5, 0.5], device=device, dtype=dtype)
+                self.register_buffer(attribute_name(name), start.reshape(4, *[1] * len(shape)).repeat(1, *shape))
+
+    def _neurons(self, layer: str) -> tuple[int, ...]:
+        """Shape of the statistics of a layer."""
+        if not (places := self._places_of(layer)):
+            return (width(self.layers[layer]) or 0,)
+        first = places[0]
+        return first.shape[1:] if self.options.statistics == "position" else (first.shape[first.axis],)
+
+    def _load_from_state_dict(self, state_dict: dict[str, Any], prefix: str, *arguments: Any) -> None:
+        """Before the first pass the layers and their widths are a guess, so the stored ones replace them."""
+        if self._recorder.before_first_pass is not None:
+            model = self._recorder.model
+            for name, layer in model.named_modules():
+                if (stored := state_dict.get(prefix + attribute_name(name))) is not None:
+                    existing = self._buffers.get(attribute_name(name))
+                    if existing is None or existing.shape != stored.shape:
+                        self.register_buffer(
+                            attribute_name(name), stored.to(*device_and_dtype(layer, model), copy=True)
+                        )
+        super()._load_from_state_dict(state_dict, prefix, *arguments)
 
     def averages(self, layer: str) -> Averages:
         """Return views of the moving averages of a layer."""
         return Averages(*self.get_buffer(attribute_name(layer)))
 
-    def observe(self, layer: str, inputs: tuple[Tensor, ...], output: Tensor) -> tuple[Tensor, Tensor, int]:
+    def observe(self, layer: str, inputs: tuple[Tensor, ...], output: Tensor) -> tuple[Tensor, Tensor, int | Tensor]:
         """Loss of one call with its gradient, sums for the moving averages, and number of samples."""
         state = self.get_buffer(attribute_name(layer))
         samples = self._samples(layer, output.detach(), state)
@@ -181,17 +209,24 @@ class Shade(Regularizer):
         count = samples.numel() // mu0.numel()
         terms = count if self.options.reduction == "mean" else 1
         scale = self.scale(layer, output, terms) / terms  # of the sum
+        counted = None
+        if self._token_mask is not None:
+            rows = output[..., 0]
+            counted = for_elements(self._token_mask, rows).expand_as(rows).reshape(-1, 1).to(state.dtype)
         with torch.no_grad():
-            total, gradient, sums = _loss_in_parts(samples, mu0, mu1, scale, self.options.form)
-        return loss_with_gradient(output, total, gradient.reshape(output.shape), scale=scale), sums, count
+            total, gradient, sums = _loss_in_parts(samples, mu0, mu1, scale, self.options.form, counted)
+        loss = loss_with_gradient(output, total, gradient.reshape(output.shape), scale=scale)
+        return loss, sums, count if counted is None else counted.sum().clamp_min(1)
 
     def _samples(self, layer: str, output: Tensor, state: Tensor) -> Tensor:
         """Reshape an output to [K, D] or [K, C, positions]."""
         shape = state.shape[1:]
         if self.options.statistics == "position":
+            if self._token_mask is not None:
+                raise UserError("got statistics: position for sequences with padding, expected statistics: channel")
             fits = output.shape[1:] == shape
             samples = output.flatten(1) if fits else output
-        elif units_last(self.layers[layer], output):
+        elif self._has_units_last:
             samples = output.reshape(-1, output.shape[-1])
             fits = samples.shape[1:] == shape
         else:

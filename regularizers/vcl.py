@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Literal
+from typing import Any, ClassVar, Literal
 
 import torch
 from pydantic import Field
@@ -11,7 +11,8 @@ from torch import Tensor, nn
 from gosgd.configs.support.errors import UserError
 from gosgd.regularizers.base import REGULARIZERS, Regularizer, RegularizerConfig
 from gosgd.regularizers.gradient_injection import loss_with_gradient
-from gosgd.regularizers.layer_selection import attribute_name, device_and_dtype, probe
+from gosgd.regularizers.layer_selection import arguments_of, attribute_name, device_and_dtype
+from gosgd.regularizers.padding import for_elements
 
 FLOOR = 1e-3
 """Smallest beta, which keeps the ratio finite for a constant unit."""
@@ -23,11 +24,15 @@ class VarianceConstancyConfig(RegularizerConfig):
     Attributes:
         weight: factor of the regularizer in the loss; gamma in the paper.
         n: size of each of the two subsets whose variances are compared; a batch must have at least 2n samples.
+        share_beta: whether all positions of a sequence share the beta of a unit, so that its length may change.
     """
+
+    earlier_values: ClassVar = {**RegularizerConfig.earlier_values, "share_beta": False}
 
     name: Literal["vcl"] = "vcl"
     weight: float = Field(default=0.01, ge=0)
     n: int = Field(default=2, ge=2)
+    share_beta: bool = True
 
 
 def vcl_loss(x: Tensor, beta: Tensor, n: int) -> Tensor:
@@ -54,6 +59,29 @@ def _variance(x: Tensor) -> Tensor:
     return (x - x.mean(0)).square().sum(0) / (len(x) - 1)
 
 
+def _loss_and_gradients(x: Tensor, beta: Tensor, factor: Tensor | float) -> tuple[Tensor, Tensor, Tensor]:
+    """The loss of `vcl_loss` and its gradients for x and beta, with half of the passes that autograd makes.
+
+    Args:
+        x: [2n, ...].
+        factor: weight of each unit in the mean.
+    """
+    n = len(x) // 2
+    subsets = x.reshape(2, n, *x.shape[1:])
+    centred = subsets - subsets.mean(1, keepdim=True)
+    first, second = (centred * centred).sum(1).div_(n - 1)
+    denominator = second.add_(beta)
+    ratio = first.div_(denominator)
+    error = 1 - ratio
+    weighted = error * factor
+    loss = error.mul_(weighted).sum()
+    slope = weighted.div_(denominator).mul_(2)  # the negative derivative by the first variance
+    of_second = ratio.mul_(slope)
+    centred[0].mul_(slope.mul_(-2 / (n - 1)))
+    centred[1].mul_(of_second * (2 / (n - 1)))
+    return loss, centred.flatten(0, 1), of_second.sum_to_size(beta.shape)
+
+
 @REGULARIZERS.register(VarianceConstancyConfig)
 class VarianceConstancy(Regularizer):
     """Concentrates the pre-activations of each unit around few modes, with a learned beta for each unit (eq. 17).
@@ -73,16 +101,20 @@ class VarianceConstancy(Regularizer):
 
     Options = VarianceConstancyConfig
     options: VarianceConstancyConfig
+    _is_built_in = True
 
-    def __init__(self, model: nn.Module, *, example_inputs: Tensor | None = None, **options: Any) -> None:
-        super().__init__(model, **options)
-        for name, calls in probe(model, self.layers, example_inputs).items():
-            device, dtype = device_and_dtype(self.layers[name])
-            for _, output in calls:
-                self._check_batch(output)
-                if not hasattr(self, where := _key(name, output)):
-                    beta = torch.ones(output.shape[1:], device=device, dtype=dtype)
-                    self.register_parameter(where, nn.Parameter(beta))
+    def __init__(self, model: nn.Module, *, example_inputs: Any = None, **options: Any) -> None:
+        super().__init__(model, example_inputs=example_inputs, **options)
+        self._require_shapes(example_inputs)
+        args, kwargs = arguments_of(example_inputs)
+        if isinstance(first := [*args, *kwargs.values()][0], Tensor):
+            self._check_batch(first)
+        for name, layer in self.layers.items():
+            device, dtype = device_and_dtype(layer, model)
+            for place in self._places_of(name):
+                shape = place.shape[-1:] if place.axis == -1 and self.options.share_beta else place.shape[1:]
+                if not hasattr(self, key := _key(name, shape)):
+                    self.register_parameter(key, nn.Parameter(torch.ones(shape, device=device, dtype=dtype)))
 
     def _check_batch(self, output: Tensor) -> None:
         if len(output) < 2 * self.options.n:
@@ -112,7 +144,9 @@ class VarianceConstancy(Regularizer):
         Raises:
             UserError: the outputs for example_inputs had another shape.
         """
-        found = getattr(self, _key(layer, output), None)
+        found = getattr(self, _key(layer, output.shape[1:]), None)
+        if found is None:
+            found = getattr(self, _key(layer, output.shape[-1:]), None)  # shared by the positions of a sequence
         if not isinstance(found, Tensor):
             raise UserError(
                 f"got an output {tuple(output.shape)} of layer {layer!r}, expected samples of a shape that"
@@ -120,18 +154,22 @@ class VarianceConstancy(Regularizer):
             )
         return found
 
-    def observe(self, layer: str, inputs: tuple[Tensor, ...], output: Tensor) -> tuple[Tensor, int]:
-        """Loss of one call with its gradients, and number of units."""
+    def observe(self, layer: str, inputs: tuple[Tensor, ...], output: Tensor) -> tuple[Tensor, int | Tensor]:
+        """Loss of one call with its gradients, and number of units. A position needs a token in all 2n sequences."""
         self._check_batch(output)
         beta = self.beta(layer, output)
         with torch.no_grad():
             beta.clamp_(min=FLOOR)
-            rows = output[: 2 * self.options.n].to(beta.dtype, copy=True)
-        with torch.enable_grad():
-            rows.requires_grad_()
-            loss = vcl_loss(rows, beta, self.options.n)
-            of_rows, of_beta = torch.autograd.grad(loss, (rows, beta))
-        return loss_with_gradient(output, loss.detach(), of_rows, beta, of_beta), beta.numel()
+            rows = output[: 2 * self.options.n].to(beta.dtype)
+            units: int | Tensor = rows[0].numel()
+            factor = 1 / units
+            if self._token_mask is not None:
+                complete = for_elements(self._token_mask[: len(rows)].all(0), rows[0])
+                rows = torch.where(complete, rows, 0.0)
+                units = complete.sum().clamp_min(1).to(beta.dtype) * rows[0, 0].numel()
+                factor = complete / units
+            loss, of_rows, of_beta = _loss_and_gradients(rows, beta, factor)
+        return loss_with_gradient(output, loss, of_rows, beta, of_beta), units
 
     def losses(self, seen: dict[str, list[Any]], targets: Tensor) -> dict[str, Tensor]:
         """Mean over the units of each layer in all its calls."""
@@ -141,6 +179,6 @@ class VarianceConstancy(Regularizer):
         }
 
 
-def _key(layer: str, output: Tensor) -> str:
+def _key(layer: str, shape: tuple[int, ...]) -> str:
     """Name of the parameter beta; a layer has one for each shape of its outputs."""
-    return f"{attribute_name(layer)} {'x'.join(str(side) for side in output.shape[1:])}"
+    return f"{attribute_name(layer)} {'x'.join(str(side) for side in shape)}"

@@ -143,7 +143,7 @@ def stored_config(directory: RunDirectory) -> Run | None:
     directory.check_version()
     if not directory.resolved.is_file():
         return None
-    run = load(directory.resolved, [], Run).config
+    run = regularizer_setup.with_earlier_values(load(directory.resolved, [], Run).config)
     if not isinstance(run.exchange, MethodConfig):  # a method of the user
         return run
     stored_keys = run.exchange.model_fields_set

@@ -48,7 +48,7 @@ def test_the_logits_are_left_out():
 
 def test_the_projection_that_an_attention_never_calls_is_left_out():
     model = nn.Sequential(nn.TransformerEncoderLayer(4, 2, 8, batch_first=True), nn.Linear(4, 3))
-    vcl = VarianceConstancy(model, example_inputs=torch.randn(6, 5, 4))
+    vcl = VarianceConstancy(model, at="layer", example_inputs=torch.randn(6, 5, 4))
     assert list(vcl.layers) == ["0.linear1", "0.linear2"]
 
 
@@ -107,9 +107,9 @@ def test_it_sees_what_the_layers_gave_whatever_is_done_to_it_next(inplace):
     h, expected = x, torch.zeros(()).double()
     for layer in [*model.features, *model.head]:
         h = layer(h.clone())
-        if layer in (model.features[0], model.features[2], model.head[1]):
+        if layer in (model.features[0], model.features[3], model.head[1]):
             one = torch.ones(h.shape[1]).double()
-            beta = betas[[model.features[0], model.features[2], model.head[1]].index(layer)]
+            beta = betas[[model.features[0], model.features[3], model.head[1]].index(layer)]
             expected = expected + 0.3 * shade_loss(h, -one, one) + 0.2 * vcl_loss(h, beta, 2)
             expected = expected + 0.1 * h.square().mean()
     expected = expected + functional.cross_entropy(h, TARGETS)
@@ -341,10 +341,10 @@ def test_a_compiled_model_is_seen_as_well(kind):
 
 
 def test_what_a_named_layer_gives_must_be_a_tensor():
-    model = nn.Sequential(nn.LSTM(3, 4))
+    model = nn.Sequential(nn.Identity())
     square = MeanSquare(model, layers=["0"])
-    with pytest.raises(ValueError, match="got a tuple from layer '0', expected a tensor"):
-        model(torch.randn(2, 5, 3))
+    with pytest.raises(ValueError, match="got a str from layer '0', expected a tensor"):
+        model("text")
     square.remove()
 
 

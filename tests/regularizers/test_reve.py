@@ -326,6 +326,7 @@ class Backwards(nn.Module):
 
 
 @pytest.mark.parametrize("compiled", [False, True])
+@pytest.mark.filterwarnings("ignore:The .grad attribute")  # the compiler hides it unless warnings are errors
 def test_a_classifier_that_is_defined_before_the_rest_has_to_be_named(compiled):
     model, x, y = Backwards(), torch.randn(K, 5), torch.arange(K) % C
     reve = Reve(model)

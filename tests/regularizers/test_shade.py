@@ -108,9 +108,7 @@ def test_averages_follow_algorithm_5_and_the_loss_uses_those_before_the_batch(fo
         model(x)
         got = float(shade(targets).detach())
         first = model[0](x)
-        shade._seen.clear()
         seen = {"0": first.detach().numpy(), "3": model[3](torch.relu(first).flatten(1)).detach().numpy()}
-        shade._seen.clear()
         expected = 0.0
         for name, y in seen.items():
             mu0, mu1, p0, p1 = state[name]

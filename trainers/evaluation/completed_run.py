@@ -49,7 +49,7 @@ def load_config(directory: RunDirectory) -> Run:
     directory.check_version()
     if not directory.resolved.is_file():
         raise UserError(f"got {directory.path} without {directory.resolved.name}, expected a run directory")
-    return load(directory.resolved, [], Run).config
+    return regularizer_setup.with_earlier_values(load(directory.resolved, [], Run).config)
 
 
 def final_weights(directory: RunDirectory) -> Path:

@@ -7,9 +7,10 @@ from typing import Any
 
 from torch import nn
 
-from gosgd.configs.component_registry import Custom
 from gosgd.configs.support.errors import UserError
-from gosgd.regularizers import REGULARIZERS, Regularizer
+from gosgd.regularizers import REGULARIZERS, Regularizer, Reve
+from gosgd.regularizers.base import CustomRegularizer, default_arguments
+from gosgd.regularizers.reve import ONE_CLASS
 from gosgd.trainers import tasks
 from gosgd.trainers.config import Run, options
 from gosgd.trainers.data.base import Data
@@ -37,10 +38,12 @@ def build(run: Run, model: nn.Module, data: Data) -> list[Regularizer]:
     task = tasks.build(run.task, data)
     if not task.has_classes:
         for config, regularizer in zip(run.regularizers, found, strict=True):
+            if isinstance(regularizer, Reve) and isinstance(task, tasks.LanguageModel):
+                raise UserError(f"got regularizer {config.name!r} for a language model: {ONE_CLASS}")
             if regularizer.needs_classes:
                 raise UserError(
-                    f"regularizer {config.name!r} needs a class for each sample, got {type(task).__name__} without"
-                    " has_classes; remove it"
+                    f"regularizer {config.name!r} needs a class for each sample, got the task {type(task).__name__},"
+                    " whose targets are something else; remove it, or set has_classes = True in a task of your own"
                 )
     return found
 
@@ -49,9 +52,19 @@ def _build(model: nn.Module, config: Any, inputs: Any) -> Regularizer:
     kind = REGULARIZERS.get(config.name)
     if not (isinstance(kind, type) and issubclass(kind, Regularizer)):
         raise UserError(f"regularizer {config.name!r} is {kind!r}, expected a subclass of regularizers.Regularizer")
-    if isinstance(config, Custom):
-        return REGULARIZERS.create(config, model, example_inputs=inputs)  # type: ignore[no-any-return]
+    if isinstance(config, CustomRegularizer):
+        with default_arguments(inputs, config.at):
+            return REGULARIZERS.create(config, model, example_inputs=inputs)  # type: ignore[no-any-return]
     return kind(model, example_inputs=inputs, **options(config))
+
+
+def with_earlier_values(stored: Run) -> Run:
+    """The configuration of a stored run, whose regularizers behave as in the release that wrote it."""
+    completed = []
+    for config in stored.regularizers:
+        missing = {key: value for key, value in config.earlier_values.items() if key not in config.model_fields_set}
+        completed.append(config.model_copy(update=missing))
+    return stored.model_copy(update={"regularizers": completed})
 
 
 class ExchangedTensors(nn.Module):

@@ -1,0 +1,271 @@
+"""Follows the output of each layer through one forward pass, up to the activation function that it enters.
+
+Every tensor of the pass is attributed to the layer that it comes from. Normalizations, sums, poolings and all other
+operations pass that on; an activation function or a matrix product ends it. Where several layers meet, as in a residual
+sum, the result belongs to the one with the most layers before it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any, Literal, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
+from torch.utils._pytree import tree_leaves, tree_map_only
+from torch.utils.weak import WeakIdKeyDictionary
+
+from gosgd.regularizers.layer_selection import (
+    in_evaluation,
+    preferring_float32,
+    tensor_of,
+    units_last,
+    whole_layers,
+)
+
+
+def _functions_called(*names: str) -> frozenset[Any]:
+    """The functions and methods of torch with these names, and their in-place forms."""
+    forms = [*names, *(f"{name}_" for name in names)]
+    owners = (torch, nn.functional, Tensor)
+    return frozenset(getattr(owner, form) for owner in owners for form in forms if hasattr(owner, form))
+
+
+_ACTIVATIONS = _functions_called(
+    *("relu", "relu6", "leaky_relu", "prelu", "rrelu", "threshold", "elu", "selu", "celu", "gelu", "erf", "silu"),
+    *("glu", "mish", "hardswish", "hardtanh", "hardsigmoid", "softplus", "softsign", "sigmoid", "logsigmoid", "tanh"),
+    "sin",
+)
+_CLAMPS = _functions_called("clamp", "clamp_min", "clip")
+_MIXES_UNITS = re.compile(r"(bi)?linear|conv.*|.*mm|r?matmul|einsum|tensordot|.*attention.*|.*softmax|(lstm|gru|rnn).*")
+_ARITHMETIC = re.compile(r"[ri]?(add|sub|mul|div|truediv|pow)|neg|square|to|float|clone|contiguous")
+_NORMALIZES = re.compile(r".*norm|r?sqrt")
+
+
+class _Tracing(threading.local):
+    is_active = False
+    """Whether the present forward pass is that of `trace`, which no regularizer should observe."""
+
+
+tracing = _Tracing()
+
+Event = tuple[Literal["output", "input", "function"], str]
+"""The named module returns, is called, or calls an activation function."""
+
+
+class Place(NamedTuple):
+    """Where a hook finds a tensor.
+
+    Attributes:
+        skipped: number of equal events between the call of the layer and this one, as with a shared `nn.ReLU`.
+        axis: dimension of the units or channels: 1, or -1 for the last of more than two.
+    """
+
+    event: Event
+    skipped: int
+    shape: tuple[int, ...]
+    axis: int
+
+
+@dataclass
+class Call:
+    """One call of a module. Only linear layers and convolutions are followed beyond their output.
+
+    Attributes:
+        time: number of events up to its end.
+        normalized: output of a normalization that follows directly.
+        activated: input of the first activation function that follows.
+    """
+
+    time: int
+    output: Place
+    normalized: Place | None = None
+    activated: Place | None = None
+
+
+Flow = dict[str, list[Call]]
+"""The calls of each module that has returned a tensor."""
+
+
+@dataclass(eq=False)
+class _Value:
+    """What is known about a tensor.
+
+    Attributes:
+        source: the call of the layer that it comes from.
+        depth: most layers on a path from the model's input.
+        axis: dimension of the units, if it is known.
+        place: the first one at which a hook can see it.
+        argument: the value x, if this one is computed from x alone, element by element. GPT-2 writes its GELU with
+            tanh(c (x + 0.044715 x³)), whose pre-activation is x.
+    """
+
+    source: Call | None
+    depth: int
+    axis: int | None
+    is_normalized: bool = False
+    place: Place | None = None
+    argument: _Value | None = None
+
+
+def activation_input(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Tensor | None:
+    """Return the input if this is a call of an activation function."""
+    if function in _CLAMPS:
+        lowest = args[1] if len(args) > 1 else kwargs.get("min")
+        if not isinstance(lowest, (int, float)) or lowest != 0:
+            return None
+    elif function not in _ACTIVATIONS:
+        return None
+    return args[0] if args else kwargs.get("input")
+
+
+def _name_of(function: Callable[..., Any]) -> str:
+    """The name that a function shares with its method, its operator and its in-place form."""
+    return getattr(function, "__name__", "").strip("_")
+
+
+def _tensors(values: Any) -> list[Tensor]:
+    return [value for value in tree_leaves(values) if isinstance(value, Tensor)]
+
+
+def _axis_in(result: Tensor, operand: Tensor, axis: int | None) -> int | None:
+    """Dimension of the units after an operation. In a view, such as a transposition, they keep their stride."""
+    if axis is None or axis >= operand.dim():
+        return None
+    if result._is_view():
+        for dimension in reversed(range(result.dim())):
+            if (result.size(dimension), result.stride(dimension)) == (operand.size(axis), operand.stride(axis)):
+                return dimension
+    return result.dim() - 1 if axis == operand.dim() - 1 else axis
+
+
+class _Tracer(TorchFunctionMode):
+    def __init__(self, model: nn.Module) -> None:
+        super().__init__()
+        self.flow: Flow = {}
+        self._layers = whole_layers(model)
+        self._values: Any = WeakIdKeyDictionary()  # type: ignore[no-untyped-call, unused-ignore]
+        self._events: list[Event] = []
+        self._running: list[tuple[str, _Value | None]] = []
+        """The modules that have not returned yet, with their inputs."""
+
+    def _place(self, event: Event, tensor: Tensor, value: _Value) -> Place:
+        """The place of an event that is not recorded yet."""
+        skipped = self._events[value.source.time :].count(event) if value.source else 0
+        is_last = tensor.dim() > 2 and value.axis == tensor.dim() - 1
+        return Place(event, skipped, tuple(tensor.shape), -1 if is_last else 1)
+
+    def enter(self, name: str, module: nn.Module, inputs: tuple[Any, ...]) -> None:
+        value = self._values.get(inputs[0]) if inputs and isinstance(inputs[0], Tensor) else None
+        if value is not None and (value.argument or value).place is None:
+            value.place, value.argument = self._place(("input", name), inputs[0], value), None
+        self._events.append(("input", name))
+        self._running.append((name, value))
+
+    def leave(self, name: str, module: nn.Module, inputs: Any, result: Any) -> None:
+        _, received = self._running.pop()
+        if (output := tensor_of(result)) is not None:
+            self._record_output(name, module, output, received)
+        self._events.append(("output", name))
+
+    def _record_output(self, name: str, module: nn.Module, output: Tensor, received: _Value | None) -> None:
+        value = self._values.get(output) or _Value(None, 0, None)
+        if name in self._layers:
+            value = _Value(None, value.depth + 1, 1)
+        if units_last(module, output):
+            value.axis = output.dim() - 1
+        place = self._place(("output", name), output, value)
+        call = Call(len(self._events) + 1, place._replace(skipped=0))
+        self.flow.setdefault(name, []).append(call)
+        if name in self._layers:
+            value.source = call
+        elif value.source and value.is_normalized and received and received.place == value.source.output:
+            value.source.normalized = value.source.normalized or place
+        value.place, value.argument = value.place or place, None
+        self._values[output] = value
+
+    def __torch_function__(self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        operands = [tensor for tensor in _tensors((args, kwargs)) if tensor.dim()]
+        versions = {id(tensor): tensor._version for tensor in operands if tensor in self._values}
+        if (activated := activation_input(func, args, kwargs)) is not None:
+            self._record_activation(activated)
+        result = func(*args, **kwargs)
+        if versions:
+            name = _name_of(func)
+            ends = activated is not None or bool(_MIXES_UNITS.fullmatch(name))
+            for tensor in _tensors(args[0] if name == "setitem" else result):
+                if versions.get(id(tensor)) != tensor._version:  # otherwise it has returned an operand unchanged
+                    self._values[tensor] = self._derive(tensor, name, operands, ends)
+        return result
+
+    def _record_activation(self, tensor: Tensor) -> None:
+        value = self._values.get(tensor)
+        if value is not None and value.source is not None and value.source.activated is None:
+            caller, _ = self._running[-1]
+            value.source.activated = (value.argument or value).place or self._place(("function", caller), tensor, value)
+        self._events += [("function", name) for name, _ in self._running]
+
+    def _derive(self, result: Tensor, name: str, operands: list[Tensor], ends: bool) -> _Value:
+        """The value of an operation's result."""
+        known = [(tensor, self._values[tensor]) for tensor in operands if tensor in self._values]
+        operand, main = max(known, key=lambda one: (one[1].source is not None, one[1].depth))
+        values = [value for _, value in known]
+        derived = _Value(None, max(value.depth for value in values), _axis_in(result, operand, main.axis))
+        if ends or not result.is_floating_point():
+            return derived
+        arguments = {value.argument or value for value in values}
+        if _ARITHMETIC.fullmatch(name) and len(arguments) == 1 and len(known) == len(operands):
+            derived.argument = arguments.pop()
+        is_normalized = bool(_NORMALIZES.fullmatch(name)) or any(value.is_normalized for value in values)
+        return replace(derived, source=main.source, is_normalized=is_normalized)
+
+
+@contextlib.contextmanager
+def _without_side_effects(model: nn.Module) -> Iterator[None]:
+    """Context for an additional, uncompiled forward pass that leaves the training as it is."""
+    gpus = {parameter.device for parameter in model.parameters() if parameter.is_cuda}
+    with contextlib.ExitStack() as stack:
+        tracing.is_active = True
+        stack.callback(setattr, tracing, "is_active", False)
+        stack.callback(torch.clear_autocast_cache)  # the weights in it would have no gradient
+        stack.enter_context(in_evaluation(model))
+        stack.enter_context(torch.random.fork_rng(list(gpus)))
+        if "torch._dynamo" in sys.modules:  # otherwise nothing is compiled, and the import takes a second
+            stack.enter_context(torch.compiler.set_stance("force_eager"))
+        yield
+
+
+def trace(model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any], samples: int | None = None) -> Flow:
+    """Run the model in evaluation mode, and return where the output of each module goes.
+
+    Args:
+        samples: use only so many samples, if the model accepts that and they reach all its layers.
+    """
+    if samples is not None:
+        with contextlib.suppress(Exception):  # the whole batch raises it again, unless its size was the cause
+            flow = trace(model, *tree_map_only(Tensor, lambda tensor: tensor[:samples], (args, kwargs)))
+            if whole_layers(model).keys() <= flow.keys():
+                return flow
+    with _without_side_effects(model):
+        return preferring_float32(partial(_run, model, args, kwargs))
+
+
+def _run(model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Flow:
+    args, kwargs = tree_map_only(Tensor, Tensor.clone, (args, kwargs))  # the model may change them in place
+    tracer = _Tracer(model)
+    with contextlib.ExitStack() as hooks:
+        for name, module in model.named_modules():
+            if not isinstance(module, torch.jit.ScriptModule):  # which takes no hooks
+                hooks.enter_context(module.register_forward_pre_hook(partial(tracer.enter, name)))
+                hooks.enter_context(module.register_forward_hook(partial(tracer.leave, name)))
+        with tracer:
+            model(*args, **kwargs)
+    return tracer.flow

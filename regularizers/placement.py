@@ -1,0 +1,41 @@
+"""Decides from the flow of data which layers a regularizer takes by default, and where it observes them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from torch import nn
+
+from gosgd.regularizers.data_flow import Call, Flow, Place
+from gosgd.regularizers.layer_selection import Layers, is_head, whole_layers
+
+
+def activated_layers(model: nn.Module, flow: Flow) -> Layers:
+    """Layers whose output enters an activation function. The logits are left out, even if a sigmoid follows."""
+    layers = {name: layer for name, layer in whole_layers(model).items() if name in flow}
+    last = max(layers, key=lambda name: flow[name][-1].time, default=None)
+    if last is not None and is_head(layers[last]) and len(flow[last]) == 1:
+        del layers[last]
+    return {name: layer for name, layer in layers.items() if any(call.activated for call in flow[name])}
+
+
+def places_of(calls: Sequence[Call], follows: bool) -> list[Place | None]:
+    """Where each call of a layer is observed.
+
+    Args:
+        follows: whether to go on to the activation. A layer that has none is observed after its normalization, if any.
+    """
+    if not follows:
+        return [call.output for call in calls]
+    if any(call.activated for call in calls):
+        return [call.activated for call in calls]
+    return [call.normalized or call.output for call in calls]
+
+
+def describe_place(model: nn.Module, layer: str, place: Place) -> str:
+    """Return a text such as `16 units, the output of bn1 (BatchNorm2d)`."""
+    kind, name = place.event
+    module = f"{name or 'the model'} ({type(model.get_submodule(name)).__name__})"
+    where = f"the input of an activation function in {module}" if kind == "function" else f"the {kind} of {module}"
+    units = place.shape[place.axis] if len(place.shape) > 1 else 1
+    return f"{units:,} units, {'its own output' if place.event == ('output', layer) else where}"

@@ -1,0 +1,223 @@
+"""Collects what a regularizer observes in a forward pass, also under `torch.compile` and activation checkpointing."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import Any, NamedTuple, TypeVar
+
+import torch
+from torch import Tensor, nn
+
+from gosgd.configs.support.errors import UserError
+from gosgd.regularizers.data_flow import Place, tracing
+from gosgd.regularizers.layer_hooks import LayerHooks, Places, hook_of
+from gosgd.regularizers.layer_selection import Layers, units_last
+from gosgd.regularizers.padding import Padding
+
+_log = logging.getLogger("gosgd")
+Function = TypeVar("Function", bound=Callable[..., Any])
+
+
+class Observation(NamedTuple):
+    """The tensor of one call of a layer.
+
+    Attributes:
+        has_units_last: whether it is [K, positions..., D]; otherwise it is [K, D] or [K, C, positions...].
+        mask: [K, T] like its first dimensions, false for padding.
+    """
+
+    layer: str
+    inputs: tuple[Any, ...]
+    output: Tensor
+    has_units_last: bool
+    mask: Tensor | None
+
+
+class Recorder:
+    """Calls `observe` once for each call of a layer in a training pass, outside compiled and checkpointed code.
+
+    Attributes:
+        before_first_pass: is called once with the arguments of the model, before it is trained.
+        masked: the layers that had a mask in the last pass.
+    """
+
+    def __init__(self, model: nn.Module, observe: Callable[[Observation], Any]) -> None:
+        self.model = model
+        self.padding = Padding(model)
+        self.before_first_pass: Callable[[tuple[Any, ...], dict[str, Any]], None] | None = None
+        self.masked: set[str] = set()
+        self._observe = observe
+        self._layers: Layers = {}
+        self._untraced: Layers = {}
+        self._includes_frozen = False
+        self._hooks = LayerHooks(model, {}, {}, self._wants, self._receive)
+        self._seen: dict[str, list[Any]] = {}
+        self._deferred: list[Observation] = []
+        self._missed: dict[str, None] = {}
+        self._has_run = self._has_gradients = False
+        self._warned: set[str] = set()
+        self._handles = [
+            model.register_forward_pre_hook(hook_of(model, self._begin), prepend=True, with_kwargs=True),
+            model.register_forward_hook(hook_of(model, self._end), always_call=True),
+        ]
+
+    def watch(self, layers: Layers, places: Places, untraced: Layers, includes_frozen: bool) -> None:
+        """Observe these layers from now on.
+
+        Args:
+            untraced: layers of which it is not known whether an activation follows. Their use causes a warning.
+            includes_frozen: whether a layer in evaluation mode counts while the model is in training mode.
+        """
+        self._hooks.remove()
+        self._layers, self._untraced, self._includes_frozen = untraced | layers, untraced, includes_frozen
+        self._hooks = LayerHooks(self.model, self._layers, places, self._wants, self._receive)
+
+    def _begin(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        if tracing.is_active:
+            return
+        if torch.is_grad_enabled() and _is_unprepared(self):
+            _prepare(self, *args, **kwargs)
+        self._clear()
+        self._has_gradients = torch.is_grad_enabled()
+        if self._hooks.functions_of_model is not None:
+            self._hooks.functions_of_model.start()
+
+    def _end(self, inputs: Any, output: Any) -> None:
+        if self._hooks.functions_of_model is not None and not tracing.is_active:
+            self._hooks.functions_of_model.stop()
+
+    def _clear(self) -> None:
+        self._seen, self._deferred, self._missed, self.masked, self._has_run = {}, [], {}, set(), False
+        self._hooks.reset()
+
+    def _wants(self, name: str) -> bool:
+        if tracing.is_active:
+            return False
+        is_trained = self._layers[name].training or (self._includes_frozen and self.model.training)
+        if not torch.compiler.is_compiling():
+            if _is_in_backward_pass():
+                return False
+            if is_trained and self._has_gradients and _is_in_autograd_function():
+                raise UserError(
+                    f"layer {name!r} runs under reentrant checkpointing, where a loss on its output would have no"
+                    " gradient; pass use_reentrant=False to checkpoint()"
+                )
+        self._has_run = True
+        if not (is_trained and torch.is_grad_enabled()):
+            return False
+        if name in self._untraced:
+            self._missed[name] = None
+        return name not in self._untraced
+
+    def _receive(self, name: str, inputs: tuple[Any, ...], output: Tensor, place: Place | None) -> None:
+        is_last = units_last(self._layers[name], output) if place is None else place.axis == -1
+        # A checkpointed block has to save the same tensors and draw the same numbers when it is repeated.
+        if torch.compiler.is_compiling() or self._deferred or _has_saved_tensors_hooks():
+            self._deferred.append(Observation(name, inputs, output.clone(), is_last, self.padding.mask))
+        else:
+            self._record(Observation(name, inputs, output, is_last, self.padding.mask))
+
+    def _record(self, observation: Observation) -> None:
+        if not observation.output.numel():
+            return  # an expert that no sample of the batch was sent to
+        # `LayerHooks` must not count the activation functions in the formula of a regularizer.
+        with torch.autocast(observation.output.device.type, enabled=False), torch._C.DisableTorchFunction():
+            observation = self._with_fitting_mask(observation)
+            if observation.mask is not None:
+                self.masked.add(observation.layer)
+            self._seen.setdefault(observation.layer, []).append(self._observe(observation))
+
+    def _with_fitting_mask(self, observation: Observation) -> Observation:
+        layer, _, output, has_units_last, mask = observation
+        if mask is None or (has_units_last and output.dim() > 2 and output.shape[:2] == mask.shape):
+            return observation
+        if output.dim() == 2 and len(output) == len(mask):  # one row for each sequence
+            return observation._replace(mask=None)
+        if output.dim() == 2 and len(output) == mask.numel():  # as in OPT
+            return observation._replace(output=output.reshape(*mask.shape, -1), has_units_last=True)
+        self.warn_once(
+            "the mask %s does not fit the output %s of layer %r, so all its positions are regularized",
+            *(list(mask.shape), list(output.shape), layer),
+        )
+        return observation._replace(mask=None)
+
+    def collect(self) -> dict[str, list[Any]]:
+        """Return the results of `observe` for each layer, and release them. After an evaluation there are none.
+
+        Raises:
+            UserError: the model has not run since the last call.
+        """
+        if not self._has_run:
+            raise UserError(
+                "got no activations, expected a forward pass of the model in training mode before this call"
+            )
+        while self._deferred:
+            self._record(self._deferred.pop(0))
+        if missed := [*self._missed, *self._hooks.unfinished()]:
+            self.warn_once(
+                "these layers are not regularized, because the example took another path through the model: %s; select"
+                " modules with the options `layers` and `at: layer`",
+                ", ".join(missed),
+            )
+        if self._seen and self.before_first_pass is not None:
+            self.warn_once(
+                "only parts of the model were called, so the regularizer sees the outputs of its layers before any"
+                " normalization; pass example_inputs, or at='layer'"
+            )
+        seen, masked = self._seen, self.masked
+        self._clear()
+        self.padding.reset()
+        self.masked = masked
+        return seen
+
+    def warn_once(self, text: str, *arguments: object) -> None:
+        """Log a warning unless one with this text has been logged."""
+        if text not in self._warned:
+            self._warned.add(text)
+            _log.warning(text, *arguments)
+
+    def remove(self) -> None:
+        """Remove the hooks from the model."""
+        for handle in (*self._handles, *self.padding.handles):
+            handle.remove()
+        self._hooks.remove()
+        self._clear()
+
+
+def _runs_while_compiling(function: Function) -> Function:
+    """Let `torch.compile` call a function with real tensors, and leave it out of the graph.
+
+    This is `torch.compiler.assume_constant_result` without its import of the compiler, which takes a second.
+    """
+    vars(function)["_dynamo_marked_constant"] = True
+    return function
+
+
+@_runs_while_compiling
+def _is_unprepared(recorder: Recorder) -> bool:
+    return recorder.before_first_pass is not None
+
+
+@_runs_while_compiling
+def _prepare(recorder: Recorder, /, *args: Any, **kwargs: Any) -> bool:
+    if recorder.before_first_pass is not None:
+        torch.compiler.disable(recorder.before_first_pass)(args, kwargs)  # type: ignore[no-untyped-call, unused-ignore]
+        recorder.before_first_pass = None
+    return True  # the compiler needs a constant
+
+
+# torch has no public way to tell these states of autograd.
+
+
+def _is_in_backward_pass() -> bool:
+    return torch._C._current_graph_task_id() >= 0
+
+
+def _is_in_autograd_function() -> bool:
+    """Unlike `no_grad`, the forward pass of an `autograd.Function` also turns forward-mode gradients off."""
+    return not (torch._C._is_fwd_grad_enabled() or torch.is_grad_enabled() or torch.is_inference_mode_enabled())
+
+
+def _has_saved_tensors_hooks() -> bool:
+    return torch._C._autograd._top_saved_tensors_default_hooks(False) is not None

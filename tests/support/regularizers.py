@@ -1,0 +1,46 @@
+"""Regularizers as users write them, and the formulas of the built-in ones without any code of gosgd."""
+
+import re
+from pathlib import Path
+
+import torch
+
+from gosgd.regularizers.base import Regularizer, RegularizerConfig
+
+
+def example_of_the_manual():
+    page = (Path(__file__).parents[2] / "docs" / "contributing.md").read_text()
+    namespace = {}
+    exec(re.search(r"```python\n(# l1\.py\n.*?)```", page, re.DOTALL)[1], namespace)
+    return namespace["L1"]
+
+
+class Keeper(Regularizer):
+    """Keeps the tensors that it is given."""
+
+    Options = RegularizerConfig
+
+    def losses(self, seen, targets):
+        self.seen = seen
+        return {}
+
+
+def shade_formula(rows):
+    """(4.10) with the initial averages, for [samples, neurons]."""
+    absent = torch.exp(-rows.clamp(min=0))
+    return (absent * (rows + 1) ** 2 + (1 - absent) * (rows - 1) ** 2).mean(0).sum()
+
+
+def vcl_formula(y):
+    """(17) with n = 2 and the initial beta."""
+    return ((1 - y[:2].var(0) / (y[2:4].var(0) + 1)) ** 2).mean()
+
+
+def assert_same_with_gradients(got, expected, model, tolerance=1e-9):
+    trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
+    results = [
+        (loss, *torch.autograd.grad(loss, trained, retain_graph=True, materialize_grads=True))
+        for loss in (got, expected)
+    ]
+    torch.testing.assert_close(*results, rtol=tolerance, atol=tolerance)
+    assert any(gradient.any() for gradient in results[0][1:])
