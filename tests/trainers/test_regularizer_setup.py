@@ -1,15 +1,21 @@
-"""Custom regularizers of a run: their arguments and error messages."""
+"""The regularizers of a run: custom ones, stored choices, padding, and error messages."""
 
 import pytest
 import torch
+from support.stored_runs import copy_of
 from torch import nn
+from torch.utils.data import TensorDataset, default_collate
 
-from gosgd.configs import load
+from gosgd.configs import dump, load
+from gosgd.launch.programs.load_config import read
+from gosgd.launch.programs.regularized_layers import describe_regularized_layers
 from gosgd.regularizers import Regularizer
 from gosgd.regularizers.base import RegularizerConfig
 from gosgd.trainers import data as datasets
+from gosgd.trainers import tasks
 from gosgd.trainers.config import Run
 from gosgd.trainers.local_step import regularizer_setup
+from gosgd.trainers.local_step.train_step import LocalTrainer, initial_model
 
 RUN = """
 name: tiny
@@ -72,3 +78,75 @@ def test_a_custom_regularizer_receives_its_options_and_a_batch(tmp_path):
 def test_a_class_that_is_no_valid_regularizer_is_refused(tmp_path, written, said):
     with pytest.raises(ValueError, match=said):
         made(tmp_path, written)
+
+
+@pytest.mark.parametrize(
+    ("at", "seen"),
+    [("activation", "8 units, the output of head.hidden1.normalization (BatchNorm1d)"), ("layer", "its own output")],
+)
+def test_a_constructor_without_options_gets_the_place_and_the_example_too(tmp_path, at, seen):
+    (tmp_path / "run.yaml").write_text(RUN + f"regularizers: [{{name: '{__name__}:Narrow', at: {at}}}]")
+    loaded = load(tmp_path / "run.yaml", ["model.normalization=batch"], Run)
+    assert describe_regularized_layers(loaded)[1:] == [f"  head.hidden1.layer  {seen}"]
+
+
+@pytest.mark.parametrize("config", ["digits_persyn", "run/config.resolved.yaml"])
+def test_a_run_of_an_earlier_release_keeps_the_outputs_of_the_layers(tmp_path, monkeypatch, config):
+    monkeypatch.chdir(tmp_path)
+    copy_of("8466932/regularized")
+    shade, vcl = read(config, [], resume="run").config.regularizers
+    assert (shade.at, vcl.at, vcl.share_beta) == ("layer", "layer", False)
+    changed = "regularizers=[{name: shade, at: activation}, {name: vcl}, {name: edm}]"
+    places = [one.at for one in read(config, [changed], resume="run").config.regularizers]
+    assert places == ["activation", "layer", "activation"]
+
+
+def test_a_stored_custom_regularizer_keeps_its_place(tmp_path):
+    file, places = tmp_path / "run.yaml", []
+    file.write_text(RUN + f"regularizers: [{{name: '{__name__}:Own'}}]")  # as earlier releases stored it
+    for _ in range(2):
+        run = load(file, [], Run).config
+        places.append(regularizer_setup.with_earlier_values(run).regularizers[0].at)
+        file.write_text(dump(run))
+    assert places == ["layer", "activation"]
+
+
+def padded_sequences(length=6):
+    """Pairs of inputs and next tokens. The first token is a prompt."""
+    pairs = []
+    for tokens in (2, 6, 3, 5):
+        inputs, targets = torch.zeros(length, dtype=torch.long), torch.full((length,), -100)
+        inputs[:tokens], targets[1:tokens] = torch.arange(tokens) + tokens, torch.arange(2, tokens + 1) + tokens
+        pairs.append((inputs, targets))
+    dataset = TensorDataset(*default_collate(pairs))
+    return dataset, dataset
+
+
+def language_model():
+    return nn.Sequential(nn.Embedding(13, 4), nn.Linear(4, 8), nn.GELU(), nn.Linear(8, 13))
+
+
+def gradients_on_sequences(folder, regularizer, *overrides):
+    (folder / "run.yaml").write_text(RUN + f"regularizers: [{{name: '{regularizer}', weight: 1.0}}]")
+    parts = [
+        f"data={{name: '{__name__}:padded_sequences', batch_size: 4}}",
+        f"model={{name: '{__name__}:language_model'}}",
+    ]
+    run = load(folder / "run.yaml", [*parts, *overrides], Run).config
+    data, device = datasets.build(run.data), torch.device("cpu")
+    model = initial_model(run, data, device)
+    batches, regularizers = data.batches(rank=0, world_size=1, seed=0), regularizer_setup.build(run, model, data)
+    LocalTrainer(run, model, model, batches, device, regularizers, task=tasks.build(run.task, data)).step(0)
+    return [parameter.grad for parameter in model.parameters()]
+
+
+@pytest.mark.parametrize("overrides", [["data.length=11"], ["data.batch_size=1", "train.grad_accum_steps=4"]])
+@pytest.mark.parametrize("regularizer", ["mean_square", f"{__name__}:Own"])
+def test_a_step_depends_neither_on_the_padding_nor_on_its_passes(tmp_path, regularizer, overrides):
+    expected = gradients_on_sequences(tmp_path, "mean_square")
+    torch.testing.assert_close(gradients_on_sequences(tmp_path, regularizer, *overrides), expected)
+
+
+def test_reve_is_refused_for_a_language_model_with_the_reason(tmp_path):
+    with pytest.raises(ValueError, match="for a language model: REVE needs one class for each sample"):
+        gradients_on_sequences(tmp_path, "reve")

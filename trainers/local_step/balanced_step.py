@@ -55,7 +55,8 @@ class BalancedTrainer(LocalTrainer):
         self._largest_pass = largest_pass
         self._smallest_pass = _smallest_pass(model, regularizers, round(self.samples_per_step))
         # If samples count unequally, as with tokens, the weight of a part depends on the whole batch.
-        self._parts = batches.open_parts() if task.weighs_samples_equally() else None
+        has_padding = any(regularizer.has_seen_mask for regularizer in regularizers)
+        self._parts = batches.open_parts() if task.weighs_samples_equally() and not has_padding else None
         self._statistics = [total for regularizer in regularizers for total in regularizer.collect_over_passes()]
         self._batch_step: int | None = None
         self._batch: Batch = None
@@ -106,6 +107,7 @@ class BalancedTrainer(LocalTrainer):
         if step - 1 != self._batch_step:
             self.batches.seek(step)
         self._batch = next(self.batches)
+        self._measure_lengths([self._batch])
         weight = self.task.weight(self._batch)
         self._weight = torch.where(weight > 0, weight, 1) if isinstance(weight, Tensor) else weight
 

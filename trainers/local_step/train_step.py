@@ -15,7 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.nn.parameter import is_lazy
 
 from gosgd.configs.component_registry import Custom
-from gosgd.configs.support.compile_with_fallback import check_compiler_cache
+from gosgd.configs.support.compile_with_fallback import announce_compilation, check_compiler_cache
 from gosgd.configs.support.errors import UserError
 from gosgd.configs.user_components import import_object
 from gosgd.gossip.devices.sharded_replicas import Shard
@@ -93,6 +93,8 @@ class LocalTrainer:
         self._layers = [parameters for parameters in by_layer if parameters]
         self._device = device
         self._accumulate = batches_per_step(run)
+        self._mean_length: Tensor | None = None
+        self._will_compile = bool(run.train.compile)
         self._clear_figures()
         self.reported: dict[str, float] = {}
         self.steps = step_count(run, batches)
@@ -124,11 +126,24 @@ class LocalTrainer:
             batches = [self._next_batch() for _ in range(self._accumulate)]
             parts = self._accumulate * self._shard.count
             weight = sum(map(self.task.weight, batches)) if parts > 1 else None
+            self._measure_lengths(batches)
         for remaining, batch in zip(reversed(range(self._accumulate)), batches, strict=True):
             with self._without_averaging() if remaining else contextlib.nullcontext():
                 self._accumulate_gradient(batch, weight)
         with self.profile.range("optimizer"):
             self._update()
+
+    def _measure_lengths(self, batches: Sequence[Batch]) -> None:
+        """Store the tokens per sequence in a step, so that the penalties do not depend on how it is split."""
+        masks = map(self.task.token_mask, batches if self.regularizers else ())
+        lengths = [mask.sum(1) for mask in masks if mask is not None]
+        self._mean_length = torch.cat(lengths).float().mean().clamp_min(1) if lengths else None
+
+    def _mark_padding(self, batch: Batch) -> None:
+        if self.regularizers and (mask := self.task.token_mask(batch)) is not None:
+            relative_length = None if self._mean_length is None else mask.sum() / len(mask) / self._mean_length
+            for regularizer in self.regularizers:
+                regularizer.set_mask(mask, relative_length)
 
     def _next_batch(self) -> Batch:
         count = self._shard.count
@@ -169,6 +184,10 @@ class LocalTrainer:
             batch = part_of(batch, self._shard.index, self._shard.count)
         if self.run.train.channels_last:
             batch = map_tensors(channels_last, batch)
+        if self._will_compile:
+            self._will_compile = False
+            announce_compilation("the model")
+        self._mark_padding(batch)
         with self.profile.range("forward"):
             with self._precision.forward():
                 outputs = self.task.forward(self.model, batch)

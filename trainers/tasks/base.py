@@ -18,6 +18,7 @@ from gosgd.configs.schema_base import Config
 from gosgd.configs.support.errors import UserError
 from gosgd.configs.user_code_location import message
 from gosgd.regularizers.layer_selection import call, in_evaluation
+from gosgd.regularizers.padding import MASK
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.data.batch import IGNORED as IGNORED
 from gosgd.trainers.data.batch import Batch, inputs_of, targets_of
@@ -62,6 +63,11 @@ class Task(ABC):
     def weight(self, batch: Batch) -> int | Tensor:
         """Sum of the weights of these terms; by default all are 1."""
         return self.count(batch)
+
+    def token_mask(self, batch: Batch) -> Tensor | None:
+        """[N, T], true for tokens and false for padding, which regularizers leave out; None without padding."""
+        mask = batch.get(MASK) if isinstance(batch, dict) else None
+        return mask != 0 if mask is not None and mask.dim() == 2 else None
 
     def weighs_samples_equally(self) -> bool:
         """Whether `weight` is known to be the number of samples, so that it needs no look at them."""

@@ -13,6 +13,7 @@ from torch.nn import functional
 from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.data.batch import Batch, targets_of
+from gosgd.trainers.data.text.token_sequences import NextTokenData
 from gosgd.trainers.tasks.base import IGNORED, TASKS, Task, TaskConfig, logits_of
 from gosgd.trainers.tasks.router_loss import RoutedOutputs, forward_with_router_loss, router_weight
 
@@ -35,6 +36,7 @@ class LanguageModel(Task):
 
     def __init__(self, config: LanguageModelConfig, data: Data) -> None:
         self._vocabulary, self._bytes_per_token = data.classes, data.bytes_per_token
+        self._may_pad = not isinstance(data, NextTokenData)
 
     def forward(self, model: nn.Module, batch: Batch) -> Any:
         if isinstance(batch, dict):
@@ -81,6 +83,12 @@ class LanguageModel(Task):
         targets = targets_of(batch)
         # transformers' models predict every label but the first.
         return ((targets[:, 1:] if isinstance(batch, dict) else targets) != IGNORED).sum()
+
+    def token_mask(self, batch: Batch) -> Tensor | None:
+        """In pairs of inputs and next tokens, the positions after the last target are padding. A prompt is not."""
+        if isinstance(batch, dict) or not self._may_pad:
+            return super().token_mask(batch)
+        return (targets_of(batch) != IGNORED).flip(1).cumsum(1).flip(1) > 0
 
     def figures(self, means: Mapping[str, float]) -> dict[str, float]:
         """Adds perplexity and bits to the loss."""
