@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from gosgd.configs import stored_objects
 from gosgd.launch.tools.report.run_reader import FINISHED, RunData
 
 Config = dict[str, Any]
@@ -128,5 +129,5 @@ def _describe(key: str, value: Any, is_ambiguous: bool) -> str:
     if value is None:
         return f"no {section.removesuffix('.0') if ending in _SELECTORS else key}"
     if ending in (*_SELECTORS, "schedule", "variant", "first run"):
-        return as_text(value)
+        return as_text(value).removeprefix(f"{stored_objects.MODULE}:")
     return f"{key if is_ambiguous else ending}={as_text(value)}"
