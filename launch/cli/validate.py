@@ -17,13 +17,16 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(given: Namespace) -> int:
-    """Check keys and values."""
+    """Check keys and values, and list the layers of the regularizers."""
     from gosgd.launch.programs.load_config import exchange_options, read
+    from gosgd.launch.programs.regularized_layers import describe_regularized_layers
 
     loaded = read(given.config, given.overrides)
     if "workers" in loaded.config.run.model_fields_set:  # otherwise --workers or torchrun gives their number
         _, exchange = exchange_options(loaded)
         for warning in exchange.with_seed(loaded.config.seed).warnings(loaded.config.run.workers):
             say(f"warning: {warning}")
+    for line in describe_regularized_layers(loaded):
+        print(line)
     print(f"{loaded.path}: valid")
     return 0
