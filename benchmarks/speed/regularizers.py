@@ -1,7 +1,8 @@
-"""Step time and memory of each regularizer relative to a plain step, compared with batch normalisation.
+"""Step time and memory of each regularizer relative to a plain step, beside plain PyTorch for the same formulas.
 
-Every variant trains its own model in the same process, from the same weights on the same random images. The variants
-take turns. Memory is what autograd stores for the backward pass, plus moving averages and parameters.
+Every variant trains its own model in the same process, from the same weights on the same random inputs. The variants
+take turns on one thread, whose CPU time is measured. Memory is what autograd stores for the backward pass, plus moving
+averages and parameters.
 """
 
 from __future__ import annotations
@@ -17,10 +18,11 @@ from torch.nn import functional
 from benchmarks.common import command_line, report
 from benchmarks.common.report import spread
 from benchmarks.common.training_loops import CLASSES, Network
-from gosgd.regularizers import MeanSquare, Regularizer, Reve, Shade, VarianceConstancy
-from gosgd.regularizers.layer_selection import preactivation_layers
-from gosgd.regularizers.shade import shade_loss
+from gosgd.regularizers import MeanSquare, Reve, Shade, VarianceConstancy
+from gosgd.regularizers.shade import modes
+from gosgd.regularizers.vcl import vcl_loss
 from gosgd.trainers.models.cnn import CnnConfig
+from gosgd.trainers.models.gpt import Gpt, GptConfig, Mlp
 from gosgd.trainers.models.wide_resnet import WideResNetConfig
 
 BATCH = 128
@@ -38,7 +40,7 @@ class Case(NamedTuple):
     """
 
     network: Network
-    normalized: tuple[str, Network]
+    normalized: tuple[str, Network] | None
     rounds: int
 
 
@@ -54,40 +56,80 @@ CASES = {
         ("no normalisation", Network(WideResNetConfig(normalization="none"), _CIFAR, "")),
         8,
     ),
+    "gpt": Case(Network(GptConfig(), (64,), "gpt with 4 layers of width 128, on 64 bytes"), None, 8),
 }
+_BYTES = 256
 
 
-class PlainShade:
-    """SHADE with plain autograd through every operation of the formula."""
+class PlainRegularizer(nn.Module):
+    """Keeps the inputs of the activations as [K, C, ...], for autograd through every operation of a formula."""
 
-    def __init__(self, model: nn.Module) -> None:
+    def __init__(self, model: nn.Module, x: Tensor) -> None:
+        super().__init__()
         self._seen: list[Tensor] = []
-        for layer in preactivation_layers(model).values():
-            layer.register_forward_hook(lambda module, inputs, output: self._seen.append(output))
+        for module in model.modules():
+            if isinstance(module, nn.ReLU):
+                module.register_forward_pre_hook(lambda _, inputs: self._seen.append(inputs[0]))
+            elif isinstance(module, Mlp):
+                module.input.register_forward_hook(lambda _, inputs, output: self._seen.append(output.mT))
+        with torch.no_grad():
+            model(x[:2])
 
-    def __call__(self, targets: Tensor) -> Tensor:
-        """Loss of the last forward pass, with constant averages."""
+    def take(self) -> list[Tensor]:
+        """Return the tensors of the last forward pass."""
         seen, self._seen = self._seen, []
-        return 1e-4 * sum((self._loss(output) for output in seen), start=torch.zeros(()))
+        return seen
 
-    def _loss(self, output: Tensor) -> Tensor:
-        one = torch.ones(output.shape[1])
-        return shade_loss(output, -one, one)
+
+class PlainShade(PlainRegularizer):
+    """SHADE with its moving averages."""
+
+    def __init__(self, model: nn.Module, x: Tensor) -> None:
+        super().__init__(model, x)
+        self._averages: list[list[Any]] = [[(-1.0, 0.5), (1.0, 0.5)] for _ in self.take()]
+
+    def forward(self, targets: Tensor) -> Tensor:
+        total = torch.zeros(())
+        for y, averages in zip(self.take(), self._averages, strict=True):
+            samples = (0, *range(2, y.dim()))
+            for mode, p in enumerate(modes(y)):
+                mu, share = averages[mode]
+                total = total + (p * (y - mu).square()).sum() * (y.shape[1] / y.numel())
+                with torch.no_grad():
+                    share = 0.8 * share + 0.2 * p.mean(samples, keepdim=True)
+                    averages[mode] = 0.8 * mu + 0.2 * (p * y).mean(samples, keepdim=True) / share, share
+        return 1e-4 * total
+
+
+class PlainVcl(PlainRegularizer):
+    """VCL, with one beta for all tokens."""
+
+    def __init__(self, model: nn.Module, x: Tensor) -> None:
+        super().__init__(model, x)
+        self.betas = nn.ParameterList(torch.ones_like(y[0, :, :1] if y.dim() == 3 else y[0]) for y in self.take())
+
+    def forward(self, targets: Tensor) -> Tensor:
+        pairs = zip(self.take(), self.betas, strict=True)
+        return 0.01 * torch.stack([vcl_loss(y[:4], beta, 2) for y, beta in pairs]).sum()
 
 
 def variants(case: Case, quick: bool) -> dict[str, tuple[Network, Callable[[nn.Module, Tensor], Any] | None]]:
     """Network and regularizer of each row."""
-    name, other = case.normalized
     found: dict[str, tuple[Network, Callable[[nn.Module, Tensor], Any] | None]] = {
         "plain": (case.network, None),
         "shade": (case.network, lambda model, x: Shade(model, weight=1e-4)),
         "vcl": (case.network, lambda model, x: VarianceConstancy(model, weight=0.01, n=2, example_inputs=x)),
         "reve": (case.network, lambda model, x: Reve(model, weight=1e-4, example_inputs=x)),
         "mean(y^2)": (case.network, lambda model, x: MeanSquare(model, weight=1e-4)),
-        name: (other, None),
     }
+    if case.network.config.reads_tokens:
+        del found["reve"]
+    if case.normalized is not None:
+        name, other = case.normalized
+        found[name] = (other, None)
     if not quick:
-        found["shade, straightforward"] = (case.network, lambda model, x: PlainShade(model))
+        found["shade, straightforward"] = (case.network, PlainShade)
+        found["vcl, straightforward"] = (case.network, PlainVcl)
     return found
 
 
@@ -101,27 +143,32 @@ class Loop:
     def __init__(
         self, network: Network, make: Callable[[nn.Module, Tensor], Any] | None, batch: int, device: str = "cpu"
     ) -> None:
-        self.model = network.build().to(device)
-        generator = torch.Generator().manual_seed(0)
-        self._x = torch.randn(batch, *network.shape, generator=generator).to(device)
-        self._y = torch.randint(CLASSES, (batch,), generator=generator).to(device)
+        torch.manual_seed(0)
+        self.model: nn.Module
+        if isinstance(network.config, GptConfig):  # the logits of a large vocabulary would hide the regularizer
+            self.model = Gpt(network.config, network.shape[0], _BYTES).to(device)
+            self._x, self._y = torch.randint(_BYTES, (2, batch, *network.shape)).to(device)
+        else:
+            self.model = network.build().to(device)
+            self._x = torch.randn(batch, *network.shape).to(device)
+            self._y = torch.randint(CLASSES, (batch,)).to(device)
         self._regularizer = None if make is None else make(self.model, self._x)
-        own: Any = self._regularizer if isinstance(self._regularizer, Regularizer) else nn.Module()
+        own: Any = self._regularizer or nn.Module()
         self._optimizer = torch.optim.SGD([*self.model.parameters(), *own.parameters()], lr=_LEARNING_RATE, fused=True)
         self.state = sum(tensor.nbytes for tensor in [*own.parameters(), *own.buffers()])
 
     def loss(self) -> Tensor:
         """Forward pass."""
-        found = functional.cross_entropy(self.model(self._x), self._y)
+        found = functional.cross_entropy(self.model(self._x).flatten(0, -2), self._y.flatten())
         return found if self._regularizer is None else found + self._regularizer(self._y)
 
     def step(self) -> float:
-        """Make one training step; return its duration in seconds."""
-        began = time.perf_counter()
+        """Make one training step; return its CPU time in seconds."""
+        began = time.process_time()
         self._optimizer.zero_grad(set_to_none=True)
         torch.autograd.backward(self.loss())
         self._optimizer.step()
-        return time.perf_counter() - began
+        return time.process_time() - began
 
     def kept(self) -> int:
         """Bytes that a forward pass stores for the backward pass."""
