@@ -93,6 +93,22 @@ def test_a_step_with_regularizers_does_not_wait_for_the_gpu(tmp_path):
         torch.cuda.set_sync_debug_mode("default")
 
 
+def test_padding_does_not_make_the_regularizers_wait_for_the_gpu():
+    model = nn.Sequential(nn.Linear(4, 8), nn.LayerNorm(8), nn.GELU(), nn.Linear(8, 2)).to("cuda:0")
+    x, mask = torch.randn(4, 6, 4).to("cuda:0"), torch.ones(4, 6).tril(2).to("cuda:0")
+    regularizers = [kind(model, example_inputs=x) for kind in (Shade, MeanSquare, VarianceConstancy)]
+    try:
+        for mode in ("default", "error"):  # the first pass checks that the losses are finite
+            torch.cuda.set_sync_debug_mode(mode)
+            for regularizer in regularizers:
+                regularizer.set_mask(mask)
+            model(x)
+            sum(regularizer(mask) for regularizer in regularizers).backward()
+    finally:
+        torch.cuda.set_sync_debug_mode("default")
+    assert model[0].weight.grad.any()
+
+
 @pytest.mark.gpu(only="real")
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 @pytest.mark.parametrize("how", ["true", "reduce-overhead"])

@@ -7,6 +7,7 @@ from torch.nn import functional
 
 from gosgd.regularizers import Edm, MeanSquare, Reve, Shade, VarianceConstancy
 from gosgd.regularizers.reve import reve_loss
+from gosgd.trainers.models.pretrained import _enable_checkpointing
 
 transformers = pytest.importorskip("transformers")
 peft = pytest.importorskip("peft")
@@ -94,6 +95,27 @@ def test_more_padding_changes_neither_the_penalty_nor_the_averages(kind, at):
         regularizer.remove()
     assert_same_with_gradients(*penalties, model, tolerance=1e-5)  # Llama normalizes in float32
     torch.testing.assert_close(*buffers)
+
+
+@pytest.mark.nightly
+@pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore:The .grad attribute")
+@pytest.mark.parametrize("change", ["checkpointing", "compiled model", "compiled kernel"])
+def test_shade_on_a_padded_llama_with_lora_does_not_depend_on_how_it_is_run(change, monkeypatch, caplog):
+    results = []
+    for way in ("plain", change):
+        model = called = build("llama", lora=True)
+        shade = Shade(model, weight=1.0)
+        if way == "checkpointing":
+            _enable_checkpointing(model)
+        elif way == "compiled model":
+            called = torch.compile(model, backend="aot_eager")
+        elif way == "compiled kernel":
+            monkeypatch.setattr("gosgd.configs.support.compile_with_fallback.SMALL", 0)
+        for _ in range(2):
+            (called(**inputs_for("llama"), use_cache=False).logits.sum() + shade(CLASSES)).backward()
+        results.append([*shade.buffers(), *(parameter.grad for parameter in model.parameters())])
+    torch.testing.assert_close(*results, rtol=1e-4, atol=1e-5)
+    assert "is not compiled" not in caplog.text
 
 
 def test_any_module_can_be_named():

@@ -2,13 +2,14 @@
 
 import pytest
 import torch
+from safetensors.torch import load_file
+from support.commands import main
 from support.stored_runs import copy_of
 from torch import nn
 from torch.utils.data import TensorDataset, default_collate
 
 from gosgd.configs import dump, load
 from gosgd.launch.programs.load_config import read
-from gosgd.launch.programs.regularized_layers import describe_regularized_layers
 from gosgd.regularizers import Regularizer
 from gosgd.regularizers.base import RegularizerConfig
 from gosgd.trainers import data as datasets
@@ -84,10 +85,10 @@ def test_a_class_that_is_no_valid_regularizer_is_refused(tmp_path, written, said
     ("at", "seen"),
     [("activation", "8 units, the output of head.hidden1.normalization (BatchNorm1d)"), ("layer", "its own output")],
 )
-def test_a_constructor_without_options_gets_the_place_and_the_example_too(tmp_path, at, seen):
+def test_a_constructor_without_options_gets_the_place_and_the_example_too(tmp_path, capsys, at, seen):
     (tmp_path / "run.yaml").write_text(RUN + f"regularizers: [{{name: '{__name__}:Narrow', at: {at}}}]")
-    loaded = load(tmp_path / "run.yaml", ["model.normalization=batch"], Run)
-    assert describe_regularized_layers(loaded)[1:] == [f"  head.hidden1.layer  {seen}"]
+    assert main(["validate", str(tmp_path / "run.yaml"), "model.normalization=batch"]) == 0
+    assert f"regularizes 1 layer:\n  head.hidden1.layer  {seen}\n" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("config", ["digits_persyn", "run/config.resolved.yaml"])
@@ -145,6 +146,24 @@ def gradients_on_sequences(folder, regularizer, *overrides):
 def test_a_step_depends_neither_on_the_padding_nor_on_its_passes(tmp_path, regularizer, overrides):
     expected = gradients_on_sequences(tmp_path, "mean_square")
     torch.testing.assert_close(gradients_on_sequences(tmp_path, regularizer, *overrides), expected)
+
+
+@pytest.mark.nightly
+def test_workers_that_divide_padded_batches_get_the_weights_of_one_process(tmp_path):
+    (tmp_path / "run.yaml").write_text(RUN + "regularizers: [{name: shade, weight: 0.1}]")
+    weights = []
+    for workers in (1, 2):
+        overrides = [
+            f"data={{name: '{__name__}:padded_sequences', batch_size: {4 // workers}}}",
+            f"model={{name: '{__name__}:language_model'}}",
+            f"run={{workers: {workers}, dir: {tmp_path / str(workers)}, tensorboard: false}}",
+        ]
+        assert (
+            main(["train", str(tmp_path / "run.yaml"), "exchange.method=balanced_sync", "train.steps=5", *overrides])
+            == 0
+        )
+        weights.append(load_file(tmp_path / str(workers) / "final" / "model.safetensors"))
+    torch.testing.assert_close(*weights)
 
 
 def test_reve_is_refused_for_a_language_model_with_the_reason(tmp_path):
