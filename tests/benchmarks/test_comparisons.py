@@ -12,7 +12,7 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.nn.utils import parameters_to_vector
 
-from benchmarks.accuracy import gap_to_fully_sync, maxmin, small_sample, tabular_data
+from benchmarks.accuracy import gap_to_fully_sync, maxmin, normalized_network, small_sample, tabular_data
 from benchmarks.common import paired_training, synthetic_files
 from gosgd.trainers import data as datasets
 from gosgd.trainers import models
@@ -125,3 +125,11 @@ def test_simulated_workers_send_as_many_messages_as_their_variant_names(tmp_path
     gap_to_fully_sync.main([*options, "--json", str(tmp_path / "out.json")])
     found = json.loads((tmp_path / "out.json").read_text())["results"]
     assert {name: run["messages_per_step"] for name, (run,) in found.items()} == {"fully_sync": 0, "rho 1": 1}
+
+
+@pytest.mark.nightly
+def test_each_variant_on_the_normalized_network_trains_differently(tmp_path):
+    root, out = synthetic_files.write(tmp_path / "data"), tmp_path / "out.json"
+    normalized_network.main(["--quick", "--data-root", str(root), "--json", str(out)])
+    losses = {found["runs"][0]["loss"] for found in json.loads(out.read_text())["results"].values()}
+    assert len(losses) == len(normalized_network.ARMS)
