@@ -68,6 +68,11 @@ def figures(name, folder):
             ["no regularizers", "shade"],
         ),
         ([{"train": {"clip": None}}, {"train": {"clip": 1.0}}], ["train.clip"], ["no train.clip", "clip=1.0"]),
+        (
+            [{"exchange": GOSSIP | {"rho": 0.5}, "model": {"name": "cnn"}}, {"model": {"name": "mlp"}}],
+            ["model.name", "exchange.rho"],
+            ["cnn", "mlp"],
+        ),
         ([{}, {}], ["first run"], ["0-0", "1-0"]),
     ],
 )
@@ -184,3 +189,11 @@ def test_shards_are_shown_with_their_classes_shares_and_own_models(tmp_path):
     assert bars == {"of the samples": [0.25, 0.75], "of the steps": [0.9, 0.1]}
     ends = {line.get_label(): line.get_ydata()[-1] for line in figures("own-models", tmp_path)[0].axes[0].get_lines()}
     assert ends == {"worker 0": 2, "worker 1": 3, "consensus": 1}
+
+
+@pytest.mark.slow
+def test_a_diverged_run_does_not_flatten_the_curves_of_finished_ones(tmp_path):
+    write_run(tmp_path / "diverged", 1e30, summary={"diverged": True})
+    assert figures("training", tmp_path)[0].axes[0].get_ylim()[1] > 1e30
+    write_run(tmp_path / "finished")
+    assert figures("training", tmp_path)[0].axes[0].get_ylim()[1] < 10

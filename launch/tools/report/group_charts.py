@@ -83,14 +83,17 @@ def consensus_error(groups: Sequence[Group]) -> Iterator[Figure]:
 
 def _row(groups: Sequence[Group], title: str, read: Callable[[RunData, str], Curve | None], key: str) -> _Row:
     bands = {}
+    has_results = any(group.finished for group in groups)
     for group in groups:
-        if curves := [curve for run in group.plotted if (curve := read(run, key)) is not None]:
+        # The values of a diverged run would flatten all other curves.
+        runs = [run for run in group.plotted if not (has_results and run.state == "diverged")]
+        if curves := [curve for run in runs if (curve := read(run, key)) is not None]:
             bands[group.number] = band_of(curves, are_complete=bool(group.finished))
     return _Row(title, bands)
 
 
 def _figures(groups: Sequence[Group], rows: Sequence[_Row]) -> Iterator[Figure]:
-    """Yield a figure for every ten groups. Each has the others in grey, and therefore the same scales."""
+    """Yield a figure for every ten groups. Each has the others in grey."""
     rows = [row for row in rows if row.bands]
     sent = [band.mean.sent_bytes for row in rows for band in row.bands.values()]
     has_bytes = any((one > 0).any() for one in sent)
@@ -113,6 +116,7 @@ def _figures(groups: Sequence[Group], rows: Sequence[_Row]) -> Iterator[Figure]:
 
 def _draw_row(panels: Sequence[Axes], row: _Row, shown: Sequence[Group]) -> None:
     numbers = {group.number for group in shown}
+    opacity = min(0.18, 0.7 / len(shown))  # bands that overlap must not hide the curves
     for axis, column in zip(panels, _COLUMNS, strict=False):
         for number, (mean, deviation) in row.bands.items():
             x, y = getattr(mean, column), mean.values
@@ -124,7 +128,7 @@ def _draw_row(panels: Sequence[Axes], row: _Row, shown: Sequence[Group]) -> None
             if deviation is not None and len(x) == 1:
                 axis.errorbar(x, y, deviation, color=color, capsize=3)
             elif deviation is not None:
-                axis.fill_between(x, y - deviation, y + deviation, color=color, alpha=0.18, linewidth=0)
+                axis.fill_between(x, y - deviation, y + deviation, color=color, alpha=opacity, linewidth=0)
     for group in shown:
         for run in group.plotted:
             axes.mark_failures(panels[1], run, color_of(group.number))

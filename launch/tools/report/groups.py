@@ -15,6 +15,8 @@ Config = dict[str, Any]
 _OF_ONE_RUN = ("seed", "name", "run.dir")
 _SELECTORS = ("name", "method")
 """Keys that select the component of their section."""
+_NAMES = (*_SELECTORS, "schedule", "variant", "first run")
+"""Keys whose values are understood without the key."""
 
 
 @dataclass(frozen=True)
@@ -97,7 +99,8 @@ def _components_around(key: str, config: Config) -> str:
 
 
 def _settings(firsts: Sequence[RunData]) -> list[Config]:
-    keys = differing_keys(firsts)
+    # Methods that each have their own learning rate must be named by the method.
+    keys = sorted(differing_keys(firsts), key=lambda key: key.rpartition(".")[2] not in _NAMES)
     settings = [{key: run.config.get(key) for key in keys} for run in firsts]
     if any(run.variant for run in firsts):
         settings = [{"variant": run.variant} | one for run, one in zip(firsts, settings, strict=True)]
@@ -128,6 +131,6 @@ def _describe(key: str, value: Any, is_ambiguous: bool) -> str:
     section, _, ending = key.rpartition(".")
     if value is None:
         return f"no {section.removesuffix('.0') if ending in _SELECTORS else key}"
-    if ending in (*_SELECTORS, "schedule", "variant", "first run"):
+    if ending in _NAMES:
         return as_text(value).removeprefix(f"{stored_objects.MODULE}:")
     return f"{key if is_ambiguous else ending}={as_text(value)}"

@@ -64,7 +64,7 @@ def _shards(run: RunData, classes: Axes, shares: Axes) -> None:
     shares.yaxis.set_major_formatter(PercentFormatter(1.0))
     for axis in (classes, shares):
         axis.set(xlabel="worker", xlim=(-0.5, len(shards) - 0.5))
-        axis.xaxis.set_major_locator(MaxNLocator(16, integer=True, min_n_ticks=1))
+        axis.xaxis.set_major_locator(MaxNLocator(10, integer=True, min_n_ticks=1))
 
 
 def _draw_classes(axis: Axes, counts: Sequence[Sequence[int]], names: Sequence[str]) -> None:
