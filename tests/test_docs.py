@@ -111,13 +111,13 @@ def place(tmp_path_factory):
         assert forked(["train", "digits", "--workers", "2", *small, *more]) == 0
         for name in ("traced", "seldom", "persyn", "long"):
             shutil.copytree("runs/digits", f"runs/{name}")
-        shutil.copyfile(ROOT / "configs/digits.yaml", "job.yaml")
         Path("texts").mkdir()
         Path("texts/novel.txt").write_text("It was a dark and stormy night. " * 300)
         for page in PAGES:
             for block in blocks(page, "python", "yaml"):
                 if (name := re.match(r"# (\w+\.(py|yaml))\n", block)) is not None:
                     Path(name[1]).write_text(block)
+        shutil.copyfile(ROOT / "configs/digits.yaml", "job.yaml")
         yield folder
 
 
