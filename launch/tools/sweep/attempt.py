@@ -48,6 +48,7 @@ def main(arguments: Sequence[str]) -> int:
 
 
 def _train(run: SweepRun) -> None:
+    sys.argv = ["gosgd", "train", str(run.job_file), "--resume", "auto"]  # env.json records how to repeat the run
     try:
         run.record_start()
         launch(lambda: YamlProgram(config=str(run.job_file), overrides=[], workers=None, resume="auto"), Place())
