@@ -17,7 +17,6 @@ import shlex
 import shutil
 import subprocess
 import sys
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -58,9 +57,8 @@ def run(given: argparse.Namespace) -> int:
             " started; expected another directory for this one, or remove the file"
         )
     elastic = ElasticCommands(job, str(waiting), str(path)) if getattr(given, "elastic", False) else None
-    fill = partial(
-        fill_template,
-        **allocation(given, job.name, directory.logs.absolute(), "slurm-%j.log"),
+    values = dict(
+        allocation(given, job.name, directory.logs.absolute(), "slurm-%j.log"),
         elastic=elastic,
         job=job,
         cpus=given.cpus_per_task or job.cpus,
@@ -69,9 +67,9 @@ def run(given: argparse.Namespace) -> int:
         run=str(path),
         command=shlex.join(job.command(str(waiting), str(path))),
     )
-    scripts = {SCRIPT: fill(Path(__file__).with_name("slurm_job.sh"))}
+    scripts = {SCRIPT: fill_template(Path(__file__).with_name("slurm_job.sh"), **values)}
     if elastic is not None:
-        scripts[JOIN_SCRIPT] = fill(Path(__file__).with_name("slurm_join.sh"))
+        scripts[JOIN_SCRIPT] = fill_template(Path(__file__).with_name("slurm_join.sh"), **values)
         explain_length(job)
     files = {CONFIGURATION: configuration, **scripts}
     if not directory.secret.exists():

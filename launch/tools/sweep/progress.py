@@ -89,6 +89,6 @@ def _result(run: SweepRun) -> str:
     if state is State.FAILED:
         return f"failed, see {run.log}\n  {one_line(run.reason())}"
     if state is State.DIVERGED:
-        return state.value
+        return "diverged"
     figures = list(task_figures(run.directory.stored_summary()).items())[:_SHOWN_FIGURES]
     return ", ".join(f"{name} {number(value, figure_format(name))}" for name, value in figures)
