@@ -304,7 +304,7 @@ def test_regularizers_and_analysis_of_models_with_several_inputs(capsys):
     [
         ("model={name: mlp}", "model 'mlp' needs samples with one class each, got data 'text' for language_model"),
         ("data={name: digits}", "model 'gpt' needs text or tokens, got data 'digits' for classification"),
-        ("regularizers=[{name: reve}]", "regularizer 'reve' needs a class for each sample, got LanguageModel without"),
+        ("regularizers=[{name: reve}]", "for a language model: REVE needs one class for each sample"),
         ("model.heads=3", "model.width 16, expected a multiple of model.heads = 3"),
         ("model.context=8", "model.context 8, expected at least data.context = 16"),
         (
@@ -363,3 +363,13 @@ def test_a_model_that_is_sharded_later_makes_no_forward_pass_on_the_cpu(monkeypa
     samples.device = torch.device("cuda")
     monkeypatch.setattr(samples, "example", None)
     initial_model(run, samples, torch.device("cpu"))
+
+
+@pytest.mark.parametrize(("classes", "top_k", "k"), [(100, None, 5), (10, 3, 3)])
+def test_top_k_accuracy_is_that_of_scikit_learn(classes, top_k, k):
+    from sklearn.metrics import top_k_accuracy_score
+
+    logits, targets = torch.randn(300, classes), torch.arange(300) % classes
+    task = Classification(ClassificationConfig(top_k=top_k), SimpleNamespace(classes=classes))
+    correct = task.metrics(logits, (None, targets))[f"top{k}_accuracy"]
+    assert correct == top_k_accuracy_score(targets.numpy(), logits.numpy(), k=k, normalize=False)

@@ -14,6 +14,8 @@ from gosgd.trainers.data.base import Data
 from gosgd.trainers.data.batch import Batch, targets_of
 from gosgd.trainers.tasks.base import TASKS, Task, TaskConfig, logits_of
 
+_CLASSES_FOR_TOP_5 = 100
+
 
 class ClassificationConfig(TaskConfig):
     """Options of `classification`.
@@ -21,11 +23,14 @@ class ClassificationConfig(TaskConfig):
     Attributes:
         label_smoothing: fraction of the target probability that is spread over all classes in training.
         class_weights: factor of each class in the training loss; null: 1.
+        top_k: also report how often the class is among the k largest logits, as `top5_accuracy` for 5; null: 5 for 100
+            classes or more.
     """
 
     name: Literal["classification"] = "classification"
     label_smoothing: float = Field(default=0.0, ge=0, lt=1)
     class_weights: list[Annotated[float, Field(ge=0)]] | None = None
+    top_k: int | None = Field(default=None, ge=1)
 
 
 @TASKS.register(ClassificationConfig)
@@ -51,6 +56,7 @@ class Classification(Task):
             raise UserError(
                 f"task.class_weights: got {len(weights)} weights, expected one for each of {self._classes} classes"
             )
+        self._top_k = config.top_k or (5 if (self._classes or 0) >= _CLASSES_FOR_TOP_5 else 1)
         self._smoothing = config.label_smoothing
         self._weights = None if weights is None else torch.tensor(weights)
 
@@ -94,6 +100,11 @@ class Classification(Task):
         return functional.cross_entropy(self._logits(outputs, targets), targets, reduction="sum")
 
     def metrics(self, outputs: Any, batch: Batch) -> dict[str, Tensor]:
-        """Accuracy."""
+        """Accuracy, and top-k accuracy."""
         targets = targets_of(batch)
-        return {"accuracy": (self._logits(outputs, targets).argmax(1) == targets).sum()}
+        logits = self._logits(outputs, targets)
+        sums = {"accuracy": (logits.argmax(1) == targets).sum()}
+        if self._top_k > 1:
+            largest = logits.topk(min(self._top_k, logits.shape[1])).indices
+            sums[f"top{self._top_k}_accuracy"] = (largest == targets[:, None]).sum()
+        return sums
