@@ -13,6 +13,8 @@ from gosgd.gossip import METHODS
 from gosgd.gossip.kinds.base import Kind
 from gosgd.regularizers import REGULARIZERS
 from gosgd.trainers.data import DATA
+from gosgd.trainers.data.base import ImageConfig
+from gosgd.trainers.data.normalization import GivenStatistics
 from gosgd.trainers.data.text.text_dataset import TextConfig
 from gosgd.trainers.models import MODELS
 from gosgd.trainers.models.pretrained import PretrainedConfig
@@ -166,6 +168,19 @@ class Run(Config):
             trusted = data.trust_remote_code or model.trust_remote_code
             completed = data.model_copy(update={"tokenizer": model.path, "trust_remote_code": trusted})
             object.__setattr__(self, "data", completed)  # the instance is frozen, but nobody has seen it yet
+        return self
+
+    @property
+    def has_pretrained_image_model(self) -> bool:
+        """Whether a model of transformers reads a built-in data set of images."""
+        return isinstance(self.model, PretrainedConfig) and isinstance(self.data, ImageConfig)
+
+    @model_validator(mode="after")
+    def _use_normalization_of_model(self) -> Self:
+        if self.has_pretrained_image_model and "normalize" not in self.data.model_fields_set:
+            completed = self.data.model_copy()  # `update` would mark the key as set, which matters for a resumed run
+            object.__setattr__(completed, "normalize", GivenStatistics(model=self.model.path))
+            object.__setattr__(self, "data", completed)
         return self
 
     @model_validator(mode="after")

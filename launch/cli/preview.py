@@ -94,6 +94,7 @@ def _tokenizer(run: Run, data: Data) -> Tokenizer | None:
     from gosgd.trainers.hub.tokenizer import load_tokenizer
     from gosgd.trainers.models.pretrained import PretrainedConfig
 
-    if data.tokenizer is None and data.bytes_per_token != 1 and isinstance(run.model, PretrainedConfig):
+    has_unknown_ids = data.task == "language_model" and data.tokenizer is None and data.bytes_per_token != 1
+    if has_unknown_ids and isinstance(run.model, PretrainedConfig):
         return load_tokenizer(run.model.path, run.model.trust_remote_code)
     return data.tokenizer

@@ -12,6 +12,7 @@ from support.idx_format import idx
 from support.run_files import lines
 from support.tiny_pretrained import TEXTS, make_model, write_lines
 
+from benchmarks.common import synthetic_images
 from gosgd.configs.loader import recipe_path, recipes
 from gosgd.launch.programs.load_config import read
 from gosgd.trainers.run_files.run_directory import RunDirectory
@@ -55,6 +56,13 @@ def write_model_and_corpus():
     return [f"model.path={make_model('tiny')}", "model.lora=true", "optimizer.schedule.warmup=2"]
 
 
+def write_model_and_images():
+    pytest.importorskip("transformers")
+    synthetic_images.write_small_resnet(Path("tiny"))
+    synthetic_images.write_tiny_imagenet(Path("images"))
+    return ["model.path=tiny", "data.root=images/train", "data.batch_size=2"]
+
+
 PREPARATIONS = {
     "cifar10": write_cifar10,
     "fashion_mnist": write_idx_files,
@@ -62,6 +70,7 @@ PREPARATIONS = {
     "gpt": write_text,
     "gpt2": write_tokens,
     "finetune": write_model_and_corpus,
+    "finetune_images": write_model_and_images,
 }
 """Functions that write the files of a recipe, and return the keys that make it small."""
 
@@ -72,7 +81,7 @@ def test_a_recipe_is_resumed_by_its_own_command_line(recipe, capsys, request):
     def train(steps):
         """Return the messages of one start."""
         words = [*command, f"train.steps={steps}"]
-        if recipe == "finetune":
+        if recipe.startswith("finetune"):
             Path("output").unlink(missing_ok=True)
             return request.getfixturevalue("with_libraries")(Path.cwd(), gosgd, words)
         assert main(words) == 0

@@ -6,13 +6,16 @@ import contextlib
 import copy
 import importlib
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 from torch import Tensor, nn
 
 from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.base import Data
+from gosgd.trainers.hub.image_processor import ModelImages, save_image_processor
 from gosgd.trainers.hub.tokenizer import Tokenizer, byte_tokenizer, load_tokenizer
 
 ADAPTER = "adapter_model.safetensors"
@@ -100,20 +103,38 @@ def save_descriptions(model: Any, tokenizer: Tokenizer | None, is_bytes: bool, f
         OSError: a file cannot be written.
     """
     inner = _of_transformers(model)
-    if has_adapter(model):
-        adapter = copy.copy(model.peft_config[model.active_adapter])
-        adapter.inference_mode = True
-        adapter.save_pretrained(str(folder))
-    elif inner is not None:
-        _save_configuration(inner, folder)
+    _save_options(model, folder)
     if tokenizer is None and inner is not None:
         tokenizer = byte_tokenizer() if is_bytes else _own_tokenizer(inner)
     if tokenizer is not None:
         tokenizer.save_pretrained(folder)
 
 
-def _save_configuration(model: Any, folder: Path) -> None:
+def save_image_descriptions(model: Any, data: Data, folder: Path) -> None:
+    """Like `save_descriptions`, with the names of the classes and an image processor in place of a tokenizer."""
+    if _of_transformers(model) is None:
+        return
+    _save_options(model, folder, data.class_names)
+    applied = data.preprocessing
+    if applied.images is not None and applied.mean is not None and applied.std is not None and data.shape[0] == 3:
+        mean, std = ((np.broadcast_to(values, 3) / 255).tolist() for values in (applied.mean, applied.std))
+        save_image_processor(ModelImages(mean, std, data.shape[-1]), applied.images.size, folder)
+
+
+def _save_options(model: Any, folder: Path, class_names: Sequence[str] = ()) -> None:
+    if has_adapter(model):
+        adapter = copy.copy(model.peft_config[model.active_adapter])
+        adapter.inference_mode = True
+        adapter.save_pretrained(str(folder))
+    elif _of_transformers(model) is not None:
+        _save_configuration(model, folder, class_names)
+
+
+def _save_configuration(model: Any, folder: Path, class_names: Sequence[str]) -> None:
     config = copy.deepcopy(model.config)
+    if class_names:
+        config.id2label = dict(enumerate(class_names))
+        config.label2id = {name: number for number, name in enumerate(class_names)}
     config.architectures = [type(model).__name__.removeprefix("FSDP")]  # FSDP2 derives a class of its own
     config.dtype = str(model.dtype).removeprefix("torch.")
     if model._auto_class is not None:  # its code came with the model

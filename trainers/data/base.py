@@ -17,6 +17,7 @@ from gosgd.configs.user_components import import_object, signature
 from gosgd.trainers.data.augmentation import Augment
 from gosgd.trainers.data.batch import Batch, map_tensors, part_of, targets_of
 from gosgd.trainers.data.batch_parts import BatchParts
+from gosgd.trainers.data.normalization import GivenStatistics
 from gosgd.trainers.data.preprocessing import Preprocessing
 from gosgd.trainers.data.sampling.partitions import AnyPartition, Integers
 from gosgd.trainers.data.sampling.sample_order import Reader, Sampling
@@ -73,10 +74,11 @@ class DataConfig(SplitConfig):
     batch_size: int = Field(default=16, ge=1, description="samples per step of one worker")
     eval_batch_size: int = Field(default=1000, ge=1, description="samples per forward pass in evaluation")
     train_samples: TrainSamples = None
-    normalize: bool | Literal["symmetric"] = Field(
+    normalize: bool | Literal["symmetric"] | GivenStatistics = Field(
         default=True,
         description="mean 0 and variance 1 of each channel or feature over the training samples; symmetric: 8-bit"
-        " images from -1 to 1",
+        " images from -1 to 1; or `{mean: [...], std: [...]}` for pixels from 0 to 1; with a pretrained image model,"
+        " the default is `{model: PATH}`, the values of its image processor",
     )
     balanced: bool = Field(
         default=False,

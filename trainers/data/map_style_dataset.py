@@ -27,7 +27,7 @@ from gosgd.trainers.data.batch import (
 )
 from gosgd.trainers.data.batch_parts import BatchParts, PartKey
 from gosgd.trainers.data.images.resized_crops import resized_crops
-from gosgd.trainers.data.normalization import normalized_table, scaling_of, statistics
+from gosgd.trainers.data.normalization import GivenStatistics, normalized_table, scaling_of, statistics
 from gosgd.trainers.data.preprocessing import ImageFormat, Preprocessing
 from gosgd.trainers.data.sampling.loader_process import init_worker
 from gosgd.trainers.data.sampling.partitions import Integers
@@ -76,6 +76,8 @@ class MapStyleData(Data):
         self.loader_workers = raw.loader_workers if config.loader_workers is None else config.loader_workers
         self._labels = train.labels.numpy() if config.balanced and train.labels is not None else None
         self.preprocessing = preprocessing or _derived(raw, train, shape if one_shape else (), config, augment)
+        if preprocessing is None and isinstance(config.normalize, GivenStatistics):
+            self.warnings = [*self.warnings, *config.normalize.warnings(self.shape[-1])]
         self._scaling = scaling_of(self.preprocessing)
         train, test = (normalized_table(half, self.preprocessing) for half in (train, test))
         self._train, self._test = train.padded(augment.padding), test.padded(augment.padding)

@@ -4,21 +4,66 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Literal
+from typing import Annotated, Literal
 
 import numpy as np
 import torch
+from pydantic import model_validator
 from torch import Tensor
+from typing_extensions import Self
 
+from gosgd.configs.schema_base import Config, Field
 from gosgd.configs.support.errors import UserError
 from gosgd.trainers.data.batch import inputs_of
 from gosgd.trainers.data.preprocessing import Preprocessing
 from gosgd.trainers.data.sampling.samples import Source, TensorSource
+from gosgd.trainers.hub.image_processor import images_of_model
 
 # Number of samples for mean and standard deviation if samples are read one by one; sufficient for two digits.
 _SAMPLES_FOR_MOMENTS = 2000
 _SAMPLES_AT_ONCE = 32
 _CELLS_AT_ONCE = 2**14
+
+
+class GivenStatistics(Config):
+    """Normalization of images with other statistics than those of the training set.
+
+    Attributes:
+        mean: of each channel, for pixels from 0 to 1.
+        std: standard deviation of each channel, in the same unit.
+        model: folder or name on the Hub of a model whose image processor has them, in place of `mean` and `std`.
+    """
+
+    alternatives = ("mean", "model")
+    mean: list[Annotated[float, Field(ge=0, le=1)]] | None = None
+    std: list[Annotated[float, Field(gt=0, le=1)]] | None = None
+    model: str | None = Field(default=None, min_length=1)
+
+    @model_validator(mode="after")
+    def _check_lengths(self) -> Self:
+        if len(self.mean or []) != len(self.std or []):
+            raise UserError(f"got mean {self.mean} and std {self.std}, expected one value of each for every channel")
+        return self
+
+    def of_channels(self, channels: int) -> tuple[list[float], list[float]]:
+        """Return mean and standard deviation.
+
+        Raises:
+            UserError: they are for another number of channels.
+        """
+        mean, std = (self.mean or [], self.std or []) if self.model is None else images_of_model(self.model)[:2]
+        if len(mean) != channels:
+            raise UserError(
+                f"got {channels}-channel images, expected {len(mean)} channels for {self.model or 'data.normalize'};"
+                " data.name=image_folder converts image files, as data.grayscale says"
+            )
+        return mean, std
+
+    def warnings(self, side: int) -> list[str]:
+        """Return a warning if images are much smaller than those of the model."""
+        if self.model is None or 2 * side >= (usual := images_of_model(self.model).side):
+            return []
+        return [f"{self.model} was trained on images of {usual} pixels, and gets {side}; see data.size of image_folder"]
 
 
 @dataclass
@@ -73,7 +118,7 @@ def eight_bit(x: Tensor) -> Scaling:
 
 
 def statistics(
-    train: Source, normalize: bool | Literal["symmetric"], full_scale: float | None
+    train: Source, normalize: bool | Literal["symmetric"] | GivenStatistics, full_scale: float | None
 ) -> tuple[list[float], list[float]] | tuple[None, None]:
     """Return `mean` and `std` of a `Preprocessing`.
 
@@ -91,6 +136,9 @@ def statistics(
     if full_scale is None:
         dtype = inputs_of(train[:1]).dtype
         raise UserError(f"data.normalize: got {normalize} for samples of {dtype}, expected 8-bit images; use true")
+    if isinstance(normalize, GivenStatistics):
+        means, deviations = normalize.of_channels(inputs_of(train[:1]).shape[1])
+        return [full_scale * value for value in means], [full_scale * value for value in deviations]
     return [full_scale / 2], [full_scale / 2]
 
 

@@ -24,6 +24,7 @@ from gosgd.trainers.config import Run
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.local_step import regularizer_setup
 from gosgd.trainers.local_step.train_step import initial_model
+from gosgd.trainers.models.pretrained import PretrainedConfig, saved_image_model
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.tasks import Task
 from gosgd.trainers.torch_settings.rng_state import seed_cpu
@@ -73,7 +74,10 @@ def rebuilt_model(config: Any, inputs: ModelInputs, folder: Path, seed: int) -> 
         seed_cpu(0)
         import_object(config.path)
     seed_cpu(seed)
-    model = models.build(config, inputs.shape, inputs.classes)
+    if isinstance(config, PretrainedConfig) and len(inputs.shape) == 3 and weights_file(folder).name == TENSORS:
+        model = saved_image_model(config, folder)
+    else:
+        model = models.build(config, inputs.shape, inputs.classes)
     load_model(model, folder)
     return model
 

@@ -14,7 +14,7 @@ from gosgd.gossip.methods.collective import Collective
 from gosgd.gossip.queue.mass import TOTAL
 from gosgd.gossip.queue.mass_audit import audit
 from gosgd.trainers.checkpoints.final_model import save_model
-from gosgd.trainers.checkpoints.model_folder import is_pretrained, save_descriptions
+from gosgd.trainers.checkpoints.model_folder import is_pretrained, save_descriptions, save_image_descriptions
 from gosgd.trainers.checkpoints.model_inputs import inputs_of_run
 from gosgd.trainers.checkpoints.tensor_file import Writers
 from gosgd.trainers.config import Run
@@ -267,7 +267,11 @@ class ConsensusEvaluation:
         folder = self._directory.final
         with_base = not isinstance(self._run.model, PretrainedConfig)
         save_model(model, folder, self._writers, with_base, inputs_of_run(self._run, self._data).metadata())
-        if self._shard.index == 0:
+        if self._shard.index != 0:
+            return
+        if len(self._data.shape) == 3:
+            save_image_descriptions(model, self._data, folder)
+        else:
             save_descriptions(model, self._data.tokenizer, self._data.bytes_per_token == 1, folder)
 
     def close(self, timeout_s: float) -> None:

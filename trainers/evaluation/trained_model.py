@@ -74,7 +74,7 @@ class TrainedModel:
         """Return the model on the CPU, in evaluation mode."""
         stored_objects.load.cache_clear()  # with `lambda: model`, all runs would otherwise share one module
         with generators_kept():
-            if isinstance(self.run.model, PretrainedConfig):
+            if isinstance(self.run.model, PretrainedConfig) and self.inputs.task == "language_model":
                 return ModelFolder(self.directory.path, trust_remote_code=False).load().model.eval()
             return rebuilt_model(self.run.model, self.inputs, self.directory.final, self.run.seed).eval()
 

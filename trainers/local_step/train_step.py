@@ -28,6 +28,7 @@ from gosgd.trainers.data.base import Batches, Data, split_options
 from gosgd.trainers.data.batch import Batch, map_tensors, part_of, targets_of
 from gosgd.trainers.data.sampling.sample_order import Reader
 from gosgd.trainers.data.shards import shard_batches
+from gosgd.trainers.models.pretrained import PretrainedConfig
 from gosgd.trainers.optim import learning_rate_schedule, optimizers
 from gosgd.trainers.optim.learning_rate_schedule import LearningRate
 from gosgd.trainers.tasks import Classification, LanguageModel, Task
@@ -305,7 +306,8 @@ def build_model(run: Run, data: Data) -> nn.Module:
         UserError: the model cannot be built, or does not support the data.
     """
     tokens = data.task == "language_model"
-    if not isinstance(run.model, Custom) and tokens != run.model.reads_tokens:
+    is_image_model = isinstance(run.model, PretrainedConfig) and len(data.shape) == 3
+    if not isinstance(run.model, Custom) and not is_image_model and tokens != run.model.reads_tokens:
         expected = "text or tokens" if run.model.reads_tokens else "samples with one class each"
         raise UserError(
             f"model {run.model.name!r} needs {expected}, got data {run.data.name!r} for {data.task}; change either"
@@ -320,7 +322,7 @@ def build_model(run: Run, data: Data) -> nn.Module:
 
 def needs_check(run: Run) -> bool:
     """Whether only a forward pass can show if the model, the task and the data fit."""
-    return isinstance(run.model, Custom) or run.task is not None
+    return isinstance(run.model, Custom) or run.task is not None or run.has_pretrained_image_model
 
 
 def to_channels_last(model: nn.Module) -> nn.Module:

@@ -1,4 +1,4 @@
-"""A causal language model of transformers with its published weights, trained in full or with LoRA."""
+"""A language or image model of transformers with its published weights, trained in full or with LoRA."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ from torch import nn
 from gosgd.configs.schema_base import Config, Field
 from gosgd.configs.support.errors import UserError
 from gosgd.trainers.hub import hub_loading as hub
-from gosgd.trainers.models.base import MODELS, Shape
+from gosgd.trainers.models.base import MODELS, Shape, check_data
+from gosgd.trainers.models.pretrained_images import classifier_names, load_classifier, use_weldon
 
 
 class Lora(Config):
@@ -33,7 +34,7 @@ class Lora(Config):
 
 
 class PretrainedConfig(Config):
-    """Options of `pretrained`, a causal language model of transformers with its weights.
+    """Options of `pretrained`, a causal language model or an image classifier of transformers with its weights.
 
     Args:
         path: folder, or name on the Hub, optionally with `@revision`. The folder of an adapter continues its training.
@@ -41,6 +42,8 @@ class PretrainedConfig(Config):
         gradient_checkpointing: compute the activations of each block again in the backward pass, which saves memory.
         dtype: of the loaded weights. bfloat16 is meant for LoRA, whose adapter stays float32.
         trust_remote_code: run the Python code that comes with the model and its tokenizer.
+        classifier: of an image model: `linear`, or `weldon`, which applies it at each position and adds the largest and
+            the smallest score of each class.
     """
 
     reads_tokens: ClassVar[bool] = True
@@ -51,6 +54,7 @@ class PretrainedConfig(Config):
     gradient_checkpointing: bool = False
     dtype: Literal["float32", "bfloat16"] = "float32"
     trust_remote_code: bool = False
+    classifier: Literal["linear", "weldon"] = "linear"
 
     @classmethod
     def long_form(cls, key: str, value: Any) -> Any:
@@ -69,7 +73,7 @@ class PretrainedConfig(Config):
 
 @MODELS.register(PretrainedConfig)
 def pretrained(config: PretrainedConfig, shape: Shape, classes: int) -> nn.Module:
-    """Logits [N, T, vocabulary] of the next tokens from token ids [N, T].
+    """Logits [N, T, vocabulary] of the next tokens from token ids [N, T], or [N, classes] of images [N, C, H, W].
 
     Raises:
         UserError: the model cannot be loaded, some of its weights would be random, or it does not fit the data.
@@ -77,12 +81,17 @@ def pretrained(config: PretrainedConfig, shape: Shape, classes: int) -> nn.Modul
     hub.require("transformers", "model 'pretrained'")
     device = torch.get_default_device()  # `meta` if only the sizes matter
     base = hub.base_of_adapter(config.path)
+    key, name = ("model.path", config.path) if base is None else (f"the base model of {config.path}", base)
+    reads_images = len(shape) == 3
     with torch.device("cpu"):  # transformers refuses `meta` as the default device
-        if base is not None:
-            model = _load(config, f"the base model of {config.path}", base, torch.device("cpu"))
+        if reads_images:
+            check_data(shape, classes)
+            model = load_classifier(key, name, shape[0], classes, config.dtype, config.trust_remote_code)
         else:
-            model = _load(config, "model.path", config.path, device)
-        _check_data(model, config, shape, classes)
+            model = _load(config, key, name, device if base is None else torch.device("cpu"))
+            _check_data(model, config, shape, classes)
+        if config.classifier == "weldon":
+            use_weldon(model)
         if config.gradient_checkpointing:
             _enable_checkpointing(model)
         if base is not None:
@@ -90,9 +99,21 @@ def pretrained(config: PretrainedConfig, shape: Shape, classes: int) -> nn.Modul
             with hub.explained("model.path", config.path):
                 model = peft.PeftModel.from_pretrained(model, str(Path(config.path).expanduser()), is_trainable=True)
         elif config.lora is not None:
-            model = _with_lora(model, config.lora, config.path)
+            model = _with_lora(model, config.lora, config.path, reads_images)
     trained: nn.Module = model.train()
     return trained
+
+
+def saved_image_model(config: PretrainedConfig, folder: Path) -> nn.Module:
+    """Build the image model whose configuration is in a folder, with random weights and without its base."""
+    transformers = hub.require("transformers", "model 'pretrained'")
+    saved = hub.load("the final model", str(folder), transformers.AutoConfig.from_pretrained, config.trust_remote_code)
+    model: nn.Module = transformers.AutoModelForImageClassification.from_config(
+        saved, dtype=getattr(torch, config.dtype), trust_remote_code=config.trust_remote_code
+    )
+    if config.classifier == "weldon":
+        use_weldon(model)
+    return model
 
 
 def _load(config: PretrainedConfig, key: str, name: str, device: torch.device) -> Any:
@@ -156,10 +177,16 @@ def _enable_checkpointing(model: Any) -> None:
         model.gradient_checkpointing_enable({"use_reentrant": False})
 
 
-def _with_lora(model: nn.Module, lora: Lora, path: str) -> Any:
+def _with_lora(model: nn.Module, lora: Lora, path: str, reads_images: bool) -> Any:
     peft = hub.require("peft", "model.lora")
+    if any(getattr(module, "track_running_stats", False) for module in model.modules()):
+        raise UserError(
+            f"model.lora: got {path}, whose batch normalization has statistics that an adapter cannot store; set"
+            " model.lora=null"
+        )
     options = peft.LoraConfig(
-        task_type="CAUSAL_LM",
+        task_type=None if reads_images else "CAUSAL_LM",
+        modules_to_save=classifier_names(model) if reads_images else None,
         r=lora.rank,
         lora_alpha=lora.alpha,
         lora_dropout=lora.dropout,

@@ -1,0 +1,104 @@
+"""Image models of transformers are fine-tuned, also with WELDON's pooling and with LoRA."""
+
+import json
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from PIL import Image
+from safetensors.torch import load_file, save_file
+from support.single_worker import train
+
+from gosgd.launch.cli.main import main
+from gosgd.trainers import models
+from gosgd.trainers.models.pretrained import PretrainedConfig
+
+transformers = pytest.importorskip("transformers")
+pytestmark = pytest.mark.slow
+SMALL = ["data.size=20", "data.augment.crop=16", "data.batch_size=2", "data.loader_workers=0", "model.path=resnet"]
+MEAN, STD = [0.1, 0.2, 0.3], [0.6, 0.5, 0.4]
+
+
+@pytest.fixture(autouse=True)
+def project(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    configs = {
+        "resnet": transformers.ResNetConfig(embedding_size=4, hidden_sizes=[8, 8], depths=[1, 1], num_labels=7),
+        "vit": transformers.ViTConfig(
+            hidden_size=8, num_hidden_layers=1, num_attention_heads=1, intermediate_size=8, image_size=16, patch_size=8
+        ),
+    }
+    processor = {"image_processor_type": "ViTImageProcessor", "size": 16, "image_mean": MEAN, "image_std": STD}
+    for name, config in configs.items():
+        transformers.AutoModelForImageClassification.from_config(config).save_pretrained(name)
+        Path(name, "preprocessor_config.json").write_text(json.dumps(processor))
+    for number, pixels in enumerate(np.random.default_rng(0).integers(256, size=(15, 30, 30, 3), dtype=np.uint8)):
+        folder = Path("images", "abc"[number % 3])
+        folder.mkdir(parents=True, exist_ok=True)
+        Image.fromarray(pixels).save(folder / f"{number}.png")
+
+
+def from_pretrained(folder):
+    return transformers.AutoModelForImageClassification.from_pretrained(folder, use_kernels=False)
+
+
+@pytest.mark.parametrize("name", ["resnet", "vit"])
+def test_transformers_reads_the_final_model_with_its_classes_and_its_preprocessing(name):
+    run = train("finetune_images", *SMALL, f"model.path={name}")
+    shutil.rmtree(name)
+    np.testing.assert_allclose([run.preprocessing.mean, run.preprocessing.std], 255 * np.array([MEAN, STD]))
+    assert run.evaluate()["loss"] == pytest.approx(run.summary["loss"])
+    theirs = from_pretrained("run/final")
+    with Image.open("images/a/0.png") as image:
+        pixels = transformers.AutoImageProcessor.from_pretrained("run/final")(image, return_tensors="pt").pixel_values
+        torch.testing.assert_close(run.preprocess(image), pixels)
+    torch.testing.assert_close(run.load_model()(pixels).logits, theirs(pixels).logits)
+    assert theirs.config.id2label == {0: "a", 1: "b", 2: "c"}
+
+
+@pytest.mark.parametrize(
+    "overrides",
+    [["model.path=vit", "model.lora=2"], ["model.classifier=weldon", "regularizers=[{name: shade}, {name: reve}]"]],
+    ids=["lora", "weldon"],
+)
+def test_the_final_model_has_all_that_was_trained(overrides):
+    run = train("finetune_images", *SMALL, *overrides)
+    assert run.evaluate()["loss"] == pytest.approx(run.summary["loss"])
+    assert run.metrics[0]["test_loss"] != pytest.approx(run.summary["loss"])
+
+
+def test_weldon_pools_the_scores_of_the_published_classifier():
+    published, x = from_pretrained("resnet"), torch.randn(2, 3, 32, 32)
+    scores = published.classifier[1](published.resnet(x).last_hidden_state.flatten(2).mT)
+    weldon = models.build(PretrainedConfig(path="resnet", classifier="weldon"), (3, 32, 32), 7).eval()
+    torch.testing.assert_close(weldon(x).logits, (scores.max(1).values + scores.min(1).values) / 2)
+
+
+def test_only_the_classifier_may_be_random():
+    model = models.build(PretrainedConfig(path="resnet"), (3, 32, 32), 3)
+    torch.testing.assert_close(model.resnet.state_dict(), from_pretrained("resnet").resnet.state_dict())
+    weights = load_file("resnet/model.safetensors")
+    del weights["resnet.embedder.embedder.convolution.weight"]
+    save_file(weights, "resnet/model.safetensors", {"format": "pt"})
+    with pytest.raises(ValueError, match="lacks 1 of the weights"):
+        models.build(PretrainedConfig(path="resnet"), (3, 32, 32), 3)
+
+
+@pytest.mark.parametrize(
+    ("overrides", "code", "says"),
+    [
+        (["model.lora=2"], 2, "statistics that an adapter cannot store"),
+        (["model.path=vit", "model.classifier=weldon"], 2, "ends with average pooling"),
+        (["model.path=vit", "data.augment.crop=20"], 2, "does not accept samples [3, 20, 20]"),
+        (["model.path=./none"], 2, "found no folder ./none"),
+        (["data.grayscale=true"], 2, "expected 3 channels for resnet"),
+        (["data.normalize={mean: [0.5]}"], 2, "expected one value of each"),
+        (["data.normalize={mean: [128], std: [0.5]}"], 2, "data.normalize.mean"),
+        (["data.augment.crop=6"], 0, "was trained on images of 16 pixels, and gets 6"),
+    ],
+)
+def test_a_model_that_does_not_fit_is_reported_before_the_start(overrides, code, says, capsys):
+    assert main(["train", "finetune_images", *SMALL, *overrides, "run.device=cpu", "--dry-run"]) == code
+    assert says in capsys.readouterr().err

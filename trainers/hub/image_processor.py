@@ -1,0 +1,64 @@
+"""The image processors of transformers: what a published one does, and one for a trained model."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+
+from gosgd.configs.support.errors import UserError
+from gosgd.configs.support.installed_packages import install_command
+from gosgd.trainers.hub import hub_loading as hub
+
+_FIX = "set data.normalize='{mean: [...], std: [...]}' to the values of its training"
+_BILINEAR = 2
+
+
+class ModelImages(NamedTuple):
+    """The images that a model expects: mean and deviation of each channel for pixels from 0 to 1, and their side."""
+
+    mean: list[float]
+    std: list[float]
+    side: int
+
+
+def images_of_model(name: str) -> ModelImages:
+    """Run a model's image processor on plain colours, because each class has options and defaults of its own.
+
+    Raises:
+        UserError: there is no processor, or it does more than scale and shift each channel.
+    """
+    transformers = hub.require("transformers", "model 'pretrained'")
+    try:
+        from PIL import Image
+    except ImportError as error:
+        raise UserError(f"a pretrained image model needs Pillow: {install_command('data')}") from error
+    hub.load("the model", hub.base_of_adapter(name) or name, transformers.PretrainedConfig.get_config_dict, False)
+    try:
+        processor = hub.load("the model", name, transformers.AutoImageProcessor.from_pretrained, False)
+        with hub.explained("the model", name):
+            colours = [Image.new("RGB", (256, 256), colour) for colour in ("black", "white", "red")]
+            pixels = processor(colours, return_tensors="pt")["pixel_values"]
+    except UserError as error:
+        raise UserError(f"{name} has no image processor that can be used; if it is an image model, {_FIX}") from error
+    black, white, red = pixels[..., pixels.shape[-2] // 2, pixels.shape[-1] // 2].double().numpy()
+    std = 1 / (white - black)
+    if not np.allclose((red - black) * std, [1, 0, 0], atol=1e-3):
+        raise UserError(f"{name} reads other channels than red, green and blue; use a data set of your own")
+    # Rounding removes the error of float32, so that all hosts get the same values.
+    return ModelImages((-black * std).round(5).tolist(), std.round(5).tolist(), pixels.shape[-1])
+
+
+def save_image_processor(images: ModelImages, size: int, folder: Path) -> None:
+    """Write a processor that resizes the shorter side to `size`, keeps the centre and normalizes it, as BiT's does."""
+    options = {
+        "image_processor_type": "BitImageProcessor",
+        "size": {"shortest_edge": size},
+        "resample": _BILINEAR,
+        "crop_size": {"height": images.side, "width": images.side},
+        "image_mean": images.mean,
+        "image_std": images.std,
+    }
+    (folder / "preprocessor_config.json").write_text(json.dumps(options, indent=2) + "\n")
