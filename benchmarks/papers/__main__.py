@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from benchmarks.common import consensus_figure, report, synthetic_files
+from benchmarks.common import consensus_figure, report, synthetic_files, synthetic_images
 from benchmarks.papers import plots, recipe, recipe_runs, result_pages
 from benchmarks.papers.recipe import SCALES, Recipe
 from gosgd.configs.support.errors import UserError
@@ -109,6 +109,8 @@ def make(
         earlier = _read(folder / f"{name}.json")["rows"] if (folder / f"{name}.json").is_file() else ()
         place = recipe_runs.Workplace(runs, root, backgrounds, earlier)
         try:
+            if scale == "smoke":
+                synthetic_images.write_for(recipe.read(name).job, root)
             write(name, find(name, scale, place, folder / f"{name}.png", fork_server), folder)
         except (recipe_runs.MissingDataError, RuntimeError, UserError) as error:
             what = "is skipped" if isinstance(error, recipe_runs.MissingDataError) else "failed"

@@ -93,12 +93,23 @@ class Workplace:
         if name in ("table", "text"):
             path = task.settings["data"].get("path")
             found = {"path": str((self._root / path).resolve())} if path else {}
+        elif name == "image_folder":
+            found = self._located_images(task.settings["data"])
         elif name != "digits":
             found = {"root": str(self._root.resolve())}
         if name == "mnist_m":
             found["backgrounds"] = str((self._backgrounds or self._root / "backgrounds.npz").resolve())
         timed = {"run": {"checkpoint_every": 0}} if measure in _TIMED else {}
-        return merged(task.settings, {"data": found, **timed})
+        model = task.settings["model"]
+        if model["name"] == "pretrained" and (self._root / model["path"]).is_dir():
+            model = model | {"path": str((self._root / model["path"]).resolve())}
+        return merged(task.settings, {"data": found, "model": model, **timed})
+
+    def _located_images(self, data: Settings) -> Settings:
+        """Without the file of labels, the held-out images must have been sorted into folders, as is common."""
+        root, test_root = ((self._root / data[key]).resolve() for key in ("root", "test_root"))
+        labels = data["test_labels"] if (root / data["test_labels"]).is_file() else None
+        return {"root": str(root), "test_root": str(test_root), "test_labels": labels}
 
 
 def _checksum(settings: Settings) -> str:
