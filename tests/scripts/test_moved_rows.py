@@ -25,6 +25,7 @@ PARTLY_DIVIDED = {
     "auxiliary_loss_in_an_attribute": "changes balance in its forward pass",
     "features_from_a_hook": "keeps a result of its forward pass in features",
     "hook_that_records_later": "",
+    "hooks_that_the_first_pass_installs": "changes has_hooks in its forward pass",
     "codebook_in_a_buffer": "changes center in its forward pass",
     "codebook_that_begins_later": "changes center in its forward pass",
     "all_reduce_that_begins_later": "calls torch.distributed.all_reduce in its pass",

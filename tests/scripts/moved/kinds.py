@@ -6,6 +6,7 @@ variable SLOW, rank 1 needs five times as long for a row as the others.
 
 import collections
 import contextlib
+import contextvars
 import dataclasses
 import os
 import random
@@ -409,6 +410,23 @@ def hook_that_records_later():
     net, features = Net(), {}
     net.first.register_forward_hook(record)
     return train(net, loss_of)
+
+
+@kind
+def hooks_that_the_first_pass_installs():
+    """They collect outputs in a context variable, as in Mixtral and LLaVA of transformers."""
+
+    def compute(net, x):
+        if not hasattr(net, "has_hooks"):
+            net.has_hooks = True
+            net.block[0].register_forward_hook(lambda module, inputs, output: collector.get()["hidden"].append(output))
+        token = collector.set(collected := {"hidden": []})
+        logits = net.last(net.block(net.first(x)))
+        collector.reset(token)
+        return logits * sum(hidden.square().mean() for hidden in collected["hidden"])
+
+    collector = contextvars.ContextVar("collector")
+    return train(Net(compute, block=nn.Sequential(nn.Linear(12, 12))), classify)
 
 
 def with_codebook(begins_at, reduces=False):

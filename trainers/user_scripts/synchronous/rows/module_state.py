@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextvars
 import dis
 import functools
 import operator
@@ -121,6 +122,7 @@ class ModuleState:
         self._tensors: dict[str, Tensor] = {}
         for prefix, one in module.named_modules():
             self._add_module(prefix, one)
+        self._containers += _containers_of_context()
         self.switches = hash(tuple(value for value in self.values.values() if type(value) not in (int, float)))
         self._contents = Contents(self._containers)
         self._small = {name: one for name, one in self._tensors.items() if _is_small(one)}
@@ -131,7 +133,8 @@ class ModuleState:
 
     def _add_module(self, prefix: str, module: nn.Module) -> None:
         attributes = vars(module)
-        self._containers.append((prefix, attributes))
+        # A pass may install hooks, and set an attribute so that it does that only once. Both are undone together.
+        self._containers += [(prefix, attributes), (prefix, module._forward_pre_hooks), (prefix, module._forward_hooks)]
         for key in [key for key in attributes if key not in _OF_TORCH]:
             self._add(f"{prefix}.{key}".lstrip("."), attributes[key])
         if module._buffers and not isinstance(module, _BatchNorm):
@@ -191,6 +194,15 @@ class ModuleState:
                     tensor.data.copy_(self._bytes[name].clone().view(tensor.dtype).view(tensor.shape))
         self.is_damaged = self._read_versions() != self._versions
         return changed or next((name for name, now in self._read_versions().items() if now != self._versions[name]), "")
+
+
+def _containers_of_context() -> list[tuple[str, Any]]:
+    """Return those in context variables. transformers collects the outputs of layers there, anew in each pass."""
+    found: dict[int, tuple[str, Any]] = {}
+    for variable, value in contextvars.copy_context().items():
+        if isinstance(value, _CONTAINERS) and not variable.name.startswith("torch."):  # those cache its configuration
+            _collect(variable.name, value, 1, found)
+    return list(found.values())
 
 
 def _is_dense(tensor: Tensor) -> bool:
