@@ -17,7 +17,8 @@ from gosgd.trainers.user_scripts.synchronous.rows.batches import Batch, Inputs
 from gosgd.trainers.user_scripts.synchronous.rows.computation import Computation
 from gosgd.trainers.user_scripts.synchronous.rows.joining import Count, Counter, Kind, Rule
 from gosgd.trainers.user_scripts.synchronous.rows.obstacle import NotDivisibleError
-from gosgd.trainers.user_scripts.synchronous.rows.probe import ROWS, Probe, run_probe, sketch
+from gosgd.trainers.user_scripts.synchronous.rows.probe import ROWS, Probe, run_probe
+from gosgd.trainers.user_scripts.synchronous.rows.sketches import sketch
 from gosgd.trainers.user_scripts.trees import Tree
 
 _FIRST_PARTS = {13: 4, 7: 2, 5: 2, 3: 1, 2: 1, 1: 1}
@@ -72,15 +73,17 @@ AskHelpers = Callable[[Trial, Callable[[Summary], bool]], None]
 def run_trial(call: Computation, trial: Trial) -> Probe:
     """Compute the rows of an experiment together."""
 
-    def has_rows(index: int, output: Tensor) -> bool:
-        return any(size % trial.rows == 0 for size in output.shape)
+    def row_dim(index: int, output: Tensor) -> int | None:
+        """Rows may also be flattened with another dimension. A wrong guess for a large output fails the experiment."""
+        multiples = [dim for dim, size in enumerate(output.shape) if size % trial.rows == 0]
+        return min(multiples, key=lambda dim: output.shape[dim] != trial.rows, default=None)
 
-    return run_probe(call, trial.inputs, lambda inputs: inputs, has_rows, trial.with_autocast)
+    return run_probe(call, trial.inputs, lambda inputs: inputs, row_dim, trial.with_autocast)
 
 
 def summarize(probe: Probe) -> Summary:
     """Return what another rank needs to compare its pass with this one."""
-    outputs = [sketch(_finite(torch.as_tensor(one, device="cpu")))[None].double() for one in probe.leaves]
+    outputs = [_finite(sketch(torch.as_tensor(one, device="cpu")))[None].double() for one in probe.leaves]
     return Summary(probe.skeleton, [*outputs, *probe.gradients.values()], probe.precision)
 
 
@@ -119,7 +122,9 @@ class Experiment:
         raise errors[0] if errors else NotDivisibleError("has no input with a row for each sample")
 
     def _try_sizes(self, batch: Batch) -> Finding:
-        most = min(batch.rows, max(5, batch.rows // 4), max(3, round(self._fits * batch.rows)))
+        most = min(
+            batch.rows, max(5 if batch.rows >= 8 else 3, batch.rows // 4), max(3, round(self._fits * batch.rows))
+        )
         for rows in [size for size in _FIRST_PARTS if size <= most and (size > 1 or most == 1)]:
             try:
                 return self._try(batch, batch.subset(self._choose_rows(batch, rows)))
@@ -157,9 +162,10 @@ class Experiment:
         parts = [self._run_part(few, rows, trial, whole) for rows in ranges]
         comparison = _Comparison(whole, parts, Counter(few), ranges)
         rules = comparison.rules()
-        with_rows = {index: whole.leaves[index] for index, rule in enumerate(rules) if rule.kind is Kind.ROWS}
         sizes = {
-            index: one.nbytes * batch.rows // few.rows for index, one in with_rows.items() if one.is_floating_point()
+            index: size * batch.rows // few.rows
+            for index, size in whole.sizes.items()
+            if rules[index].kind is Kind.ROWS and whole.leaves[index].is_floating_point()
         }
         return Finding(batch, whole.skeleton, rules, comparison.tolerance, whole.differences, sizes)
 
@@ -169,7 +175,7 @@ class Experiment:
             return few.replaced(lambda one: new[id(one)]).take(rows)
 
         return run_probe(
-            self._call, trial.inputs, select, lambda index, _: index not in whole.gradients, trial.with_autocast
+            self._call, trial.inputs, select, lambda index, _: whole.row_dims.get(index), trial.with_autocast
         )
 
 
@@ -215,8 +221,9 @@ class _Comparison:
         rules = []
         for index, output in enumerate(whole.leaves):
             if (rule := self._rule_of(index)) is None:
-                shape = f"of shape {list(output.shape)} for {self._ranges[-1].stop} rows" if _has_dims(output) else ""
-                raise NotDivisibleError(f"{reason}: {f'one {shape}' if shape else 'a number'}", allows_batches=True)
+                raise NotDivisibleError(
+                    f"{reason}: {'a tensor' if _has_dims(output) else 'a number'}", allows_batches=True
+                )
             rules.append(rule)
         if not self._has_gradient(ROWS, Rule(Kind.SUM), ()):
             raise NotDivisibleError("has gradients that depend on which rows are together", allows_batches=True)

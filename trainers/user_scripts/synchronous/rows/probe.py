@@ -12,7 +12,7 @@ import gc
 import random
 import weakref
 from collections.abc import Callable, Collection, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
@@ -20,21 +20,23 @@ import torch
 from torch import Tensor
 from torch.nn.modules.batchnorm import _BatchNorm
 from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_leaves
 
 from gosgd.configs.support.patches import patched
 from gosgd.trainers.torch_settings.rng_state import seeded
+from gosgd.trainers.user_scripts.batch_contents import tensors_in
 from gosgd.trainers.user_scripts.synchronous.rows.batches import Inputs
 from gosgd.trainers.user_scripts.synchronous.rows.computation import Computation
 from gosgd.trainers.user_scripts.synchronous.rows.graphs import Graph
 from gosgd.trainers.user_scripts.synchronous.rows.joining import Comparison
 from gosgd.trainers.user_scripts.synchronous.rows.module_state import Contents, ModuleState, variables_of
 from gosgd.trainers.user_scripts.synchronous.rows.obstacle import NotDivisibleError
+from gosgd.trainers.user_scripts.synchronous.rows.sketches import SKETCH_SIZE, sketch, sketch_rows
 from gosgd.trainers.user_scripts.trees import Tree
 
 ROWS = -1
 """Stands for all outputs with rows, which share one backward pass."""
-_SKETCH = 4
+_LARGE_ELEMENTS = 2**11
+"""Of a row of an output."""
 _TF32_PRECISION = 2**-10
 _COMPARISONS = {"eq": "ne", "ne": "ne", "gt": "gt", "le": "gt", "ge": "ge", "lt": "ge"}
 _OPPOSITES = {"ne": "eq", "gt": "le", "ge": "lt"}
@@ -48,10 +50,12 @@ class Probe:
     """What a pass has shown.
 
     Attributes:
-        skeleton, leaves: of the output. Tensors are on the CPU.
+        skeleton, leaves: of the output. Tensors are on the CPU, and large ones have only a sketch of each row.
         gradients: for `ROWS` and each other output, a `sketch` of the gradient of each parameter and input.
         precision: the largest rounding error of a type that the pass has computed in.
         differences: what the pass does that depends on the parts, but is allowed to.
+        row_dims: for each tensor of the output that seems to have rows, by its index, their dimension.
+        sizes: the bytes of those tensors.
     """
 
     skeleton: bytes
@@ -60,35 +64,22 @@ class Probe:
     precision: float
     comparisons: list[Comparison]
     differences: set[str]
-
-
-def sketch(tensor: Tensor) -> Tensor:
-    """Return a few numbers that are linear in a tensor, and that change with any part of it."""
-    tensor = tensor.detach().to_dense()
-    tensor = torch.view_as_real(tensor) if tensor.is_complex() else tensor
-    matrix = tensor.reshape(max(1, len(tensor)) if tensor.dim() else 1, -1)
-    matrix = matrix.to(torch.promote_types(matrix.dtype, torch.float32))
-    left, right = (_directions(size, seed).to(matrix) for seed, size in enumerate(matrix.shape))
-    return (left.T @ matrix @ right).flatten()
-
-
-@functools.lru_cache(maxsize=64)
-def _directions(size: int, seed: int) -> Tensor:
-    return torch.from_numpy(np.random.default_rng(seed).standard_normal((size, _SKETCH)))
+    row_dims: dict[int, int] = field(default_factory=dict)
+    sizes: dict[int, int] = field(default_factory=dict)
 
 
 def run_probe(
     call: Computation,
     inputs: Inputs,
     select: Callable[[Inputs], Inputs],
-    has_rows: Callable[[int, Tensor], bool],
+    row_dim: Callable[[int, Tensor], int | None],
     with_autocast: bool,
 ) -> Probe:
     """Compute some rows, and the gradients of their outputs.
 
     Args:
         select: returns the rows to compute. The gradients are those of all inputs.
-        has_rows: tells by its index or by itself whether an output belongs to `ROWS`.
+        row_dim: returns the dimension of an output's rows from its index or from itself, or None if it has none.
 
     Raises:
         NotDivisibleError: the pass has an effect beside its output.
@@ -105,7 +96,7 @@ def run_probe(
             _rows_apart(watch, with_autocast),
         ):
             draws = _host_generators()
-            probe = _differentiate(call, inputs, select, has_rows, watch)
+            probe = _differentiate(call, inputs, select, row_dim, watch)
             if draws != _host_generators():
                 probe.differences.add("random numbers")
         has_leak = watch.has_kept_results()
@@ -127,7 +118,7 @@ def _differentiate(
     call: Computation,
     inputs: Inputs,
     select: Callable[[Inputs], Inputs],
-    has_rows: Callable[[int, Tensor], bool],
+    row_dim: Callable[[int, Tensor], int | None],
     watch: _Watch,
 ) -> Probe:
     whole = Tree(inputs).with_tensors(lambda one: one.detach().requires_grad_(one.requires_grad))
@@ -140,18 +131,39 @@ def _differentiate(
     if after.skeleton != before.skeleton or list(map(id, after.tensors)) != list(map(id, before.tensors)):
         raise NotDivisibleError("changes its inputs")
     check_leaves(call, Graph.between(before.tensors, output.tensors))
-    trained = {index: one for index, one in enumerate(output.leaves) if isinstance(one, Tensor) and one.requires_grad}
-    groups = {index: [one] for index, one in trained.items() if not has_rows(index, one)}
-    groups[ROWS] = [one for index, one in trained.items() if index not in groups]
-    gradients = {}
-    for index, outputs in groups.items():
-        # For rows it follows from their values, so that it is the same wherever a row is in the batch.
-        seeds = [one.detach().tanh() + 0.5 if index == ROWS else _uneven_like(one) for one in outputs]
-        with _sketched_gradients(ends) as gradients[index], watch:
-            if outputs:
-                torch.autograd.backward(outputs, seeds, retain_graph=True)
-    leaves = [one.detach().to("cpu", copy=True) if isinstance(one, Tensor) else one for one in output.leaves]
-    return Probe(output.skeleton, leaves, gradients, watch.precision, list(watch.comparisons), watch.differences)
+    probe = Probe(output.skeleton, list(output.leaves), {}, 0.0, [], watch.differences)
+    groups = _store_outputs(probe, row_dim)
+    # Like a script that keeps only its loss, the last backward pass has no logits in memory, and frees the graph.
+    del result, output
+    for index in list(groups):
+        with _sketched_gradients(ends) as probe.gradients[index], watch:
+            _backward(groups.pop(index), are_rows=index == ROWS, retain_graph=bool(groups))
+    probe.precision, probe.comparisons = watch.precision, list(watch.comparisons)
+    return probe
+
+
+def _store_outputs(probe: Probe, row_dim: Callable[[int, Tensor], int | None]) -> dict[int, list[Tensor]]:
+    """Replace the tensors among the leaves by small copies, and return the roots of each backward pass."""
+    groups: dict[int, list[Tensor]] = {ROWS: []}
+    for index, output in enumerate(probe.leaves):
+        if not isinstance(output, Tensor):
+            continue
+        dim, kept = row_dim(index, output), output.detach()
+        if output.requires_grad:
+            groups.setdefault(index if dim is None else ROWS, []).append(output)
+        if dim is not None:
+            probe.row_dims[index], probe.sizes[index] = dim, output.nbytes
+            if output.is_floating_point() and output.numel() > _LARGE_ELEMENTS * output.shape[dim]:
+                kept = sketch_rows(kept.movedim(dim, 0))[(None,) * dim]
+        probe.leaves[index] = kept.to("cpu", copy=True)
+    return groups
+
+
+def _backward(outputs: list[Tensor], are_rows: bool, retain_graph: bool) -> None:
+    # For rows the gradient follows from their values, so that it is the same wherever a row is in the batch.
+    gradients = [one.detach().tanh().add_(0.5) if are_rows else _uneven_like(one) for one in outputs]
+    if outputs:
+        torch.autograd.backward(outputs, gradients, retain_graph=retain_graph)
 
 
 def check_leaves(call: Computation, graph: Graph) -> None:
@@ -176,7 +188,7 @@ def _sketched_gradients(ends: Sequence[Tensor]) -> Iterator[Tensor]:
                 found.append((index, sketch(tensor.grad)))
             tensor.grad = None
 
-    sketches = torch.zeros(len(ends), _SKETCH**2, dtype=torch.float64, device="cpu")
+    sketches = torch.zeros(len(ends), SKETCH_SIZE, dtype=torch.float64, device="cpu")
     gradients = [one.grad for one in ends]
     register: Any = Tensor.register_post_accumulate_grad_hook
     hooks = [register(one, functools.partial(take, index)) for index, one in enumerate(ends)]
@@ -261,16 +273,16 @@ class _Watch(TorchDispatchMode):  # type: ignore[no-untyped-call]
     def __torch_dispatch__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         name, schema = function.overloadpacket.__name__, function._schema.arguments
         given = dict(zip((one.name for one in schema), args, strict=False)) | (kwargs or {})
-        read = {id(_storage(one)) for one in _tensors(given)}
+        read = {id(_storage(one)) for one in tensors_in(given)}
         is_from_inputs = any(storage in self._from_inputs for storage in read)
         for argument in schema:
             if argument.alias_info is not None and argument.alias_info.is_write:
-                self._check_writes(_tensors(given.get(argument.name)))
+                self._check_writes(tensors_in(given.get(argument.name)))
         if name == "_local_scalar_dense" and is_from_inputs and args[0].is_floating_point():
             raise NotDivisibleError("reads a number with item() in its forward pass")
         self._note_comparison(name, given)
         result = self._compute(function, name, given, len(args))
-        results = _tensors(result)
+        results = tensors_in(result)
         self._add(self._writable, [one for one in results if id(_storage(one)) not in read])
         if is_from_inputs:
             made = [one for one in results if id(_storage(one)) in self._writable]
@@ -338,10 +350,6 @@ def _uses_tf32(operation: str) -> bool:
 
 def _is_zero(factor: Any) -> bool:
     return type(factor) in (int, float) and factor == 0
-
-
-def _tensors(value: Any) -> list[Tensor]:
-    return [one for one in tree_leaves(value) if isinstance(one, Tensor)]
 
 
 def _storage(tensor: Tensor) -> Any:

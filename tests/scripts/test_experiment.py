@@ -1,0 +1,54 @@
+"""The experiment that decides whether rows may move, in one process."""
+
+from types import SimpleNamespace
+
+import pytest
+import torch
+from torch import nn
+
+from gosgd.trainers.user_scripts.synchronous.rows.batches import guesses
+from gosgd.trainers.user_scripts.synchronous.rows.computation import Computation, PartGuard
+from gosgd.trainers.user_scripts.synchronous.rows.experiment import Experiment, Trial, run_trial
+from gosgd.trainers.user_scripts.synchronous.rows.joining import Kind, Rule
+from gosgd.trainers.user_scripts.synchronous.rows.obstacle import NotDivisibleError
+from gosgd.trainers.user_scripts.synchronous.rows.sketches import sketch_rows
+
+ROWS, TOKENS, VOCABULARY = 8, 10, 5000
+
+
+def call_of(finish):
+    """Return the call of a layer that computes logits, and then a function of them."""
+    torch.manual_seed(0)
+    layer = nn.Linear(4, VOCABULARY)
+    model = SimpleNamespace(device=torch.device("cpu"), number=0, synchronized=list(layer.parameters()))
+    return Computation(model, "", layer, lambda x: finish(layer(x)), None, PartGuard())
+
+
+def finding_for(finish):
+    experiment = Experiment(call_of(finish), lambda trial, check: None, fits=1.0, dispute=None)
+    return experiment.run(guesses(((torch.randn(ROWS, TOKENS, 4),), {}))[:1])
+
+
+def test_no_copy_of_the_logits_is_kept():
+    probe = run_trial(call_of(lambda logits: logits), Trial(((torch.randn(5, TOKENS, 4),), {}), 5, False))
+    assert probe.leaves[0].numel() < 100
+
+
+@pytest.mark.parametrize(
+    ("finish", "dim"),
+    [(torch.clone, 0), (lambda logits: logits.transpose(0, 1), 1), (lambda logits: logits.flatten(0, 1), 0)],
+)
+def test_the_rows_of_a_large_output_are_found_although_all_its_sizes_are_multiples_of_them(finish, dim):
+    finding = finding_for(finish)
+    assert finding.rules == [Rule(Kind.ROWS, dim)] and finding.sizes == {0: 4 * ROWS * TOKENS * VOCABULARY}
+
+
+def test_a_small_term_of_other_rows_shows_in_a_large_output():
+    with pytest.raises(NotDivisibleError, match="has an output that depends on which rows are together"):
+        finding_for(lambda logits: logits + 1e-3 * logits.detach().roll(1, 0))
+
+
+def test_a_sketch_sees_the_last_element_of_its_last_chunk():
+    tensor = torch.zeros(2, 300, VOCABULARY)
+    tensor[-1, -1, -1] = 1
+    assert sketch_rows(tensor).any(1).tolist() == [False, True]
