@@ -52,3 +52,15 @@ def test_a_sketch_sees_the_last_element_of_its_last_chunk():
     tensor = torch.zeros(2, 300, VOCABULARY)
     tensor[-1, -1, -1] = 1
     assert sketch_rows(tensor).any(1).tolist() == [False, True]
+
+
+def test_the_experiment_runs_without_tf32_and_leaves_the_settings_of_the_script(request):
+    def note_settings(logits):
+        seen.update([torch.backends.cuda.matmul.fp32_precision, torch.backends.cudnn.conv.fp32_precision])
+        return logits
+
+    seen = set()
+    request.addfinalizer(lambda: setattr(torch.backends.cuda.matmul, "allow_tf32", False))
+    torch.backends.cuda.matmul.allow_tf32 = True
+    assert finding_for(note_settings).tolerance < 1e-4 and seen == {"ieee"}
+    assert torch.backends.cuda.matmul.allow_tf32 and torch.backends.cudnn.allow_tf32

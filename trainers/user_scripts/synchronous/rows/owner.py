@@ -29,6 +29,7 @@ from gosgd.trainers.user_scripts.synchronous.rows.verdicts import Verdict, Verdi
 from gosgd.trainers.user_scripts.trees import Tree
 
 _EXPERIMENTS_IN_A_PASS = 3
+_STRICT_TOLERANCE = 1e-3
 
 Cut = list[tuple[Partner | None, range]]
 """The rows of each pass with the rank that computes them. The first ones are the owner's own."""
@@ -154,6 +155,11 @@ class Owner:
         if self._announced != (ranks := list(division.plan.parts)):
             self._announced, total = ranks, rows * sum(division.plan.parts.values()) // division.plan.units
             self._say(f"batches: the {total} samples of all ranks are divided into {division.describe(rows)}")
+        if verdict.tolerance > _STRICT_TOLERANCE:
+            self._say(
+                "batches: the model computes in half precision also without autocast, so a term that mixes rows is"
+                f" noticed only above {verdict.tolerance:.0%}; --steps equal avoids that"
+            )
         if verdict.differences:
             names = " and ".join(sorted(verdict.differences))
             self._say(

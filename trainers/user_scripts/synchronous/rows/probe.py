@@ -37,7 +37,6 @@ ROWS = -1
 """Stands for all outputs with rows, which share one backward pass."""
 _LARGE_ELEMENTS = 2**11
 """Of a row of an output."""
-_TF32_PRECISION = 2**-10
 _COMPARISONS = {"eq": "ne", "ne": "ne", "gt": "gt", "le": "gt", "ge": "ge", "lt": "ge"}
 _OPPOSITES = {"ne": "eq", "gt": "le", "ge": "lt"}
 _DROPOUT = ("dropout_p", "dropout")
@@ -93,6 +92,7 @@ def run_probe(
             call.aside(),
             seeded(0, call.device),
             torch.compiler.set_stance("force_eager"),
+            _without_tf32(),
             _rows_apart(watch, with_autocast),
         ):
             draws = _host_generators()
@@ -205,6 +205,19 @@ def _sketched_gradients(ends: Sequence[Tensor]) -> Iterator[Tensor]:
 
 
 @contextlib.contextmanager
+def _without_tf32() -> Iterator[None]:
+    """Compute float32 with all its bits. The tolerance for TF32 would hide a small term that mixes rows."""
+    backends: Any = torch.backends
+    cudnn, mkldnn = backends.cudnn, backends.mkldnn
+    with contextlib.ExitStack() as changes:
+        for kernels in (backends.cuda.matmul, cudnn.conv, cudnn.rnn, mkldnn.matmul, mkldnn.conv, mkldnn.rnn):
+            if kernels.fp32_precision not in ("none", "ieee"):
+                changes.callback(setattr, kernels, "fp32_precision", kernels.fp32_precision)
+                kernels.fp32_precision = "ieee"
+        yield
+
+
+@contextlib.contextmanager
 def _rows_apart(watch: _Watch, with_autocast: bool) -> Iterator[None]:
     """Replace batch normalization, and keep autocast off, also if the module itself turns it on."""
     functional = torch.nn.functional
@@ -287,7 +300,7 @@ class _Watch(TorchDispatchMode):  # type: ignore[no-untyped-call]
         if is_from_inputs:
             made = [one for one in results if id(_storage(one)) in self._writable]
             self._add(self._from_inputs, made)
-        self._note_precision(name, results)
+        self._note_precision(results)
         return result
 
     def _check_writes(self, tensors: Sequence[Tensor]) -> None:
@@ -304,12 +317,10 @@ class _Watch(TorchDispatchMode):  # type: ignore[no-untyped-call]
             self.comparisons[_COMPARISONS[name], given["other"]] = None
             self.comparisons[_OPPOSITES[_COMPARISONS[name]], given["other"]] = None
 
-    def _note_precision(self, name: str, results: Sequence[Tensor]) -> None:
+    def _note_precision(self, results: Sequence[Tensor]) -> None:
         for one in results:
             if one.is_floating_point() and one.numel():
                 self.precision = max(self.precision, torch.finfo(one.dtype).eps)
-            if one.is_cuda and one.dtype == torch.float32 and _uses_tf32(name):
-                self.precision = max(self.precision, _TF32_PRECISION)
 
     def _compute(self, function: Any, name: str, given: dict[str, Any], positional: int) -> Any:
         is_random = torch.Tag.nondeterministic_seeded in function.tags
@@ -341,11 +352,6 @@ class _Watch(TorchDispatchMode):  # type: ignore[no-untyped-call]
                 return result.copy_(torch.as_tensor(given["mean"] + 0.5 * given.get("std", 1), device=result.device))
             return result.fill_(0.6 if result.is_floating_point() else given.get("high", given.get("to") or 2) - 1)
         return result
-
-
-def _uses_tf32(operation: str) -> bool:
-    is_product = operation.endswith("mm") and torch.backends.cuda.matmul.fp32_precision == "tf32"
-    return is_product or "conv" in operation or "cudnn" in operation
 
 
 def _is_zero(factor: Any) -> bool:
