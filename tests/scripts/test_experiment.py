@@ -64,3 +64,11 @@ def test_the_experiment_runs_without_tf32_and_leaves_the_settings_of_the_script(
     torch.backends.cuda.matmul.allow_tf32 = True
     assert finding_for(note_settings).tolerance < 1e-4 and seen == {"ieee"}
     assert torch.backends.cuda.matmul.allow_tf32 and torch.backends.cudnn.allow_tf32
+
+
+def test_no_row_moves_with_autocast_to_float16_around_or_inside_the_model():
+    with torch.autocast("cpu", torch.float16), pytest.raises(NotDivisibleError, match="overflows depend on the parts"):
+        finding_for(torch.tanh)
+    with pytest.raises(NotDivisibleError, match="overflows depend on the parts"):
+        finding_for(torch.autocast("cpu", torch.float16)(torch.tanh))
+    assert finding_for(torch.autocast("cpu", torch.bfloat16)(torch.tanh)).rules == [Rule(Kind.ROWS)]

@@ -86,6 +86,7 @@ def run_probe(
     state, variables = ModuleState(call.module), Contents(variables_of(call.module))
     if state.sees_gradients:
         raise NotDivisibleError("has a hook on its gradients, which would see those of other rows")
+    _check_autocast(call.autocast)
     watch = _Watch(call)
     try:
         with (
@@ -107,6 +108,12 @@ def run_probe(
     if has_leak:
         raise NotDivisibleError(f"keeps a result of its forward pass in {variable or 'a variable'}, as a hook does")
     return probe
+
+
+def _check_autocast(dtype: torch.dtype | None) -> None:
+    """The gradient of a part overflows at another scale, so `GradScaler` would skip other updates."""
+    if dtype is torch.float16:
+        raise NotDivisibleError("has autocast to float16, whose overflows depend on the parts", allows_batches=True)
 
 
 def _host_generators() -> tuple[Any, ...]:
@@ -242,11 +249,14 @@ def _rows_apart(watch: _Watch, with_autocast: bool) -> Iterator[None]:
         rows = rows if weight is None else rows * weight.to(rows.dtype).view(shape)
         return rows if bias is None else rows + bias.to(rows.dtype).view(shape)
 
+    def keep_off(*arguments: Any) -> None:
+        watch.wants_autocast = arguments[-1]
+        set_autocast(*arguments[:-1], False)
+
     with contextlib.ExitStack() as changes:
         changes.enter_context(patched("torch", functional, batch_norm=norm_of_rows))
         if not with_autocast:
             changes.enter_context(torch.autocast(watch.device.type, enabled=False))
-            keep_off = lambda *arguments: set_autocast(*arguments[:-1], False)  # noqa: E731
             changes.enter_context(patched("torch", torch, set_autocast_enabled=keep_off))
         yield
 
@@ -257,6 +267,7 @@ class _Watch(TorchDispatchMode):  # type: ignore[no-untyped-call]
     def __init__(self, call: Computation) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self.device = call.device
+        self.wants_autocast = False
         self.precision = torch.finfo(torch.float64).eps
         self.comparisons: dict[Comparison, None] = {}
         self.differences: set[str] = set()
@@ -284,6 +295,8 @@ class _Watch(TorchDispatchMode):  # type: ignore[no-untyped-call]
         storages.update({id(storage): storage for one in tensors if (storage := _storage(one)) is not None})
 
     def __torch_dispatch__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if self.wants_autocast:
+            _check_autocast(torch.get_autocast_dtype(self.device.type))
         name, schema = function.overloadpacket.__name__, function._schema.arguments
         given = dict(zip((one.name for one in schema), args, strict=False)) | (kwargs or {})
         read = {id(_storage(one)) for one in tensors_in(given)}
