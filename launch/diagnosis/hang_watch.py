@@ -15,6 +15,7 @@ from gosgd.launch.diagnosis.pauses import News, Pauses
 from gosgd.launch.diagnosis.rank_state import Activity, DiagnosisFiles, HostDiagnosis, RankState
 from gosgd.launch.diagnosis.text import describe_findings, describe_places, describe_ranks
 from gosgd.trainers.user_scripts.health.findings import Finding
+from gosgd.trainers.user_scripts.safeguard import Safeguard
 
 _OTHER_HOSTS_S = 5.0
 """Time in which the other hosts learn of a deadlock, before this one leaves them."""
@@ -41,6 +42,8 @@ class HangWatch:
         self._deadlock_at = math.inf
         self._findings: set[Finding] = set()
         self._found_at: dict[str, float] = {}
+        self._errors: list[str] = []
+        self._safeguard = Safeguard(self._errors.append)
         self.deadlock: list[str] = []
 
     def poll(self, workers: Mapping[int, int | None], elsewhere: Sequence[HostDiagnosis]) -> list[str]:
@@ -54,6 +57,11 @@ class HangWatch:
         if now - self._looked_at < self._patience.period_s:
             return []
         self._looked_at = now
+        with self._safeguard:
+            return self._look(workers, elsewhere, now)
+        return [f"the diagnosis has failed ({self._errors.pop()}); the job goes on without it"] if self._errors else []
+
+    def _look(self, workers: Mapping[int, int | None], elsewhere: Sequence[HostDiagnosis], now: float) -> list[str]:
         neighbours = [one for first, one in self._files.diagnoses().items() if first != min(workers)]
         self._here, self._elsewhere = self._local.states(workers), [*elsewhere, *neighbours]
         # A supervisor on this host may also be known through the store.
@@ -147,5 +155,6 @@ class HangWatch:
 
     def warnings(self) -> list[str]:
         """Return the warnings of the whole job, for its summary."""
-        self._findings.update(finding for report in self._files.reports() for finding in report.state.findings)
+        with self._safeguard:
+            self._findings.update(finding for report in self._files.reports() for finding in report.state.findings)
         return list(describe_findings(self._findings).values())

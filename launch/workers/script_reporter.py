@@ -20,6 +20,7 @@ from gosgd.trainers.user_scripts.health.losses import LossWatch
 from gosgd.trainers.user_scripts.process import current_strategy
 from gosgd.trainers.user_scripts.ranks.status import START
 from gosgd.trainers.user_scripts.ranks.waits import Wait
+from gosgd.trainers.user_scripts.safeguard import Safeguard
 from gosgd.trainers.user_scripts.worker import ScriptWorker
 
 _POLLED_S = 0.25
@@ -35,6 +36,7 @@ class ScriptReporter(Reporter):
         self._ranks = ranks = worker.ranks
         self._own.ranks = ranks.size
         self._losses = LossWatch(ranks.rank)
+        self._safeguard = Safeguard.with_warning(f"the diagnosis of rank {ranks.rank}")
         self._updates = 0
         self._polled_at = -math.inf
         self._has_ended = self._is_complete = False
@@ -50,13 +52,13 @@ class ScriptReporter(Reporter):
     def _note_backward(self, roots: Any) -> None:
         strategy = self._script.strategy
         if (step := strategy.step_of_loss(self._updates)) is not None:
-            with strategy.unwatched():
+            with strategy.unwatched(), self._safeguard:
                 self._losses.note_backward(roots, step)
 
     def _note_update(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
         if not torch.compiler.is_compiling():
             self._updates += 1
-            with current_strategy().unwatched():
+            with current_strategy().unwatched(), self._safeguard:
                 self._losses.note_update(optimizer)
 
     def _while_waiting(self) -> None:
@@ -79,7 +81,7 @@ class ScriptReporter(Reporter):
 
     def note_end(self) -> None:
         """Take note that the script has returned."""
-        with self._script.strategy.unwatched():
+        with self._script.strategy.unwatched(), self._safeguard:
             self._losses.finish()
         self._has_ended = True
 
@@ -97,6 +99,13 @@ class ScriptReporter(Reporter):
         self.report()
 
     # ---- in the reporter's thread
+
+    def report(self) -> None:
+        with self._safeguard:
+            super().report()
+            return
+        with self._safeguard:  # without reports, the process would seem to hold the GIL
+            self._write(self._own.model_copy(update={"time": time.monotonic(), "activity": Activity.WORKS}), stacks="")
 
     def _add_progress(self, state: RankState) -> None:
         script, ranks = self._script, self._ranks

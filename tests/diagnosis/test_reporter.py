@@ -9,6 +9,9 @@ import torch
 
 from gosgd.gossip.job import Job
 from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.launch.diagnosis.hang_watch import HangWatch
+from gosgd.launch.diagnosis.local_ranks import StackFiles
+from gosgd.launch.diagnosis.patience import Patience
 from gosgd.launch.diagnosis.rank_state import Activity
 from gosgd.launch.diagnosis.reporter import Reporter
 from gosgd.trainers.user_scripts.ranks.waits import Wait
@@ -74,3 +77,11 @@ for threshold in range(1, 50):
 def test_a_garbage_collection_does_not_deadlock_the_reading_of_stacks():
     """To free a `threading.local` needs the lock that `sys._current_frames` holds."""
     subprocess.run([sys.executable, "-c", COLLECTS_THREAD_LOCALS], check=True, timeout=60)
+
+
+def test_a_supervisor_goes_on_if_it_cannot_read_a_report(tmp_path, request):
+    directory = JobDirectory.create(1, 1)
+    request.addfinalizer(directory.remove)
+    (directory.path / "report-0.json").write_text("{")
+    watch = HangWatch(directory, StackFiles(tmp_path), Patience.from_environment())
+    assert "the diagnosis has failed" in watch.poll({0: None}, [])[0] and not watch.warnings()

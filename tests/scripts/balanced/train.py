@@ -5,13 +5,16 @@ slow=S          rank 1 needs S seconds for a sample, and rank 0 a fifth of that
 die=RANK:STEP   that rank is killed once, before its forward pass; `late` kills it after its backward pass,
                 and `in=forward` or `in=backward` inside its model
 stuck           the restarted rank does not get to its training; with `stuck=stops` it stops the job
+fail=KIND:A,B   gosgd's methods A and B, such as journal.store.Store.write, raise that kind of error from step 5 on
 wait=STEP       from this step on the steps are slow until the job has all its ranks again
 """
 
 import contextlib
 import copy
+import errno
 import json
 import os
+import pkgutil
 import signal
 import sys
 import time
@@ -126,6 +129,20 @@ def wait_for_others(step):
         time.sleep(0.05)
 
 
+def break_method(path, kind):
+    def fail_later(*arguments, **options):
+        if globals().get("step", 0) >= 5:
+            (notes / f"failed-{path}").touch()
+            disk = OSError(errno.ENOSPC, "injected")
+            raise {"bug": KeyError("injected"), "disk": disk, "memory": torch.OutOfMemoryError("injected")}[kind]
+        return method(*arguments, **options)
+
+    owner, _, name = path.rpartition(".")
+    owner = pkgutil.resolve_name(owner if owner.startswith("gosgd") else f"gosgd.trainers.user_scripts.{owner}")
+    method = getattr(owner, name)
+    setattr(owner, name, fail_later)
+
+
 def own_hook(state, bucket):
     dist.all_reduce(bucket.buffer().div_(ranks))
     result = torch.futures.Future()
@@ -133,6 +150,10 @@ def own_hook(state, bucket):
     return result
 
 
+if "fail" in traits:
+    kind, paths = traits["fail"].split(":")
+    for path in paths.split(","):
+        break_method(path, kind)
 restarted = any(notes.glob(f"die-{rank}:*")) or "GUEST" in os.environ
 if restarted and "stuck" in traits:
     if traits["stuck"]:

@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from gosgd.trainers.user_scripts.health.findings import Finding
 from gosgd.trainers.user_scripts.health.late_values import LateValues
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
+from gosgd.trainers.user_scripts.safeguard import Safeguard
 
 _PERIOD = 64
 """Steps between two comparisons. Before the first period they are at the powers of two."""
@@ -42,26 +43,30 @@ class ReplicaWatch:
         self._step = self._epoch_step = self._tries = 0
         self._on_the_way: list[_Sketch] = []
         self._own: dict[str, list[float]] = {}
+        self._safeguard = Safeguard.with_warning("the comparison of the ranks' weights")
         self.findings: list[Finding] = []
 
     def begin_step(self, step: int) -> None:
         """Take note of a step whose weights are at rest, and are those of the job."""
-        if self._tries:
-            self._tries -= 1
-            self._compare(waits=not self._tries)
-        if step % _PERIOD == 0 or (step < _PERIOD and step.bit_count() == 1):
-            self._sketch(step)
+        with self._safeguard:
+            if self._tries:
+                self._tries -= 1
+                self._compare(waits=not self._tries)
+            if step % _PERIOD == 0 or (step < _PERIOD and step.bit_count() == 1):
+                self._sketch(step)
 
     def end_epoch(self, step: int) -> None:
         """Take note of the end of a loader, after which the script may make no further step."""
         if step - self._epoch_step >= _SHORTEST_EPOCH:
             self._epoch_step = step
-            self._sketch(step)
+            with self._safeguard:
+                self._sketch(step)
 
     def finish(self) -> None:
         """Compare the last sketch, at the end of the script."""
         if self._tries:
-            self._compare(waits=True)
+            with self._safeguard:
+                self._compare(waits=True)
 
     def _sketch(self, step: int) -> None:
         if step == self._step or self.findings or self._ranks.size == 1 or self._ranks.is_guest:
