@@ -1,7 +1,10 @@
 """The records of the journal, and their copy in a checkpoint."""
 
+import errno
 import itertools
+import os
 import random
+from pathlib import Path
 from types import SimpleNamespace
 
 import numpy as np
@@ -111,3 +114,16 @@ def test_a_container_has_the_same_layout_whatever_the_process_has_seen_before():
         layout, first = layouts.take_apart("loader", value), new_layouts().take_apart("loader", value)
         assert layout.structure == first.structure
         assert repr(layout.tree.build(layout.leaves)) == repr(value)
+
+
+def test_a_record_goes_to_the_shared_memory_if_the_disk_fills_up_while_it_is_written(tmp_path, monkeypatch):
+    def write_within_quota(descriptor, data):
+        if "spill" in str(Path(f"/proc/self/fd/{descriptor}").readlink()) and os.fstat(descriptor).st_size > 100_000:
+            raise OSError(errno.EDQUOT, "Disk quota exceeded")
+        return unlimited_write(descriptor, data[:30_000])
+
+    board, unlimited_write = Board(tmp_path / "board", tmp_path / "spill"), os.write
+    parts = [random.Random(seed).randbytes(70_000) for seed in range(3)]
+    monkeypatch.setattr(os, "write", write_within_quota)
+    assert board.put_parts("large", 210_000, iter(parts))
+    assert board.get("large") == b"".join(parts) and not list(board.spill.iterdir())

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 from torch import Tensor
 
+from gosgd.configs.support.errors import UserError
 from gosgd.trainers.user_scripts.ranks.board import LARGE_BYTES, Change
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.ranks.status import START, Position
@@ -120,7 +121,14 @@ class KeptResults:
         """
         is_kept = result.values is not None and not any(value.is_sparse for value in result.values)
         size, parts = encode((result.about, is_kept), result.values if result.values and is_kept else ())
-        is_own = not self._board.has(result.name) and self._board.put_parts(result.name, size, parts, is_news=False)
+        try:
+            is_own = not self._board.has(result.name) and self._board.put_parts(result.name, size, parts, is_news=False)
+        except (OSError, UserError):
+            if not is_kept:
+                raise
+            # Only a restarted rank needs the values, and it reports that they have not been kept.
+            self.write(result._replace(values=None), is_in_step, is_news)
+            return
         if is_news or size <= LARGE_BYTES or self._ranks.is_elastic:
             # Every rank sends it, so that no host sees a rank go on before it has the result.
             self._board.on_change(result.name, Change.PUT)

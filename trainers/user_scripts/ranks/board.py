@@ -11,13 +11,14 @@ from __future__ import annotations
 import contextlib
 import errno
 import io
+import itertools
 import mmap
 import os
 import secrets
 import shutil
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from enum import IntEnum
 from pathlib import Path
 
@@ -28,6 +29,8 @@ Data = bytes | bytearray | memoryview
 
 BOARD_FOLDER = "board-of-script"
 LARGE_BYTES = 2**16
+_RESERVED_BYTES = 2**22
+"""Of the shared memory, for the small records without which a job cannot go on."""
 _ONLY_FOR = "only-for-"
 
 
@@ -77,8 +80,8 @@ class Board:
             is_news: whether to send it to the other hosts now. Otherwise they get it only if they lack it when a new
                 connection begins.
         """
-        on_disk = size > LARGE_BYTES and self._has_room_on_disk(size)
-        draft = self._draft(parts, size, f"{self.spill}/{secrets.token_hex(8)}" if on_disk else "")
+        draft = self._draft_large(parts, size) if size > LARGE_BYTES else self._draft(parts, size)
+        on_disk = not draft.startswith(self._prefix)
         try:
             (os.symlink if on_disk else os.link)(draft, self._prefix + name)
         except FileExistsError:
@@ -90,12 +93,40 @@ class Board:
             self.on_change(name, Change.PUT)
         return True
 
-    def _has_room_on_disk(self, size: int) -> bool:
-        """Return whether a record would leave most of the disk to the script's checkpoints."""
-        if self.spill is None:
-            return False
-        self.spill.mkdir(mode=0o700, parents=True, exist_ok=True)
-        return shutil.disk_usage(self.spill).free > min(8 * size, shutil.disk_usage(self.folder).free)
+    def _draft_large(self, parts: Iterable[Data], size: int) -> str:
+        """Write to the disk, or else to the shared memory. A quota shows only when a write fails."""
+        file = self._open_on_disk(size)
+        if file is None:
+            return self._draft_with_reserve(parts, size)
+        remaining = iter(parts)
+        with contextlib.ExitStack() as unless_complete:
+            unless_complete.callback(os.unlink, file.name)
+            with file:
+                for part in remaining:
+                    start = file.tell()
+                    try:
+                        _write_all(file.fileno(), part)
+                    except OSError:
+                        everything = itertools.chain(_read_beginning(file.fileno(), start), [part], remaining)
+                        return self._draft_with_reserve(everything, size)
+            _set_time(file.name)
+            unless_complete.pop_all()
+        return str(file.name)
+
+    def _open_on_disk(self, size: int) -> io.FileIO | None:
+        """Return a new file, if a record would leave most of the disk to the script's checkpoints."""
+        if self.spill is not None:
+            with contextlib.suppress(OSError):
+                self.spill.mkdir(mode=0o700, parents=True, exist_ok=True)
+                if shutil.disk_usage(self.spill).free > min(8 * size, shutil.disk_usage(self.folder).free):
+                    return io.FileIO(f"{self.spill}/{secrets.token_hex(8)}", "x+")
+        return None
+
+    def _draft_with_reserve(self, parts: Iterable[Data], size: int) -> str:
+        if shutil.disk_usage(self.folder).free < size + _RESERVED_BYTES:
+            of_disk = "" if self.spill is None else f"the disk of {self.spill.parent} is full, and so is the "
+            raise UserError(of_disk + no_room(self.folder, size + _RESERVED_BYTES))
+        return self._draft(parts, size)
 
     def replace(self, name: str, *parts: Data) -> None:
         """Write a record that changes. Only one process at a time may write it."""
@@ -156,14 +187,12 @@ class Board:
         except FileNotFoundError:
             return None
 
-    def _draft(self, parts: Iterable[Data], size: int, path: str = "") -> str:
-        path = path or f"{self._prefix}.{threading.get_native_id()}"
+    def _draft(self, parts: Iterable[Data], size: int) -> str:
+        path = f"{self._prefix}.{threading.get_native_id()}"
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
         try:
             for part in parts:
-                rest = memoryview(part).cast("B")
-                while rest:
-                    rest = rest[os.write(descriptor, rest) :]
+                _write_all(descriptor, part)
         except BaseException as error:
             os.unlink(path)
             if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
@@ -171,5 +200,20 @@ class Board:
             raise
         finally:
             os.close(descriptor)
-        os.utime(path, ns=(time.time_ns(),) * 2)  # the kernel's own times are too coarse to order records
+        _set_time(path)
         return path
+
+
+def _write_all(descriptor: int, data: Data) -> None:
+    rest = memoryview(data).cast("B")
+    while rest:
+        rest = rest[os.write(descriptor, rest) :]
+
+
+def _read_beginning(descriptor: int, size: int) -> Iterator[bytes]:
+    for start in range(0, size, LARGE_BYTES):
+        yield os.pread(descriptor, min(LARGE_BYTES, size - start), start)
+
+
+def _set_time(path: str) -> None:
+    os.utime(path, ns=(time.time_ns(),) * 2)  # the kernel's own times are too coarse to order records
