@@ -1,7 +1,8 @@
 """If optional help fails, the job goes on without it, says so, and has the result of torchrun."""
 
 import pytest
-from own_loop import check_same_files, train
+import torch
+from own_loop import check_same_files, result, train
 
 pytestmark = pytest.mark.slow
 
@@ -29,3 +30,28 @@ def test_the_diagnosis_fails(run, train_with_failures, kind):
     methods = ["health.losses.LossWatch._judge", "health.replicas.ReplicaWatch._compare"]
     train_with_failures(kind, [*methods, "gosgd.launch.diagnosis.reporter.Reporter._add_activity"], EQUAL)
     assert run.output.count("the diagnosis of rank 1 has failed") == 1 and "Traceback" not in run.output
+
+
+WRITING = ["journal.store.Store.write"]
+RECORDING = [
+    *("journal.journal.Journal.part_of", "journal.generators.Generators.read"),
+    *("journal.layouts.Layouts.take_apart", "synchronous.buffers.Buffers.read", "recovery.snapshots.Snapshots.write"),
+]
+
+
+@pytest.mark.parametrize(
+    ("kind", "methods"), [("memory", RECORDING), nightly("bug", RECORDING), nightly("disk", WRITING)]
+)
+def test_the_journal_fails(run, train_with_failures, kind, methods):
+    train_with_failures(kind, methods, EQUAL)
+    assert run.output.count("the journal of rank 1 has failed") == 1
+    assert (run.folder / "run-0/checkpoints/consensus.safetensors").exists()
+
+
+@pytest.mark.nightly
+def test_a_job_without_its_journal_survives_a_death_and_a_stop_and_says_what_is_not_exact(run, with_torchrun):
+    options = [*EQUAL, "--run-dir", str(run.folder / "run-0"), "--resume", "auto"]
+    train(run, f"fail=disk:{WRITING[0]} die=1:14 stop=0:25,1:25", options)
+    train(run, "", options)
+    torch.testing.assert_close(result(run), result(with_torchrun("")))
+    assert "of its earlier steps is not exact" in run.output and "from their losses is not exact" in run.output

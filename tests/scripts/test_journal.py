@@ -15,9 +15,11 @@ from gosgd.configs.support.errors import UserError
 from gosgd.configs.support.format_versions import NewerFormatError
 from gosgd.trainers.user_scripts.journal.frames import Entry, Frame, Key, bytes_of, describe, tensor_of
 from gosgd.trainers.user_scripts.journal.generators import Generators
+from gosgd.trainers.user_scripts.journal.journal import Journal
 from gosgd.trainers.user_scripts.journal.layouts import Layouts
 from gosgd.trainers.user_scripts.journal.store import Archive, Store
 from gosgd.trainers.user_scripts.ranks.board import Board
+from gosgd.trainers.user_scripts.ranks.status import Position
 
 FRAMES = 300
 
@@ -127,3 +129,14 @@ def test_a_record_goes_to_the_shared_memory_if_the_disk_fills_up_while_it_is_wri
     monkeypatch.setattr(os, "write", write_within_quota)
     assert board.put_parts("large", 210_000, iter(parts))
     assert board.get("large") == b"".join(parts) and not list(board.spill.iterdir())
+
+
+def test_a_journal_is_given_up_at_its_largest_size(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr("gosgd.trainers.user_scripts.journal.journal._MOST_BYTES", 2**20)
+    board, own = Board(tmp_path / "board"), SimpleNamespace(position=Position(1, 0, 0))
+    journal = Journal(SimpleNamespace(board=board, rank=0, is_guest=False, own=own))
+    for tick in range(30):
+        journal.add(journal.key("value"), Entry(None, [random.randbytes(100_000)]))
+        journal.cut(tick)
+    assert sum(map(board.size, board.names())) < 2**20 + 110_000 and caplog.text.count("it exceeds 1 MiB") == 1
+    assert Archive(board, tmp_path).collect() is None

@@ -118,7 +118,7 @@ class Batches:
 
     def begin_loading(self, frame: FrameType, position: int | None = None) -> None:
         """Take note of a new pass, whose order and seeds come from the generators. `position` replaces the present."""
-        key = self._journal.key(place_of_call(frame, "pass"))
+        key = self._recorder.key_of_call(frame, "pass")
         self._recorder.follow_generators_for_good(key if position is None else key._replace(position=position))
 
     def new_pass(self, sampler: Iterable[Batch], samples: int | None, loader: Any, frame: FrameType) -> SkippingPass:
@@ -171,10 +171,12 @@ class Batches:
                 recorder.follow_generators(key.beside("before"))
             batch = load()
             if isinstance(batch, Delivery):
-                journal.add_passing(Key(key.position, batch.name), batch.generators)
+                with recorder.safeguard:
+                    journal.add_passing(Key(key.position, batch.name), batch.generators)
                 batch = batch.batch
             if loader_pass.length is not None and recorder.loop.is_followed:
-                self._note(key, place, batch)
+                with recorder.safeguard:
+                    self._note(key, place, batch)
             return batch
 
     def _note(self, key: Key, place: str, batch: Any) -> None:

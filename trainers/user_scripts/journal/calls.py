@@ -17,7 +17,6 @@ from torch.nn.parallel import DistributedDataParallel
 from gosgd.trainers.user_scripts.batch_contents import tensors_in
 from gosgd.trainers.user_scripts.journal.frames import OPEN, Entry, Key, describe, tensor_of
 from gosgd.trainers.user_scripts.journal.layouts import MISSING, Layouts, without_values
-from gosgd.trainers.user_scripts.journal.places import place_of_call
 from gosgd.trainers.user_scripts.journal.recorder import Recorder, is_tracing
 from gosgd.trainers.user_scripts.journal.stand_ins import SMALL, Origin, is_hollow, is_plain
 
@@ -152,7 +151,7 @@ class Calls:
     # ---- one call
 
     def _key(self, name: str) -> Key:
-        return self._journal.key(place_of_call(sys._getframe(), name))
+        return self._recorder.key_of_call(sys._getframe(), name)
 
     def begin(self, module: nn.Module, inputs: Any, is_pass: bool) -> Call:
         """Take note of a call of a module, which `is_pass` if it is a part of the training's step."""
@@ -160,7 +159,8 @@ class Calls:
         call = Call(id(module), self._key("module"), [list(one.shape) for one in tensors[:2]], is_pass)
         self._begun += 1
         if is_pass:
-            self._follow_inputs(call.key, tensors)
+            with recorder.safeguard:
+                self._follow_inputs(call.key, tensors)
         if not self._stand_ins and not self._journal.repeats:
             return call
         is_stale = bool(self._stand_ins.origin(weights := self._some_weights(module)))
@@ -215,10 +215,13 @@ class Calls:
 
     def end(self, call: Call, output: Any) -> None:
         """Take note of the output of a call that has not been skipped, which is `MISSING` after an error."""
+        self._recorder.is_discarded = False
+        if output is not MISSING:
+            with self._recorder.safeguard:
+                self._follow_output(call, output)
+
+    def _follow_output(self, call: Call, output: Any) -> None:
         recorder, journal, layouts = self._recorder, self._journal, self._layouts
-        recorder.is_discarded = False
-        if output is MISSING:
-            return
         layout = layouts.take_apart(call.owner, output)
         if not self._loop.trains:
             layouts.learn(call.owner, layout)

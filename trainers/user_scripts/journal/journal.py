@@ -6,6 +6,7 @@ to the last cut, and computes what comes after it. A *tick* orders the cuts.
 
 from __future__ import annotations
 
+import logging
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
@@ -18,11 +19,15 @@ from gosgd.trainers.user_scripts.journal.frames import OPEN, Entry, Frame, Key, 
 from gosgd.trainers.user_scripts.journal.store import Store
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.ranks.status import END, START
+from gosgd.trainers.user_scripts.safeguard import Safeguard
 
+_log = logging.getLogger("gosgd")
 BEFORE_TRAINING = -1
 """The position of entries from before the first step."""
 LARGE_BYTES, BYTES_PER_STEP = 2**26, 2**14
 """Large values are recorded up to the first size, and every step makes room for the second."""
+_MOST_BYTES, _MOST_BYTES_PER_PASS = 2**28, 2**15
+"""A journal is given up if it exceeds the first size, plus the second for each backward pass."""
 _PASSING_ENTRIES = 256
 _PASSING_BYTES = 2**14
 """Held entries up to this size go with the passing ones, which saves a record."""
@@ -97,6 +102,7 @@ class Journal:
         repeats: whether the script has not come that far. It then adds nothing.
         horizon: the tick from which on all ranks of a resumed job work together again.
         on_overflow: is called when a large value does not fit.
+        has_failed: whether it has been given up, and writes nothing.
     """
 
     def __init__(self, ranks: Ranks) -> None:
@@ -115,6 +121,8 @@ class Journal:
         self.tick = self.end = OPEN
         self.horizon = END
         self.repeats = False
+        self.has_failed = self._store.has_failed()
+        self._safeguard = Safeguard(self.give_up)
         self.on_overflow: Callable[[], None] = lambda: None
 
     @property
@@ -249,6 +257,17 @@ class Journal:
                 held.clear()
             held[key] = entry
 
+    def give_up(self, reason: str) -> None:
+        """Let the job go on without this journal."""
+        if not self.has_failed:
+            self.has_failed = True
+            self._store.mark_failed()
+            _log.warning(
+                "the journal of rank %d has failed (%s); the job goes on, but a restart or a resume will not be exact",
+                self._ranks.rank,
+                reason,
+            )
+
     def mark_incomplete(self) -> None:
         """See `is_incomplete`."""
         if self.key(_INCOMPLETE).name.endswith(".1"):
@@ -301,6 +320,16 @@ class Journal:
 
     def write(self, waits: bool = False) -> None:
         """Write the cuts whose values have arrived from the device, or wait for all."""
+        if self.has_failed:
+            self._open = _Cut()
+            self._unwritten.clear()
+        elif self._unwritten:
+            with self._safeguard:
+                self._write_cuts(waits)
+            if self._store.segment_bytes > (limit := _MOST_BYTES + _MOST_BYTES_PER_PASS * (self.position // 2)):
+                self.give_up(f"it exceeds {limit // 2**20:,} MiB")
+
+    def _write_cuts(self, waits: bool) -> None:
         while self._unwritten:
             cut = self._unwritten[0]
             for event in cut.events.values():
@@ -321,3 +350,8 @@ class Journal:
     def end_of(self, rank: int) -> int:
         """Return the tick up to which a rank has written all entries."""
         return Store(self._ranks.board, rank).end()
+
+    def will_reach(self, rank: int, tick: int) -> bool:
+        """Return whether the journal of a rank works, and has not been written up to a tick yet."""
+        store = Store(self._ranks.board, rank)
+        return not store.has_failed() and store.end() < tick

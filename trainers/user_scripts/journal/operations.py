@@ -12,7 +12,6 @@ from gosgd.trainers.user_scripts.collectives.call import Call
 from gosgd.trainers.user_scripts.collectives.operations import GroupState
 from gosgd.trainers.user_scripts.journal.frames import Entry, Key, describe, tensor_of
 from gosgd.trainers.user_scripts.journal.journal import BYTES_PER_STEP
-from gosgd.trainers.user_scripts.journal.places import place_of_call
 from gosgd.trainers.user_scripts.journal.recorder import Recorder
 from gosgd.trainers.user_scripts.journal.stand_ins import SMALL, Origin, is_hollow, is_plain
 
@@ -40,7 +39,7 @@ class Operations:
             return True
         if not is_watched or call.name in ("send", "recv") or not all(map(is_plain, call.results)):
             return False
-        key = journal.key(place_of_call(frame, call.name))
+        key = recorder.key_of_call(frame, call.name)
         self.on_begin(key)
         entry = journal.find(key)
         is_passed = recorder.loop.is_behind and journal.tick < journal.horizon
@@ -79,7 +78,7 @@ class Operations:
 
     def _record(self, key: Key, call: Call, values: Sequence[Tensor]) -> None:
         journal, self.awaited = self._journal, None
-        with self._recorder.unwatched:
+        with self._recorder.unwatched, self._recorder.safeguard:
             for result in call.results if call.delivers else ():
                 self._stand_ins.note_overwritten(result)
             size = sum(value.nbytes for value in values)

@@ -6,6 +6,7 @@ import logging
 import os
 import sys
 from collections.abc import Callable
+from types import FrameType
 from typing import Any, Protocol
 
 import torch
@@ -14,9 +15,10 @@ from torch.overrides import TorchFunctionMode
 from gosgd.trainers.user_scripts.journal.frames import OPEN, Entry, Key
 from gosgd.trainers.user_scripts.journal.generators import Generators
 from gosgd.trainers.user_scripts.journal.journal import Journal
-from gosgd.trainers.user_scripts.journal.places import line_of_user
+from gosgd.trainers.user_scripts.journal.places import line_of_user, place_of_call
 from gosgd.trainers.user_scripts.journal.stand_ins import Origin, StandIns
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
+from gosgd.trainers.user_scripts.safeguard import Safeguard
 
 _NAMED_LINES = 3
 
@@ -101,6 +103,7 @@ class Recorder:
         say: shows a line on the terminal, and takes its level.
 
     Attributes:
+        safeguard: the context of all recording. An error in it ends the journal, unless the script is repeating steps.
         borrows: whether this rank has taken another one's values for a pass of the present step.
         has_stale_weights: whether the job has had other weights here than this process has.
         is_discarded: whether the script is in a call whose results come from the journal.
@@ -115,6 +118,9 @@ class Recorder:
         self._vain: set[str] = set()
         self.loop = loop
         self.journal = Journal(ranks)
+        self.safeguard = Safeguard(
+            self.journal.give_up, lambda: not self.journal.repeats and (loop.trains or not loop.is_followed)
+        )
         self.stand_ins = StandIns()
         self.generators = Generators()
         self.unwatched = Unwatched()
@@ -128,17 +134,25 @@ class Recorder:
         journal = self.journal
         return self.loop.has_updated and journal.to_last_step <= 0 and not journal.is_past_end
 
+    def key_of_call(self, frame: FrameType, name: str) -> Key:
+        """Return the key of a call that has reached gosgd."""
+        with self.safeguard:
+            return self.journal.key(place_of_call(frame, name))
+        return Key(self.journal.position, name)
+
     def follow_generators(self, key: Key) -> None:
         """Record the random generators here, or give them the recorded states."""
         if not self.journal.repeats:
-            self.journal.add_passing(key, self.generators.read())
+            with self.safeguard:
+                self.journal.add_passing(key, self.generators.read())
         elif (entry := self.journal.find_recent(key)) is not None:
             self.generators.write(entry)
 
     def follow_generators_for_good(self, key: Key) -> None:
         """Do so where the script draws numbers that it may use for many steps, such as the order of an epoch."""
         if not self.journal.repeats:
-            self.journal.add(key, self.generators.read_changed())
+            with self.safeguard:
+                self.journal.add(key, self.generators.read_changed())
         elif (entry := self.journal.find(key)) is not None:
             self.generators.write(entry)
 

@@ -26,16 +26,20 @@ _RECENT_FRAMES = 96
 """A step has two. They must cover the batches that loaders have read ahead."""
 _BLOCK_FRAMES = 64
 _HELD_FRAMES = 6
-_PREFIX, _SEGMENT = "journal-", "-segment-"
+_PREFIX, _SEGMENT, _FAILED = "journal-", "-segment-", "-failed"
 
 
 class Store:
-    """The records of one rank. Only its process writes them."""
+    """The records of one rank. Only its process writes them.
+
+    Attributes:
+        segment_bytes: the size of its segments, which is all that grows with the steps.
+    """
 
     def __init__(self, board: Board, rank: int) -> None:
         self._board = board
         self._name = f"{_PREFIX}{rank}"
-        self._segments = self._held = 0
+        self._segments = self._held = self.segment_bytes = 0
         self._tail = b""
         self._block: list[bytes] = []
 
@@ -75,14 +79,25 @@ class Store:
         return sorted(frame for slot in range(_HELD_FRAMES) for frame in decode(self._read(f"held-{slot}")))
 
     def end(self) -> int:
-        """Return the tick of the last cut, or `OPEN` if there has been none."""
+        """Return the tick of the last cut, or `OPEN` if there has been none or the journal has failed."""
+        if self.has_failed():
+            return OPEN
         return next((frame.tick for frame in reversed(self.passing()) if frame.tick != OPEN), OPEN)
 
+    def has_failed(self) -> bool:
+        """Return whether a process of the rank has called `mark_failed`."""
+        return self._board.has(self._name + _FAILED)
+
     # ---- writing
+
+    def mark_failed(self) -> None:
+        """Keep restarts and checkpoints from using this journal, which lacks entries from here on."""
+        self._board.put(self._name + _FAILED)
 
     def continue_writing(self) -> int:
         """Take over from the earlier processes of the rank, and return the number of the next frame."""
         self._segments = next(n for n in itertools.count() if not self._board.has(f"{self._name}-segment-{n}"))
+        self.segment_bytes = sum(self._board.size(f"{self._name}-segment-{n}") for n in range(self._segments))
         last_segment = self._read(f"segment-{self._segments - 1}")
         number = max((frame.number + 1 for frame in from_blocks(last_segment)), default=0)
         tail = self._read("tail")
@@ -108,6 +123,7 @@ class Store:
             self._block = []
             if len(self._tail) > LARGE_BYTES:
                 board.put(f"{self._name}-segment-{self._segments}", self._tail)
+                self.segment_bytes += len(self._tail)
                 self._segments, self._tail = self._segments + 1, b""
             board.replace(f"{self._name}-tail", self._tail)
         recent = passing.encode() + (b"" if is_large else encoded)
@@ -125,9 +141,11 @@ class Archive:
         self._folder = folder
         self._files: dict[str, str] = {}
 
-    def collect(self) -> dict[str, Any]:
-        """Return the entry of a checkpoint with the present journals. Call `write_segments` before it is saved."""
+    def collect(self) -> dict[str, Any] | None:
+        """Return the entry of a checkpoint, or None if a journal has failed. Call `write_segments` before saving."""
         board = self._board
+        if any(name.startswith(_PREFIX) and name.endswith(_FAILED) for name in board.names()):
+            return None
         changing = {
             name: board.get(name) for name in board.names() if name.startswith(_PREFIX) and _SEGMENT not in name
         }

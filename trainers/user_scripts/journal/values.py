@@ -81,6 +81,7 @@ class Values(TorchFunctionMode):
         super().__init__()
         self._recorder = recorder
         self._unwatched = recorder.unwatched
+        self._safeguard = recorder.safeguard
         self._journal = recorder.journal
         self._stand_ins = recorder.stand_ins
         self._loop = recorder.loop
@@ -92,14 +93,18 @@ class Values(TorchFunctionMode):
         if not self._unwatched.is_watching:
             return function(*args, **options)
         kind, name = self._kinds.get(function) or self._kinds.setdefault(function, _classify(function))
-        if kind is _Kind.IGNORES or not self._loop.is_followed:
+        loop = self._loop
+        if kind is _Kind.IGNORES or not loop.is_followed:
             return function(*args, **options)
         if kind is _Kind.DRAWS:
-            self._before_draw(name)
+            with self._safeguard:
+                self._before_draw(name)
             return function(*args, **options)
         if kind is _Kind.READS:
-            return self._read(function, name, args, options)
-        if not self._loop.is_in_step and _copies_weights(kind, args):
+            with self._safeguard:
+                args = self._to_read(name, args[0]), *args[1:]
+            return function(*args, **options)
+        if not loop.is_in_step and _copies_weights(kind, args):
             with self._unwatched:
                 self._recorder.on_use(True)
         return self._compute(function, kind, name, args, options)
@@ -124,22 +129,23 @@ class Values(TorchFunctionMode):
 
     # ---- values that reach Python
 
-    def _read(self, function: Function, name: str, arguments: Any, options: Any) -> Any:
-        tensor, journal = arguments[0], self._journal
+    def _to_read(self, name: str, tensor: Tensor) -> Tensor:
+        """Record a tensor whose values reach Python, and return it or the one that was recorded."""
+        journal = self._journal
         is_abridged = name in ("__repr__", "__format__") and tensor.numel() > SMALL
         if is_abridged or not is_plain(tensor) or (key := self._key(name)) is None:
-            return function(*arguments, **options)
+            return tensor
         origin = self._stand_ins.origin([tensor])
         entry = self._find(key, origin)
         if entry is not None and entry.about == describe(tensor):
             is_right = not origin and tensor.is_cpu and tensor.is_contiguous() and bytes_of(tensor) == entry.parts[0]
             if not is_right:  # otherwise an array keeps the memory of its tensor
-                arguments = tensor_of(entry.about, entry.parts[0]), *arguments[1:]
+                return tensor_of(entry.about, entry.parts[0])
         elif origin:
             self._recorder.name_line()
         elif not journal.repeats and (tensor.numel() <= SMALL or journal.has_room(tensor.nbytes)):
             journal.add(key, Entry(describe(tensor), [journal.part_of(tensor)]))
-        return function(*arguments, **options)
+        return tensor
 
     # ---- tensors
 
@@ -170,6 +176,14 @@ class Values(TorchFunctionMode):
         if kind in (_Kind.WRITES, _Kind.REPLACES):
             self._note_write(kind, name, arguments, operands, origin)
             return result
+        with self._safeguard:
+            return self._follow(result, kind, name, operands, origin, key)
+        return result
+
+    def _follow(
+        self, result: Any, kind: _Kind, name: str, operands: Sequence[Tensor], origin: Origin, key: Key | None
+    ) -> Any:
+        """Record the result of an operation or restore it, and return what the script is to get."""
         if kind is _Kind.COMPARES:
             return self._follow_answer(name, result, origin)
         if kind is _Kind.SELECTS and type(result) is Tensor and _has_selected(name, operands):

@@ -191,7 +191,9 @@ class Checkpoints:
     def _await_cut(self, members: list[int], position: Position) -> None:
         ranks, deadline = self._ranks, time.monotonic() + _JOURNALS_S
         for rank in members:
-            while self._repetition.journal.end_of(rank) < tick_of_step(position.step) and time.monotonic() < deadline:
+            while (
+                self._repetition.journal.will_reach(rank, tick_of_step(position.step)) and time.monotonic() < deadline
+            ):
                 if not ranks.responds(rank, status := ranks.status(rank)) or (status and not status.in_exchange):
                     break
                 time.sleep(_PAUSE_S)

@@ -523,7 +523,8 @@ class Member:
             self._logs.note_end(self._ranks.own.position.step)
             self._division.end_step()
             account = self._division.plan.account
-            self._server.keep(is_needed=True)
+            with self.repetition.recorder.safeguard:
+                self._server.keep(is_needed=True)
             self._run.count_step(steps.count, account)
             is_final = 0 in self.group.members  # otherwise a resume may have to write the script's files
             checkpoints.save(is_at_step=False, is_final=is_final)

@@ -83,13 +83,15 @@ class Repetition:
             model.buffers.take_received()
         self.recorder.borrows = False
         self.recorder.follow_generators(Key(journal.position, _STEP))
-        self._cut(tick_of_step(journal.position), is_own=True)
+        with self.recorder.safeguard:
+            self._cut(tick_of_step(journal.position), is_own=True)
 
     def end_pass(self, sums: bool) -> None:
         """Take note of the end of a backward pass. One that `sums` calls this before its commit."""
         journal = self.journal
         if sums or journal.repeats:  # a skipped pass does not show whether it would have summed
-            self._cut(tick_of_sum(journal.position), is_own=not self._steps.is_behind)
+            with self.recorder.safeguard:
+                self._cut(tick_of_sum(journal.position), is_own=not self._steps.is_behind)
         elif self._steps.is_behind:
             for model in self._models:
                 model.buffers.own = None
@@ -141,7 +143,8 @@ class Repetition:
     def note_gradient_call(self) -> None:
         """Take note that the script needs a graph for more than its backward pass."""
         if not self.journal.repeats and self.journal.key(_GRAPHS).name.endswith(".1"):
-            self.journal.add(Key(self._steps.present.began_at.step, _GRAPHS), Entry(None))
+            with self.recorder.safeguard:
+                self.journal.add(Key(self._steps.present.began_at.step, _GRAPHS), Entry(None))
 
     def note_stale_weights(self) -> None:
         """Take note that the job has had other weights here than this process has."""

@@ -53,7 +53,7 @@ class Saved(NamedTuple):
         obstacle: why all ranks start again with equal parts, or an empty text.
         short_of_memory: see `Plan`.
         reached: the `Position.step` of each rank that was dead or behind.
-        journals: see `Archive`; None in the runs of gosgd 0.4.0.
+        journals: see `Archive`; None if one has failed, and in the runs of gosgd 0.4.0.
         operation: the journal's name of the collective operation in which the script was waiting, if any.
     """
 
@@ -184,14 +184,14 @@ class RunRecords:
             tensors = [one for one in tree_leaves(saved.snapshot.state) if isinstance(one, Tensor)]
             in_background = in_background and 2 * sum(one.nbytes for one in tensors) < free_memory()
             file = self._file_of(saved, copies=in_background)
-        except (OSError, UserError) as error:
+        except Exception as error:  # the script needs no checkpoint of ours
             return self._note_unwritten(error)
 
         def write() -> bool:
             try:
                 self.archive.write_segments(saved.journals or {})
                 file.write(self._checkpoint.path)
-            except OSError as error:
+            except Exception as error:
                 return self._note_unwritten(error)
             self._save_evaluated(evaluated)
             return True

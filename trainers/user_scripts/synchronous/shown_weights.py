@@ -61,9 +61,11 @@ class ShownWeights:
         else:
             has_weights = reads and self._load_kept(self._run.read_evaluated(position) or self._catch_up.kept_state())
         if has_weights and steps.is_member:  # a resumed job keeps them again, for its own checkpoints
-            self._server.keep(is_needed or not (steps.trains or journal.repeats))
+            with self._recorder.safeguard:
+                self._server.keep(is_needed or not (steps.trains or journal.repeats))
         if is_needed:
-            self._repetition.follow_saved_buffers()
+            with self._recorder.safeguard:
+                self._repetition.follow_saved_buffers()
 
     @property
     def _computes_evaluation(self) -> bool:
