@@ -155,7 +155,7 @@ class ScriptSupervisor(Supervisor):
             self._restart(failure)
 
     def _restart(self, failure: Exit) -> None:
-        if len(self._raised) == len(self._workers) and failure.code > 0:
+        if len(self._raised) == len(self._workers) and failure.code > 0 and self._marks.failed_rows() is None:
             raise self._run_failed(failure, "the script has failed in every worker")
         self._show_traceback(failure)
         super()._restart(failure)

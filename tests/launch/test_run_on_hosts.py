@@ -222,6 +222,20 @@ def result_of_torchrun(folder, *traits):
 
 @pytest.mark.slow
 @needs_nixl
+@pytest.mark.nightly
+def test_a_rank_whose_moved_rows_fail_on_one_of_two_hosts_is_restarted_with_equal_parts(job, host, address):
+    def start(node):
+        words = ["--exchange", "split=[3,1]", OWN_LOOP, "fail=bug:synchronous.rows.helper.Helper._add_gradient"]
+        return start_node(job, host(f"node-{node}").room, address, node, *words, NOTES=".")
+
+    with start(0) as first, start(1) as second:
+        assert [first.wait(), second.wait()] == [0, 0], first.output(1) + second.output(1)
+    assert events(job / "runs/train") == [("failure", 0), ("restart", 0)]
+    torch.testing.assert_close(torch.load("result-0.pt"), result_of_torchrun(job / "ddp"))
+
+
+@pytest.mark.slow
+@needs_nixl
 def test_rows_move_between_hosts_and_a_restart_on_one_of_them_is_waited_for(job, host, address):
     def start(node):
         words = ["--exchange", "split=[3,1]", OWN_LOOP, "accumulate=2", "die=1:15", "memory=16,8"]

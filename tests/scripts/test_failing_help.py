@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from own_loop import check_same_files, result, train
+from own_loop import THREE_TO_ONE, check_same_files, result, train
 
 pytestmark = pytest.mark.slow
 
@@ -18,8 +18,8 @@ EQUAL = ["--steps", "equal"]
 @pytest.fixture
 def train_with_failures(run, with_torchrun):
     def train_and_compare(kind, methods, options):
-        train(run, f"logs fail={kind}:{','.join(methods)}", [*options, "--restarts", "0"])
-        check_same_files(run, with_torchrun("logs"))
+        train(run, f"logs epochs=4 fail={kind}:{','.join(methods)}", [*options, "--restarts", "0"])
+        check_same_files(run, with_torchrun("logs epochs=4"))
         assert all((run.notes_folder / f"failed-{method}").exists() for method in methods), run.output
 
     return train_and_compare
@@ -55,3 +55,37 @@ def test_a_job_without_its_journal_survives_a_death_and_a_stop_and_says_what_is_
     train(run, "", options)
     torch.testing.assert_close(result(run), result(with_torchrun("")))
     assert "of its earlier steps is not exact" in run.output and "from their losses is not exact" in run.output
+
+
+@pytest.mark.parametrize(
+    ("kind", "method"),
+    [
+        ("bug", "module_state.ModuleState._read_versions"),
+        nightly("disk", "helper.Helper._compute"),
+        nightly("memory", "helper.Helper._answer_rows"),
+        nightly("memory", "remote_part.RemotePart.attach"),
+        *(nightly(kind, "experiment.Experiment._try") for kind in ("bug", "disk", "memory")),
+    ],
+)
+def test_moved_rows_fail_in_a_forward_pass(run, train_with_failures, kind, method):
+    train_with_failures(kind, [f"synchronous.rows.{method}"], THREE_TO_ONE)
+    assert "batches: equal parts, because" in run.output and "start again" not in run.output, run.output
+
+
+@pytest.mark.parametrize(
+    ("kind", "method"),
+    [
+        ("bug", "computation.Computation.backward_aside"),
+        nightly("memory", "computation.Computation.backward_aside"),
+        nightly("disk", "remote_part.RemotePart.send_gradients"),
+    ],
+)
+def test_moved_rows_fail_in_a_backward_pass(run, train_with_failures, kind, method):
+    train_with_failures(kind, [f"synchronous.rows.{method}"], THREE_TO_ONE)
+    assert "all ranks start again from step 5" in run.output
+
+
+@pytest.mark.nightly
+def test_an_error_that_returns_with_equal_parts_ends_the_job(run):
+    train(run, "memory=1,1", THREE_TO_ONE, code=1)
+    assert "OutOfMemoryError" in run.output

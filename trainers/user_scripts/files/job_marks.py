@@ -28,6 +28,7 @@ class JobMarks:
         self._summary = job.path / "summary.json"
         self._deaths = job.path / "deaths.json"
         self._signal = job.path / "stop-signal"
+        self._failed_rows = job.path / "failed-rows"
         self.spill = directory.path / f".records-{job.host()}"
 
     def mark_attached(self) -> None:
@@ -76,9 +77,21 @@ class JobMarks:
         """Record how often each worker has died so far. Call this before the workers of a new start run."""
         self._deaths.write_text(json.dumps(list(deaths.items())))
 
+    def is_new_start(self) -> bool:
+        """Return whether the supervisor has started all workers again."""
+        return self._deaths.exists()
+
     def earlier_deaths(self) -> dict[int, int]:
         """Return the argument of `keep_deaths`, or nothing in the first start."""
         return dict(json.loads(self._deaths.read_text())) if self._deaths.exists() else {}
+
+    def mark_failed_rows(self, reason: str) -> None:
+        """Record that a worker ends with an error that may not return if its successor moves no rows."""
+        write_text_in_job(self._failed_rows, reason)
+
+    def failed_rows(self) -> str | None:
+        """Return the argument of `mark_failed_rows`, or None."""
+        return self._failed_rows.read_text() if self._failed_rows.exists() else None
 
     def keep_stop_signal(self, number: int) -> None:
         """Record the signal that the launcher has got, before it sends SIGTERM to the workers."""

@@ -69,7 +69,7 @@ class Checkpoints:
         if saved is not None:
             self.resumed_at = saved.steps
             self._division.plan.short_of_memory = set(saved.short_of_memory)
-            if saved.obstacle:
+            if saved.obstacle and self._run.may_be_new_start:  # otherwise the user may have corrected the script
                 self._division.request_equal_split(saved.obstacle)
                 self._division.plan.mode = Mode.EQUAL
 

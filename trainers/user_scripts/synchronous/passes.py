@@ -21,6 +21,7 @@ from gosgd.trainers.user_scripts.journal.frames import OPEN
 from gosgd.trainers.user_scripts.journal.layouts import MISSING
 from gosgd.trainers.user_scripts.journal.recorder import is_tracing
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
+from gosgd.trainers.user_scripts.safeguard import Safeguard
 from gosgd.trainers.user_scripts.strategy import Forward
 from gosgd.trainers.user_scripts.synchronous.division import Division, MovedWorkError
 from gosgd.trainers.user_scripts.synchronous.empty_pass import make_empty_pass
@@ -193,7 +194,8 @@ class Passes:
     def _measure_room(self) -> None:
         self._own_steps += 1
         if self._own_steps == _OBSERVED_STEPS + 1 and self._room is not None:
-            self._division.note_room(self._room.batches())
+            with Safeguard.with_warning("the measurement of the free memory"):
+                self._division.note_room(self._room.batches())
 
     def check_local_gradients(self) -> None:
         """Look at what the script has done with gradients that DDP has not summed.

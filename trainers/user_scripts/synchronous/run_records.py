@@ -345,6 +345,11 @@ class RunRecords:
         """Whether one launcher has started all processes of the job."""
         return self._marks.has_one_launcher() and not (self._ranks.has_guests or self._ranks.is_guest)
 
+    @property
+    def may_be_new_start(self) -> bool:
+        """Whether this job may follow a request for a new start. With several launchers the user makes that start."""
+        return self._marks.is_new_start() or not self._marks.has_one_launcher()
+
     def start_all_again(self, has_saved: bool) -> NoReturn:
         """End the script, and ask the launcher to start all ranks from the checkpoint."""
         self._marks.ask_for_new_start(is_planned=has_saved)

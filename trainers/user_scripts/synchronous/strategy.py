@@ -64,6 +64,8 @@ class Synchronous(Strategy):
         self._models = models = Models()
         split: Any = "equal" if options.steps == "equal" else options.exchange.get("split", "auto")
         self._division = Division(ranks, split, run.say_once)
+        if (failure := files.marks.failed_rows()) is not None:
+            self._division.request_equal_split(failure)
         handlers = SignalHandlers(files.marks, options.grace_s)
         self._member = Member(process, run, steps, models, self._division, logs, handlers)
         self._repetition = self._member.repetition
@@ -419,19 +421,25 @@ class Synchronous(Strategy):
         self._member.complete()
 
     def save_for_restart(self, error: BaseException) -> bool:
-        checkpoints = self._member.checkpoints
-        if self._steps.role is not Role.TRAINS or not self._steps.present.can_be_repeated:
+        checkpoints, rows, step = self._member.checkpoints, self._passes.rows, self._steps.present
+        if self._steps.role is not Role.TRAINS:
+            return False
+        # An exception in a pass with moved rows counts as ours until it returns with equal parts.
+        failure = rows.describe_failure(error) if rows.is_active and step.forwarded else ""
+        if failure:
+            self._marks.mark_failed_rows(failure)
+        if not step.can_be_repeated:
             return False
         if isinstance(error, MovedWorkError):
             return checkpoints.save_to_start_again(f"the parts have to be equal, because {error}", str(error))
-        if not is_out_of_memory(error):
+        if failure and not self._run.can_start_all_again:  # this rank is restarted as after a death
             return False
-        if (obstacle := self._passes.rows.lacks_memory()) is not None:
+        if is_out_of_memory(error) and (obstacle := rows.lacks_memory()) is not None:
             reason = f"rank {self._ranks.rank} has run out of memory with rows of others"
             return checkpoints.save_to_start_again(reason, obstacle)
-        if any(model.restoration.has_backups for model in self._models):
+        if is_out_of_memory(error) and any(model.restoration.has_backups for model in self._models):
             return checkpoints.save_to_start_again(f"rank {self._ranks.rank} needs the memory of its gradients' backup")
-        return False
+        return bool(failure) and checkpoints.save_to_start_again(failure, failure)
 
     def save_after_error(self) -> None:
         step = self._steps.present

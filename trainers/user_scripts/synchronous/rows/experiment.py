@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from gosgd.gossip.devices.out_of_memory import is_out_of_memory
+from gosgd.trainers.user_scripts.safeguard import describe_error
 from gosgd.trainers.user_scripts.synchronous.rows.batches import Batch, Inputs
 from gosgd.trainers.user_scripts.synchronous.rows.computation import Computation
 from gosgd.trainers.user_scripts.synchronous.rows.joining import Count, Counter, Kind, Rule
@@ -118,7 +119,7 @@ class Experiment:
                     raise
                 errors.append(NotDivisibleError(str(error), allows_batches=True))
             except Exception as error:  # of the user's code, which has got other inputs than it expects
-                errors.append(NotDivisibleError(f"raises {type(error).__name__} with fewer rows"))
+                errors.append(NotDivisibleError(f"fails in an experiment with fewer rows ({describe_error(error)})"))
         raise errors[0] if errors else NotDivisibleError("has no input with a row for each sample")
 
     def _try_sizes(self, batch: Batch) -> Finding:

@@ -16,6 +16,7 @@ from torch._C._dynamo.eval_frame import set_eval_frame
 from gosgd.gossip.devices.out_of_memory import is_out_of_memory
 from gosgd.trainers.user_scripts.call_places import place_of
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
+from gosgd.trainers.user_scripts.safeguard import describe_error
 from gosgd.trainers.user_scripts.synchronous.division import Division, Transfer
 from gosgd.trainers.user_scripts.synchronous.member import Member
 from gosgd.trainers.user_scripts.synchronous.models import DDPModel
@@ -56,7 +57,7 @@ class MovedRows:
         self._member = member
         self._say = say
         self._links = Links(ranks)
-        self._owner = Owner(division, member.ledger, self._untime, say)
+        self._owner = Owner(division, member.ledger, self._untime, say, self._give_up)
         self._helper = Helper(member.ledger, self._note_failure)
         self._stand_ins = StandInOutputs()
         self._partners: list[Partner] = []
@@ -105,9 +106,13 @@ class MovedRows:
         self.is_active = moves or (self._is_owner and division.allows_rows)
         self._owner.begin_step()
         self.sums.clear()
-        if transfers and not self._is_owner:
-            self._links.listen()
-        self._partners = [self._meet(transfer, step) for transfer in transfers]
+        self._partners = []
+        try:
+            if transfers and not self._is_owner:
+                self._links.listen()
+            self._partners = [self._meet(transfer, step) for transfer in transfers]
+        except OSError as error:
+            self._give_up(error)
         self._helper.begin_step([] if self._is_owner else self._partners, recomputes=rank in plan.recomputing)
 
     def _meet(self, transfer: Transfer, step: int) -> Partner:
@@ -161,6 +166,19 @@ class MovedRows:
             self._division.request_equal_split(f"rank {self._ranks.rank} has no memory for further rows")
         elif is_out_of_memory(error):
             self._division.note_room(0.0)
+        elif not isinstance(error, NotDivisibleError):  # the owner's next experiment finds that too
+            self._give_up(error)
+
+    def _give_up(self, error: BaseException) -> None:
+        """Let each rank compute its own rows, after an exception that has changed no gradient."""
+        self._untime()
+        self._division.request_equal_split(self.describe_failure(error))
+        for partner in self._partners:
+            partner.give_up()
+
+    def describe_failure(self, error: BaseException) -> str:
+        """Return the reason for equal parts after an exception."""
+        return f"a pass with moved rows has failed on rank {self._ranks.rank} ({describe_error(error)})"
 
     def lacks_memory(self) -> str | None:
         """Take note that the script has run out of memory. If it has helped, return why no row may move, or ""."""
@@ -223,6 +241,8 @@ class MovedRows:
                 run = self._owner.prepare(call, inputs, helpers, place_of(sys._getframe()))
             except NotDivisibleError as found:
                 error = self._failures[call.key] = NotDivisibleError(str(found), found.allows_batches)
+            except Exception as failure:
+                self._give_up(failure)
             else:
                 self._could_divide |= run is not None
                 self._is_undecided |= run is None
@@ -240,12 +260,19 @@ class MovedRows:
         if self._audience and self._helper.expects_rows(call) and not is_guest:
             output = call.run(inputs)
             for owner in self._audience:
-                if self._helper.serve(call, owner):
+                if self._serve(call, owner):
                     owner.give_up()  # this rank has called the children already
             return output
-        if descending := [owner for owner in self._audience if self._helper.serve(call, owner)]:
+        if descending := [owner for owner in self._audience if self._serve(call, owner)]:
             return self._run_children(call, inputs, descending)
         return self._stand_ins.output(call, inputs) if is_guest else call.run(inputs)
+
+    def _serve(self, call: Computation, owner: Partner) -> bool:
+        try:
+            return self._helper.serve(call, owner)
+        except Exception as error:
+            self._give_up(error)
+            return False
 
     def _run_children(self, call: Computation, inputs: Inputs, audience: Sequence[Partner]) -> Any:
         with self._taking(call.model, _children(call.model, call.name, call.module), audience):

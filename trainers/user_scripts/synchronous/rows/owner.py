@@ -45,15 +45,22 @@ class Owner:
     Args:
         untime: is called if a step has more in it than its usual work.
         say: shows a line on the terminal, once in the job.
+        on_failure: is called with an exception of a divided pass.
     """
 
     def __init__(
-        self, division: Division, ledger: Ledger, untime: Callable[[], None], say: Callable[[str], None]
+        self,
+        division: Division,
+        ledger: Ledger,
+        untime: Callable[[], None],
+        say: Callable[[str], None],
+        on_failure: Callable[[Exception], None],
     ) -> None:
         self._division = division
         self._ledger = ledger
         self._untime = untime
         self._say = say
+        self._on_failure = on_failure
         self.verdicts = Verdicts(untime)
         self._sizes: set[tuple[Any, ...]] = set()
         self._announced: list[int] = []
@@ -126,7 +133,10 @@ class Owner:
         restore_generators, variables = rng_state.remember(call.device), Contents(verdict.variables)
         try:
             output = divided.run(helpers, self._ledger, division.is_fixed, self._note_local_gradient, variables)
-        except Exception:  # an error of the script itself comes again in the whole pass
+        except (_SurpriseError, NotDivisibleError):
+            output = None
+        except Exception as error:  # an error of the script itself comes again in the whole pass
+            self._on_failure(error)
             output = None
         if output is None:
             self._take_back(call, divided.state, variables)
