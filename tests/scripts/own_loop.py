@@ -7,7 +7,20 @@ import torch
 
 SCRIPT = "../balanced/train"
 THREE_TO_ONE = ["--exchange", "split=[3,1]"]
-OF_GOSGD_ALONE = ("slow", "die", "late", "in", "stop", "freeze", "wait", "stuck", "memory", "processes", "fail")
+OF_GOSGD_ALONE = (
+    "slow",
+    "die",
+    "late",
+    "in",
+    "stop",
+    "freeze",
+    "wait",
+    "stuck",
+    "memory",
+    "processes",
+    "fail",
+    "graph",
+)
 
 
 def slow(*values):

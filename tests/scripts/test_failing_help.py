@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from own_loop import THREE_TO_ONE, check_same_files, result, train
+from own_loop import THREE_TO_ONE, check_same_files, result, sizes, train
 
 pytestmark = pytest.mark.slow
 
@@ -89,3 +89,15 @@ def test_moved_rows_fail_in_a_backward_pass(run, train_with_failures, kind, meth
 def test_an_error_that_returns_with_equal_parts_ends_the_job(run):
     train(run, "memory=1,1", THREE_TO_ONE, code=1)
     assert "OutOfMemoryError" in run.output
+
+
+@pytest.mark.nightly
+def test_no_row_moves_beside_the_cuda_graphs_of_the_compiler(run):
+    train(run, "graph=compiled", THREE_TO_ONE)
+    assert "equal parts, because the script uses CUDA graphs" in run.output and set(sizes(run, 1)) == {16, 4}
+
+
+def test_a_script_that_captures_its_step_runs_as_under_torchrun(run, with_torchrun):
+    train(run, "logs epochs=4 graph=captured", THREE_TO_ONE)
+    check_same_files(run, with_torchrun("logs epochs=4"))
+    assert "runs as under torchrun and gains nothing, because it captures a CUDA graph" in run.output

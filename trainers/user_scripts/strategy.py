@@ -159,6 +159,9 @@ class Strategy:
         """
         run()
 
+    def note_cuda_graph(self, may_contain_step: bool) -> None:
+        """Take note that a CUDA graph will be captured. One of the script's own may contain DDP and the optimizer."""
+
     def note_gradient_call(self, creates_graph: bool) -> None:
         """Take note that the script calls `torch.autograd.grad`."""
 

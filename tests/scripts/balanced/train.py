@@ -162,6 +162,8 @@ if restarted and "stuck" in traits:
     while not Path("result-0.pt").exists():
         time.sleep(0.05)
 (notes / f"pid-{rank}").write_text(str(os.getpid()))
+if traits.get("graph") == "compiled":
+    torch.compile(Net(), mode="reduce-overhead")
 torch.manual_seed(rank)  # DDP gives all ranks the weights of the first
 options = {"find_unused_parameters": "unused" in traits, "static_graph": "static" in traits}
 model = DistributedDataParallel(Net(), gradient_as_bucket_view="view" in traits, **options)
@@ -187,6 +189,9 @@ with model.join() if "join" in traits else contextlib.nullcontext():
         sampler.set_epoch(epoch)
         for x, y in batches():
             fail_if_asked(step, "")
+            if step == 3 and traits.get("graph") == "captured":
+                with contextlib.suppress(TypeError, AttributeError):  # without CUDA only the call itself can be made
+                    torch.cuda.CUDAGraph.capture_begin(object())
             stop_behind_rank_0(step)
             wait_for_others(step)
             updates = (step + 1) % ACCUMULATION == 0

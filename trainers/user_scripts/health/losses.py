@@ -62,6 +62,8 @@ class LossWatch:
         """Take note of the end of an optimizer's step."""
         if self._suspect is None and not self._on_the_way:
             return
+        if self._on_the_way and torch.cuda.is_current_stream_capturing():  # a capture allows no query of an event
+            return
         self._read(waits=False)
         self._optimizers.add(optimizer)
         self._check_weights()

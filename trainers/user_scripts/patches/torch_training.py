@@ -14,6 +14,7 @@ import time
 import weakref
 from collections.abc import Iterator
 from pathlib import Path
+from types import FrameType
 from typing import Any
 
 import torch
@@ -28,6 +29,7 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from gosgd.configs.support.patches import patch, when_imported, wrap
 from gosgd.gossip.queue.learning_rate_scaling import closure_in
+from gosgd.trainers.user_scripts.call_places import stack
 from gosgd.trainers.user_scripts.process import current_process, current_strategy, in_main_thread
 from gosgd.trainers.user_scripts.strategy import Forward, Function
 from gosgd.trainers.user_scripts.watched_pass import WatchedPass, length_of
@@ -216,6 +218,8 @@ def _patch_compiler(module: Any) -> None:
 
     @_wrap(module._TorchDynamoContext, "__call__")
     def compile_function(original: Function, context: Any, function: Any) -> Any:
+        if (context.compiler_config or {}).get("triton.cudagraphs"):
+            current_strategy().note_cuda_graph(may_contain_step=False)
         compiled = original(context, function)
         if not inspect.isfunction(compiled):
             return compiled
@@ -301,7 +305,13 @@ def _patch_autograd() -> None:
     def capture(original: Function, *arguments: Any, **options: Any) -> Any:
         if process := current_process():
             process.has_captured_graph = True
+        current_strategy().note_cuda_graph(may_contain_step=not any(map(_captures_module, stack(sys._getframe()))))
         return original(*arguments, **options)
+
+
+def _captures_module(frame: FrameType) -> bool:
+    """Return whether a frame is of a function of torch whose CUDA graphs contain only the passes of a module."""
+    return frame.f_code.co_name == "make_graphed_callables" or "/torch/_inductor/" in frame.f_code.co_filename
 
 
 def _patch_uses_of_models() -> None:

@@ -113,7 +113,7 @@ class Division:
         self._split = Split(option)
         self._say = say
         self._limit = Mode.ROWS
-        self._has_said = self._are_batches_forbidden = False
+        self._has_said = self._are_batches_forbidden = self._are_moves_forbidden = False
         self.is_fixed = not isinstance(option, str)
         self.plan = Plan()
         self.obstacle = ""
@@ -121,7 +121,7 @@ class Division:
         self.has_batch_norm = False
         self.work = Report()
         if option == "equal":
-            self.request_equal_split("you have asked for equal parts")
+            self.forbid_moves("you have asked for equal parts")
             self.plan.mode, self._has_said = Mode.EQUAL, True
 
     def request_equal_split(self, reason: str, allows_batches: bool = False) -> None:
@@ -135,14 +135,20 @@ class Division:
             self._limit, self.obstacle, self._has_said = limit, reason, False
             self._ranks.board.put(EQUAL_PARTS, reason.encode())
 
+    def forbid_moves(self, reason: str) -> None:
+        """Request equal parts for all models of the script."""
+        self._are_moves_forbidden = True
+        self.request_equal_split(reason)
+
     def begin_other_model(self) -> None:
         """Forget the obstacles, because the script goes on with another model. All members call this together."""
-        if self._option != "equal":
+        if not self._are_moves_forbidden:
             self._limit, self.obstacle, self._are_batches_forbidden = Mode.ROWS, "", False
+            self._ranks.board.remove(EQUAL_PARTS)
+        if self._option != "equal":  # the plan stays the same on all members, whatever this one knows
             self.plan.reports = {rank: one._replace(limit=Mode.ROWS) for rank, one in self.plan.reports.items()}
             self.plan.mode, self.plan.rows, self.plan.communicates_in_backward = Mode.ROWS, 0, False
             self.has_batch_norm = False
-            self._ranks.board.remove(EQUAL_PARTS)
 
     def forbid_batches(self, reason: str) -> None:
         """Take note of a reason why each rank has to compute all its batches, at least in part."""

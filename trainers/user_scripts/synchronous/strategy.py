@@ -135,6 +135,19 @@ class Synchronous(Strategy):
     def note_join(self) -> None:
         self._become_plain("DDP's join lets its ranks make different numbers of steps")
 
+    def note_cuda_graph(self, may_contain_step: bool) -> None:
+        self._division.forbid_moves("the script uses CUDA graphs, whose further passes would overwrite the gradients")
+        step = self._steps.present
+        if not (may_contain_step and self._steps.trains and step.is_in_step and step.has_updated):
+            return
+        # The commit of a sum waits for the device, and a replay of the graph would not be seen.
+        self._become_plain("it captures a CUDA graph between its steps")
+        for model in self._models:
+            for group in (ddp.process_group, None) if (ddp := model.ddp()) is not None else ():
+                # The first operation builds torch's own group, and the second connects it. No capture allows that.
+                for _ in range(2):
+                    dist.all_reduce(torch.zeros(1, device=model.device), group=group)
+
     def note_training_without_ddp(self) -> None:
         """Tell the launcher and the user that the script runs as under torchrun, unless it builds a DDP later."""
         if not self._is_marked_plain and not self.is_plain:
