@@ -14,6 +14,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from gosgd.trainers.torch_settings.rng_state import seeded
 from gosgd.trainers.user_scripts.synchronous.models import DDPModel
 from gosgd.trainers.user_scripts.synchronous.rows.batches import Inputs
+from gosgd.trainers.user_scripts.synchronous.rows.compilations import compiling_parts
 from gosgd.trainers.user_scripts.synchronous.rows.obstacle import NotDivisibleError
 from gosgd.trainers.user_scripts.trees import Parcel, Tree
 
@@ -32,7 +33,8 @@ class PartGuard:
         """Compute a part in a block."""
         was_in_part, self.is_in_part, self._obstacle = self.is_in_part, True, None
         try:
-            yield
+            with compiling_parts():
+                yield
         finally:
             self.is_in_part = was_in_part
         if self._obstacle is not None:  # the script has caught it
