@@ -1,4 +1,4 @@
-"""Rows move, and experiments run, only after one rank has lagged for longer than chance explains."""
+"""Rows move only when that pays. The division gets the reports of simulated steps."""
 
 import random
 from types import SimpleNamespace
@@ -6,35 +6,70 @@ from types import SimpleNamespace
 import pytest
 
 from gosgd.trainers.user_scripts.synchronous.division import Division
-from gosgd.trainers.user_scripts.synchronous.lag import Lag
 from gosgd.trainers.user_scripts.synchronous.reports import Report
 
+ROWS = 32
 
-def steps_until_certain(times, noise, seed, limit):
-    draws, lag = random.Random(seed), Lag()
-    for step in range(1, limit + 1):
-        seconds = [time * draws.lognormvariate(0, noise) for time in times]
-        lag = lag.after(range(len(times)), seconds, max(seconds))
-        if lag.is_certain:
-            return step
-    return None
+
+def simulate(steps, computation, loading=lambda step, rank: 0.0, noise=0.0, seed=0, setup_s=0.3, moving_s=0.0):
+    """Return the steps in which rows have moved, the time of all steps, and the division.
+
+    `computation` returns the seconds of each rank for its own batch in a step. `moving_s` is added if rows move.
+    """
+    ranks, draws, moved, total_s = range(len(computation(0))), random.Random(seed), [], 0.0
+    division = Division(SimpleNamespace(rank=0, size=len(ranks), is_guest=False), "auto", say=print)
+    for step in range(steps):
+        division.begin_step(ranks, may_move=True)
+        plan, has_moved = division.plan, bool(division.plan.transfers)
+        parts = [plan.parts[rank] / plan.units if has_moved else 1 for rank in ranks]
+        times = computation(step)
+        seconds = [loading(step, rank) + times[rank] * parts[rank] * draws.lognormvariate(0, noise) for rank in ranks]
+        step_s = max(seconds) + has_moved * moving_s
+        common = Report(0.0, step_s, ROWS, ROWS, has_moved, setup_s=setup_s)
+        division.add_reports(
+            {rank: common._replace(seconds=seconds[rank], data_s=loading(step, rank)) for rank in ranks}
+        )
+        moved += [step] * has_moved
+        total_s += step_s
+    division.end_step()
+    return SimpleNamespace(moved=moved, seconds=total_s, division=division)
 
 
 @pytest.mark.parametrize("ranks", [2, 8])
-@pytest.mark.parametrize("step_s", [0.02, 2.0])
-def test_among_equal_workers_no_rank_lags(ranks, step_s):
-    assert steps_until_certain(ranks * [step_s], noise=0.1, seed=0, limit=10_000) is None
+@pytest.mark.parametrize("steps", [1500, pytest.param(100_000, marks=[pytest.mark.slow, pytest.mark.nightly])])
+def test_noise_moves_no_row(ranks, steps):
+    assert not simulate(steps, lambda step: ranks * [0.3], noise=0.3, setup_s=0.0).moved
 
 
-@pytest.mark.parametrize(("slow_s", "latest"), [(0.15, 4), (0.04, 60)])
-def test_a_slower_worker_is_found(slow_s, latest):
-    assert all(steps_until_certain([0.03, slow_s], noise=0.03, seed=seed, limit=latest) for seed in range(10))
+def test_noise_moves_no_row_before_its_size_is_known():
+    assert not any(simulate(20, lambda step: [2, 2], noise=0.3, seed=seed).moved for seed in range(200))
 
 
-def test_steps_with_equal_parts_do_not_undo_a_split_that_has_not_been_tried():
-    """The steps become slower while the lag is not certain yet."""
-    division = Division(SimpleNamespace(rank=0, size=2, is_guest=False), "auto", say=print)
-    for slow_s in [0.10] + 7 * [0.11]:
-        division.add_reports({0: Report(0.03, slow_s, rows=16), 1: Report(slow_s, slow_s, rows=16)})
-        division.begin_step([0, 1], may_move=True)
-    assert division.plan.parts[1] < 10
+def test_slow_loading_moves_no_row():
+    assert not simulate(200, lambda step: [0.05, 0.05], loading=lambda step, rank: 0.3 * rank, noise=0.03).moved
+
+
+def test_short_stalls_of_the_computation_move_no_row():
+    assert not simulate(1000, lambda step: [0.05, 0.25 if step % 100 > 93 else 0.05], noise=0.03).moved
+
+
+@pytest.mark.parametrize(("slow_s", "noise", "latest"), [(0.15, 0.03, 8), (0.04, 0.03, 130), (0.09, 0.3, 30)])
+def test_a_slower_worker_gives_rows_away(slow_s, noise, latest):
+    assert all(simulate(latest + 1, lambda step: [0.03, slow_s], noise=noise, seed=seed).moved for seed in range(10))
+
+
+def test_a_worker_that_is_slow_for_good_costs_little_more_than_with_the_best_parts():
+    assert simulate(1000, lambda step: [0.1, 0.3], noise=0.02).seconds < 1.05 * 1000 * 0.15
+
+
+def test_rows_move_only_after_waiting_has_cost_as_much_as_the_compilations():
+    assert 30 < 0.15 * simulate(300, lambda step: [0.1, 0.3], setup_s=30).moved[0] < 36
+
+
+def test_a_division_that_gains_nothing_is_rarely_tried():
+    assert simulate(2000, lambda step: [0.1, 0.3], moving_s=0.155, noise=0.01).seconds < 1.002 * 2000 * 0.3
+
+
+def test_rows_move_only_while_a_worker_is_slow():
+    job = simulate(600, lambda step: [0.1, 0.3 if 100 <= step < 300 else 0.1], noise=0.03)
+    assert job.moved[0] < 125 and job.moved[-1] < 310 and not job.division.may_move_soon

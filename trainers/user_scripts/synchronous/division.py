@@ -16,7 +16,7 @@ from typing import NamedTuple
 from gosgd.gossip.synchronous.split import Split, SplitOption, SplitState
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.synchronous.account import Account
-from gosgd.trainers.user_scripts.synchronous.lag import Lag
+from gosgd.trainers.user_scripts.synchronous.lag import Lag, step_seconds
 from gosgd.trainers.user_scripts.synchronous.reports import Report
 
 KEPT_BATCHES = 2
@@ -60,7 +60,7 @@ class Plan:
         has_guests: whether a member has no samples of its own.
         communicates_in_backward: whether the script does, so that no helper can wait for an owner before its pass.
         reports: of the present step so far.
-        link_s: the part of a step with equal parts in which even the slowest member waits.
+        link_s: the part of a step with equal parts in which even the slowest member does not compute.
     """
 
     mode: Mode = Mode.ROWS
@@ -80,8 +80,8 @@ class Plan:
 
     @property
     def follows_speeds(self) -> bool:
-        """Whether the measured speeds decide the parts. Until then they are equal, unless the ratio is fixed."""
-        return self.lag.is_certain or self.has_guests
+        """Whether the measured speeds decide the parts. Otherwise they are equal, unless the ratio is fixed."""
+        return (self.lag.is_certain and not self.lag.equal_steps_due) or self.has_guests
 
     @property
     def moves_rows(self) -> bool:
@@ -104,6 +104,7 @@ class Division:
         obstacle: the newest reason against moving work that this rank has found, or an empty text.
         accumulation: the batches of each rank in a step; 0 unless a trainer can compute those of other ranks.
         has_batch_norm: whether a model normalizes over the batch, whose parts must then not be too small.
+        setup_s: see `Report`.
         work: this rank's entries for the next report.
     """
 
@@ -118,6 +119,7 @@ class Division:
         self.plan = Plan()
         self.obstacle = ""
         self.accumulation = 0
+        self.setup_s = 0.0
         self.has_batch_norm = False
         self.work = Report()
         if option == "equal":
@@ -162,6 +164,11 @@ class Division:
         return max(self._limit, self.plan.mode) is Mode.ROWS
 
     @property
+    def may_move_soon(self) -> bool:
+        """Whether work may move in one of the next steps."""
+        return (self.is_fixed or bool(self.plan.lag.steps)) and self.plan.mode is not Mode.EQUAL
+
+    @property
     def can_move_batches(self) -> bool:
         """Whether whole batches could move in place of rows."""
         return self.accumulation > KEPT_BATCHES and not self._are_batches_forbidden
@@ -195,7 +202,7 @@ class Division:
 
     def report(self) -> Report:
         """Return what the others need for the next decision."""
-        return self.work._replace(limit=self._limit)
+        return self.work._replace(limit=self._limit, setup_s=self.setup_s)
 
     def add_reports(self, reports: Mapping[int, Report]) -> None:
         """Take note of a sum of gradients."""
@@ -246,16 +253,24 @@ class Division:
         plan.rows = max(plan.rows, rows)
         if self._option != "auto" or not is_usual or has_moved != bool(owners):
             return
-        ranks, seconds = list(reports), [one.seconds for one in reports.values()]
-        step_s = max(one.whole_s for one in reports.values())
-        if not owners and not plan.has_guests:
-            plan.lag = plan.lag.after(ranks, seconds, max(seconds))
+        is_measurement = bool(plan.lag.equal_steps_due) and not plan.has_guests
+        if not plan.has_guests:
+            plan.lag = plan.lag.after_moved_step(reports) if owners else plan.lag.after_equal_step(reports)
+        if not plan.lag.steps and not plan.has_guests:
+            if plan.split.speeds:
+                plan.split = self._split.state = SplitState()
+        elif plan.mode is not Mode.EQUAL and not is_measurement:
+            self._measure_speeds(reports, batches)
+
+    def _measure_speeds(self, reports: Mapping[int, Report], batches: Mapping[int, float]) -> None:
+        plan = self.plan
+        self._choose_units()
+        parts = [round(batches[rank] * plan.units) for rank in reports]
+        seconds, step_s = [one.computation_s for one in reports.values()], step_seconds(reports)
+        if not plan.transfers and not plan.has_guests:
             plan.link_s = step_s - max(seconds)
-        if (plan.lag.steps or plan.has_guests) and plan.mode is not Mode.EQUAL:
-            self._choose_units()
-            parts = [round(batches[rank] * plan.units) for rank in ranks]
-            self._split.observe(ranks, parts, seconds, self._smallest_units(), step_s - plan.link_s)
-        if not plan.follows_speeds:  # the next steps have equal parts, and cannot judge a change
+        self._split.observe(list(reports), parts, seconds, self._smallest_units(), step_s - plan.link_s)
+        if not (plan.lag.is_certain or plan.has_guests):  # the next steps have equal parts, and cannot judge a change
             plan.split.in_effect, plan.split.change = {}, None
 
     def _choose_units(self) -> None:

@@ -28,6 +28,7 @@ from gosgd.trainers.user_scripts.synchronous.empty_pass import make_empty_pass
 from gosgd.trainers.user_scripts.synchronous.local_gradients import LocalGradients
 from gosgd.trainers.user_scripts.synchronous.member import Member, StepAbandonedError
 from gosgd.trainers.user_scripts.synchronous.models import DDPModel, Models
+from gosgd.trainers.user_scripts.synchronous.rows.compilations import compilation_seconds
 from gosgd.trainers.user_scripts.synchronous.rows.memory import Room
 from gosgd.trainers.user_scripts.synchronous.rows.moved_rows import MovedRows
 from gosgd.trainers.user_scripts.synchronous.run_records import RunRecords
@@ -35,6 +36,8 @@ from gosgd.trainers.user_scripts.synchronous.steps import Role, Steps, after_bac
 from gosgd.trainers.user_scripts.synchronous.whole_batches import WholeBatches
 from gosgd.trainers.user_scripts.trees import tensors_of_output
 
+_SETUP_S, _SETUP_S_PER_TENSOR = 0.2, 0.03
+"""An experiment watches each operation in Python, and these grow with the parameter tensors of a model."""
 _OBSERVED_STEPS = 2
 """Of a process before it judges its memory. The first one creates the state of the optimizer."""
 
@@ -181,6 +184,7 @@ class Passes:
         if steps.role is Role.TRAINS:
             member.check_use_of_guest()
             self._measure_room()
+            self._division.setup_s = self._setup_seconds()
             self._division.begin_step(self._group.members, may_move)
             self.whole_batches.move()
             member.check()
@@ -190,6 +194,11 @@ class Passes:
         is_present = steps.role in (Role.TRAINS, Role.SHADOWS)
         self.rows.begin_step(steps.count, steps.role is Role.TRAINS, is_present)
         self.rows.is_active &= may_move
+
+    def _setup_seconds(self) -> float:
+        """Estimate `Report.setup_s`. The parts need about the compilations that the whole batch has needed."""
+        tensors = sum(len(model.parameters) for model in self._models)
+        return _SETUP_S + _SETUP_S_PER_TENSOR * tensors + compilation_seconds()
 
     def _measure_room(self) -> None:
         self._own_steps += 1
@@ -226,8 +235,8 @@ class Passes:
     def may_move_rows(self) -> bool:
         """Whether rows may move in the next pass, which may begin a step."""
         division = self._division
-        is_wanted = division.is_fixed or division.plan.lag.steps or len(self._group.members) != self._ranks.size
-        return self.rows.is_active or self._ranks.is_guest or (bool(is_wanted) and division.allows_rows)
+        is_wanted = division.may_move_soon or len(self._group.members) != self._ranks.size
+        return self.rows.is_active or self._ranks.is_guest or (is_wanted and division.allows_rows)
 
     @contextlib.contextmanager
     def lightning_step(self, module: nn.Module) -> Iterator[None]:
@@ -296,7 +305,7 @@ class Passes:
             self._local_gradients.forget(step.summed)  # a correction may have had passes of its own
 
     def _watching_gradients(self, summed: list[DDPModel]) -> contextlib.AbstractContextManager[None]:
-        may_move = bool(self._division.plan.lag.steps) or self._division.is_fixed  # values need a wait for the device
+        may_move = self._division.may_move_soon  # values need a wait for the device
         return self._local_gradients.in_backward(list(self._models), summed, with_values=may_move)
 
     @contextlib.contextmanager

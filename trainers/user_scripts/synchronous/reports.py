@@ -22,6 +22,7 @@ class Report(NamedTuple):
         applicant, generation: a process that has caught up; the rank is -1 if there is none.
         stops: whether it has got a stop signal.
         data_s: the part of `seconds` that it has spent on data.
+        setup_s: what the first move would cost it beside computation: watching an experiment, and compilations.
     """
 
     seconds: float = 0.0
@@ -37,6 +38,12 @@ class Report(NamedTuple):
     generation: float = 0.0
     stops: float = 0.0
     data_s: float = 0.0
+    setup_s: float = 0.0
+
+    @property
+    def computation_s(self) -> float:
+        """The rest of `seconds`. It is never 0, although a GPU may compute all the time in which its host loads."""
+        return max(self.seconds - self.data_s, 0.01 * self.seconds)
 
     def encode(self) -> bytes:
         return _LAYOUT.pack(*self)
