@@ -12,11 +12,23 @@ def add_steps(account, count, parts, link_s=0.0):
         account.add(reports, {rank: size / 32 for rank, size in parts.items()}, founders=2)
 
 
-def test_the_time_under_torchrun_is_that_of_the_slowest_rank_with_its_own_batch():
+def test_the_time_under_torchrun_needs_equal_steps_before_and_between_those_with_moved_rows():
     account = Account()
-    add_steps(account, 4, {0: 32, 1: 32})
-    add_steps(account, 96, {0: 54, 1: 10})
-    assert account.lines()[-1] == "100 timed steps took 6.8 s; torchrun would need about 17.0 s for them"
+    for ending in (
+        "50 timed steps took 3.6 s",
+        "100 timed steps took 7.2 s; torchrun would need about 17.0 s for them",
+    ):
+        add_steps(account, 4, {0: 32, 1: 32})
+        add_steps(account, 46, {0: 54, 1: 10})
+        assert account.lines()[-1] == ending
+
+
+def test_the_time_under_torchrun_is_left_out_if_the_equal_steps_disagree():
+    account = Account()
+    for link_s in (0.05, 0.0):
+        add_steps(account, 4, {0: 32, 1: 32}, link_s)
+        add_steps(account, 46, {0: 54, 1: 10})
+    assert "torchrun" not in account.lines()[-1]
 
 
 def test_the_time_of_the_link_is_judged_only_after_a_while():
@@ -33,4 +45,4 @@ def test_no_gain_is_claimed_if_no_row_has_moved():
     early, late = Report(0.03, 0.03, samples=32), Report(0.02, 0.02, samples=32)
     for _ in range(100):
         account.add({0: early, 1: late}, {0: 1, 1: 1}, founders=2)
-    assert account.lines()[-1] == "100 timed steps took 2.0 s; torchrun would need about 2.0 s for them"
+    assert account.lines()[-1] == "100 timed steps took 2.0 s"

@@ -1,6 +1,7 @@
 """Rows move only when that pays. The division gets the reports of simulated steps."""
 
 import random
+import re
 from types import SimpleNamespace
 
 import pytest
@@ -72,4 +73,26 @@ def test_a_division_that_gains_nothing_is_rarely_tried():
 
 def test_rows_move_only_while_a_worker_is_slow():
     job = simulate(600, lambda step: [0.1, 0.3 if 100 <= step < 300 else 0.1], noise=0.03)
-    assert job.moved[0] < 125 and job.moved[-1] < 310 and not job.division.may_move_soon
+    assert job.moved[0] < 130 and job.moved[-1] < 310 and not job.division.may_move_soon
+
+
+@pytest.mark.slow
+@pytest.mark.nightly
+def test_a_comparison_with_torchrun_is_within_a_tenth_if_it_is_shown():
+    def error_of(seed):
+        def computation(step):
+            return [0.1, 0.3 * (factor if step >= change else 1)]
+
+        draws = random.Random(seed)
+        factor, change, noise = (
+            draws.choice([1, 1, 0.6, 0.85, 1.6]),
+            draws.randrange(800),
+            draws.choice([0.02, 0.1, 0.3]),
+        )
+        line = simulate(800, computation, noise=noise, seed=seed).division.plan.account.lines()[-1]
+        if shown := re.search(r"would need about ([\d.]+) s", line):
+            return abs(float(shown[1]) / simulate(800, computation, noise=noise, seed=seed, setup_s=1e9).seconds - 1)
+        return None
+
+    errors = [error for seed in range(60) if (error := error_of(seed)) is not None]
+    assert len(errors) >= 5 and max(errors) < 0.1

@@ -186,7 +186,7 @@ def test_a_fast_worker_gets_rows_and_the_terminal_says_so(run, with_torchrun):
     for line in (
         r"batches: the 32 samples of all ranks are divided into \d+ on rank 0, \d+ on rank 1",
         r"rank 1: [\d,]+ samples/s, \d+% of the samples, waited [\d.]+ s, no death",
-        r"\d+ timed steps took [\d.]+ s; torchrun would need about [\d.]+ s",
+        r"\d+ timed steps took [\d.]+ s",
     ):
         assert re.search(f"^{line}", run.output, re.MULTILINE), run.output
     summary = json.loads((run.folder / "run-0/final/summary.json").read_text())

@@ -6,6 +6,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Mapping
 from statistics import median
 
+from gosgd.trainers.user_scripts.synchronous.comparison import Comparison
 from gosgd.trainers.user_scripts.synchronous.reports import Report
 
 _COMPARED_STEPS = 3
@@ -60,7 +61,8 @@ class Account:
         self._lacking_steps: Counter[int] = Counter()
         self._usual: dict[int, _UsualTime] = defaultdict(_UsualTime)
         self._steps = self._founders = 0
-        self._seconds = self._link_s = self._torchrun_s = 0.0
+        self._seconds = self._link_s = 0.0
+        self._comparison = Comparison()
 
     def add(self, reports: Mapping[int, Report], batches: Mapping[int, float], founders: int) -> None:
         """Count a step in which each member has computed some multiple of a rank's own work."""
@@ -85,7 +87,7 @@ class Account:
         self._steps += 1
         self._seconds += step_s
         self._link_s += max(0.0, rest_s)
-        self._torchrun_s += rest_s + max(one.seconds for rank, one in self._usual.items() if rank < founders)
+        self._comparison.add(step_s, has_moved=any(batches.get(rank) != 1 for rank in range(founders)))
 
     @property
     def link_fraction(self) -> float:
@@ -133,9 +135,8 @@ class Account:
             what = f"{self._left_out[rank]:,} samples" if self._left_out[rank] else "the samples"
             lines.append(f"the job has left out {what} of rank {rank}, in {steps:,} step{'s' * (steps > 1)}")
         if self._steps:
-            ends = "; each death would have ended all its workers" if self.deaths else ""
-            lines.append(
-                f"{self._steps:,} timed steps took {self._seconds:.1f} s; torchrun would need about"
-                f" {self._torchrun_s:.1f} s for them{ends}"
-            )
+            line = f"{self._steps:,} timed steps took {self._seconds:.1f} s"
+            if (equal_s := self._comparison.equal_seconds()) is not None:
+                line += f"; torchrun would need about {equal_s:.1f} s for them"
+            lines.append(line + ("; under torchrun each death would have ended all workers" if self.deaths else ""))
         return lines
