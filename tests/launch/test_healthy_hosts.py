@@ -51,3 +51,24 @@ def on_two_hosts(job, host, address):
 
 def test_a_barrier_waits_for_a_rank_that_holds_the_gil(on_two_hosts):
     assert "without rank" not in on_two_hosts(HOLDS_GIL)
+
+
+NOTES_CHECKPOINTS = """
+import torch, torch.distributed as dist
+from gosgd.trainers.checkpoints.tensor_file import TensorFile
+
+write = TensorFile.write
+TensorFile.write = lambda file, path: (print(f"rank {dist.get_rank()} writes"), write(file, path))
+dist.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
+optimizer = torch.optim.SGD(model.parameters(), 0.01)
+for step in range(10):
+    model(torch.randn(8, 4)).sum().backward()
+    optimizer.step()
+"""
+
+
+@pytest.mark.nightly
+def test_a_shared_run_directory_gets_each_checkpoint_once(on_two_hosts):
+    output = on_two_hosts(NOTES_CHECKPOINTS, "--checkpoint-every=0.001")
+    assert "rank 0 writes" in output and output.count("rank 1 writes") <= 1, "the first rank to end writes the last one"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 from collections.abc import Mapping
+from pathlib import Path
 
 from gosgd.configs.support.atomic_files import to_json, write_atomically, write_text_in_job
 from gosgd.gossip.membership.job_directory import JobDirectory
@@ -29,7 +30,12 @@ class JobMarks:
         self._deaths = job.path / "deaths.json"
         self._signal = job.path / "stop-signal"
         self._failed_rows = job.path / "failed-rows"
-        self.spill = directory.path / f".records-{job.host()}"
+        self._run_directory = directory.path.absolute()
+        self.spill = self.spill_of(job.host())
+
+    def spill_of(self, host: str) -> Path:
+        """Return the `spill` of any host. During a training it exists here if that host has the same run directory."""
+        return self._run_directory / f".records-{host}"
 
     def mark_attached(self) -> None:
         """Record that the script builds its own exchange."""

@@ -150,7 +150,7 @@ class Checkpoints:
     # ---- saving
 
     def save(self, is_at_step: bool, is_final: bool = False, in_background: bool = False) -> bool:
-        """Write the checkpoint, unless another process of this host does. Return whether that has worked."""
+        """Write the checkpoint, unless another process does. Return whether that has worked."""
         self.complete_journal()
         return not self._run.claims_checkpoint(self._position) or self._write(is_at_step, is_final, "", in_background)
 

@@ -305,20 +305,20 @@ class Member:
         self._run.count_step(self._steps.count, account)
         self.replicas.begin_step(self._steps.count)
         if due.stops and self.stop_is_asked:
-            self._stop(is_at_step=True, saves=self._is_lowest_of_host(self._stopping))
-        if not self.stop_is_asked and self._run.is_checkpoint_due(lambda: self._is_lowest_of_host(self.group.members)):
+            self._stop(is_at_step=True, saves=self._is_writer(self._stopping))
+        if not self.stop_is_asked and self._run.is_checkpoint_due(lambda: self._is_writer(self.group.members)):
             self.clock.is_timed = False
             self.checkpoints.save(is_at_step=True, in_background=True)
         if due.stops:  # a sum in place that began without the leaving rank might destroy this one's gradient
             self.group.expect_departure()
 
-    def _is_lowest_of_host(self, among: Iterable[int]) -> bool:
+    def _is_writer(self, among: Iterable[int]) -> bool:
         """Return whether this rank writes the checkpoint. Scripts keep some state on rank 0 alone."""
         ranks = self._ranks
         for rank in among:
             status = ranks.status(rank) if rank < ranks.rank else None
-            if status is not None and status.host == ranks.own.host:
-                has_died = not ranks.is_running(rank, status) and not self._run.has_stopped
+            if status is not None and self._run.shares_directory(status.host):
+                has_died = not ranks.may_return(rank, status) and not self._run.has_stopped
                 if not has_died:
                     return False
         return True

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import itertools
 import logging
@@ -94,6 +95,9 @@ class RunRecords:
     def begin(self) -> None:
         """Show this worker to the launcher, which reads its steps from shared memory as for every method."""
         self._began_at = self._job.started_at()
+        if self._job.hosts is not None:
+            with contextlib.suppress(OSError):  # other hosts then write a checkpoint too
+                self._marks.spill.mkdir(mode=0o700, exist_ok=True)
         if not self._ranks.group.index:
             self._transport = SharedMemory(self._job.directory, self._job.rank, VectorSpec(1, torch.float32))
             self._transport.status.become_active()
@@ -166,9 +170,21 @@ class RunRecords:
         is_new, self._periods = periods > self._periods, periods
         return is_new and is_writer()
 
+    def shares_directory(self, host: str) -> bool:
+        """Return whether a host writes its checkpoint to the same file as this one."""
+        return host == self._ranks.own.host or os.access(self._marks.spill_of(host), os.F_OK)
+
     def claims_checkpoint(self, position: Position) -> bool:
-        """Return whether this process is the first of its host to ask for the checkpoint of a position."""
-        return self._job.directory.claim(f"saves-{position}")
+        """Return whether this process is the first with its run directory to ask for the checkpoint of a position."""
+        name = f"saves-{position}"
+        if not self._job.directory.claim(name):
+            return False
+        hosts = {self._ranks.own.host, *(status.host for status in self._ranks.others().values() if status)}
+        try:
+            (self._marks.spill_of(min(filter(self.shares_directory, hosts))) / name).touch(exist_ok=False)
+        except OSError as error:  # after any other error, two checkpoints are better than none
+            return not isinstance(error, FileExistsError)
+        return True
 
     def save(self, read: Callable[[], Saved], evaluated: Sequence[Snapshot], in_background: bool) -> bool:
         """Write the checkpoint, and return whether that has worked or is under way.
