@@ -101,7 +101,7 @@ class Member:
         self.checkpoints = Checkpoints(ranks, run, steps, models, division, self._server, repetition)
         self.weights = ShownWeights(ranks, run, steps, repetition, self.checkpoints, self.catch_up, self._server)
         self._due = Report()
-        self._look_at = self._look_between_steps_at = self._announce_at = 0.0
+        self._look_at = self._look_between_steps_at = self._look_in_sum_at = self._announce_at = 0.0
         self._stopping: list[int] = []
         self._shadowed_steps = -1
         self._lacking: set[int] = set()
@@ -472,6 +472,10 @@ class Member:
         is_waiting = not self.group.is_waiting or self.group.awaits_restart
         if is_waiting:
             self._ranks.announce()
+        elif time.monotonic() < self._look_in_sum_at:  # the group itself watches its members in a sum
+            return
+        else:
+            self._look_in_sum_at = time.monotonic() + _LOOK_BETWEEN_STEPS_S
         if any(self._ranks.is_returning(*other) for other in self._ranks.others().items()):
             self._journal.publish()
         self._look(is_waiting)
