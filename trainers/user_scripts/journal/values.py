@@ -59,6 +59,7 @@ _NAMES = {
     _Kind.DIFFERENTIATES: "grad",
 }
 _KINDS = {name: kind for kind, names in _NAMES.items() for name in names.split()}
+_IN_PLACE = (_Kind.WRITES, _Kind.REPLACES)
 _DATA = Tensor.data.__get__  # type: ignore[attr-defined]
 
 
@@ -107,7 +108,15 @@ class Values(TorchFunctionMode):
         if not loop.is_in_step and _copies_weights(kind, args):
             with self._unwatched:
                 self._recorder.on_use(True)
-        return self._compute(function, kind, name, args, options)
+        if self._stand_ins or kind is _Kind.DIFFERENTIATES:
+            return self._compute(function, kind, name, args, options)
+        # All tensors have their true values. A loop over the parameters makes hundreds of such calls in each step.
+        result = function(*args, **options)
+        if kind in _IN_PLACE or name == "data":
+            return result
+        with self._safeguard:
+            return self._follow(result, kind, name, _operands(args, options), Origin.NOTHING, None)
+        return result
 
     def _key(self, name: str) -> Key | None:
         """Return the key of the present call, or None if there is nothing to record."""
@@ -170,10 +179,10 @@ class Values(TorchFunctionMode):
         except (RuntimeError, IndexError):
             if not origin:
                 raise
-            if kind in (_Kind.WRITES, _Kind.REPLACES):  # a stand-in has no room for the result
+            if kind in _IN_PLACE:  # a stand-in has no room for the result
                 return arguments[0]
             result = self._without_values(function, arguments, options, operands[0].device, origin)
-        if kind in (_Kind.WRITES, _Kind.REPLACES):
+        if kind in _IN_PLACE:
             self._note_write(kind, name, arguments, operands, origin)
             return result
         with self._safeguard:
