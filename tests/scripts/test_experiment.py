@@ -56,6 +56,7 @@ def test_a_sketch_sees_the_last_element_of_its_last_chunk():
 
 def test_the_experiment_runs_without_tf32_and_leaves_the_settings_of_the_script(request):
     def note_settings(logits):
+        assert not (torch.backends.cuda.matmul.allow_tf32 or torch.backends.cudnn.allow_tf32), "Wav2Vec2 reads these"
         seen.update([torch.backends.cuda.matmul.fp32_precision, torch.backends.cudnn.conv.fp32_precision])
         return logits
 

@@ -216,11 +216,24 @@ def _without_tf32() -> Iterator[None]:
     """Compute float32 with all its bits. The tolerance for TF32 would hide a small term that mixes rows."""
     backends: Any = torch.backends
     cudnn, mkldnn = backends.cudnn, backends.mkldnn
+    all_kernels = backends.cuda.matmul, cudnn.conv, cudnn.rnn, mkldnn.matmul, mkldnn.conv, mkldnn.rnn
+    before = [kernels.fp32_precision for kernels in all_kernels]
+
+    def set_precisions(precisions: list[str]) -> None:
+        for kernels, precision in zip(all_kernels, precisions, strict=True):
+            if kernels.fp32_precision != precision:
+                kernels.fp32_precision = precision
+
     with contextlib.ExitStack() as changes:
-        for kernels in (backends.cuda.matmul, cudnn.conv, cudnn.rnn, mkldnn.matmul, mkldnn.conv, mkldnn.rnn):
-            if kernels.fp32_precision not in ("none", "ieee"):
-                changes.callback(setattr, kernels, "fp32_precision", kernels.fp32_precision)
-                kernels.fp32_precision = "ieee"
+        changes.callback(set_precisions, before)
+        # A model may read torch's two older settings, which raise an error if they disagree with the newer ones.
+        with contextlib.suppress(RuntimeError):
+            changes.callback(torch.set_float32_matmul_precision, torch.get_float32_matmul_precision())
+            torch.set_float32_matmul_precision("highest")
+        with contextlib.suppress(RuntimeError):
+            changes.callback(setattr, cudnn, "allow_tf32", cudnn.allow_tf32)
+            cudnn.allow_tf32 = False
+        set_precisions(["ieee"] * len(all_kernels))
         yield
 
 
