@@ -5,6 +5,7 @@ import pytest
 import torch
 from PIL import Image
 from pydantic import TypeAdapter
+from support import chats
 from torch.utils.data import DataLoader, TensorDataset
 
 from gosgd.configs.support.errors import UserError
@@ -91,6 +92,17 @@ def test_the_validation_tokens_are_the_end_of_the_training_tokens(tmp_path, name
     assert (values(data.train_eval_batches()), values(data.test_batches())) == ({ord("a")}, {ord("b")})
     assert data.classes > ord("c")
     assert "for validation" in data.summary
+
+
+@pytest.mark.slow
+def test_the_validation_chats_are_the_last_training_chats(tmp_path, monkeypatch):
+    pytest.importorskip("transformers")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("GOSGD_CACHE_DIR", str(tmp_path / "cache"))
+    conversations = [{"messages": [chats.user("Q"), chats.assistant(f"A{number}")]} for number in range(10)]
+    whole = list(chats.read(conversations).train_eval_batches())
+    data = chats.read(conversations, held_out="validation")
+    assert (rows(data.train_eval_batches()), rows(data.test_batches())) == (rows(whole[:9]), rows(whole[9:]))
 
 
 def test_a_validation_folder_beside_a_test_folder_is_used(tmp_path):

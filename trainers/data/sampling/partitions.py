@@ -157,7 +157,8 @@ def divide(config: AnyPartition, size: int, labels: Integers | None, workers: in
 def _counts(sizes: Integers, weights: npt.NDArray[np.float64]) -> Integers:
     """Divide the size of each class [C] in the proportions of its weights [C, M] into whole numbers [C, M]."""
     ends = weights.cumsum(axis=1)
-    return np.diff(np.rint(ends / ends[:, -1:] * sizes[:, None]).astype(np.int64), axis=1, prepend=0)
+    rounded: Integers = np.rint(ends / ends[:, -1:] * sizes[:, None]).astype(np.int64)
+    return np.diff(rounded, axis=1, prepend=0)
 
 
 def _deal(labels: Integers, counts: Integers, generator: RandomState) -> list[Integers]:
