@@ -1,6 +1,7 @@
 """`gosgd train` with shards of unequal size: in groups of processes, on two hosts, after a kill, and in a replay."""
 
 import json
+from pathlib import Path
 
 import pytest
 from cluster_of_hosts import Cluster
@@ -80,6 +81,21 @@ def test_groups_and_a_kill_do_not_change_the_result(job):
     (job / "kill").touch()
     assert "SIGKILL" in output_of(job, "train", "job.yaml", "run.dir=killed")
     assert check_shards(job / "killed") == expected
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("exchange", [GOSSIP, "exchange={method: async_diloco}"])
+def test_the_steps_of_a_killed_worker_count_for_its_shard(job, exchange):
+    (job / "kill").touch()
+    assert "SIGKILL" in output_of(job, "train", "job.yaml", exchange, "train={epochs: 200}", "run.eval_every=0")
+    total = json.loads((job / "run" / "final" / "summary.json").read_text())["steps_total"]
+    of_first = lines(job / "run" / "workers" / "0" / "metrics.jsonl")[-1]["step"]
+    assert lines(job / "run" / "metrics.jsonl")[-1]["step_shares"] == [of_first / total, (total - of_first) / total]
+
+
+def test_the_example_is_a_valid_sweep(job):
+    example = Path(__file__).parents[2] / "examples" / "shards.yaml"
+    assert "one_peer_exponential" in output_of(job, "sweep", str(example), "data.name=digits", "seed=0", "--dry-run")
 
 
 def test_a_replay_repeats_the_steps_on_each_workers_own_data(job):
