@@ -197,3 +197,13 @@ def test_a_diverged_run_does_not_flatten_the_curves_of_finished_ones(tmp_path):
     assert figures("training", tmp_path)[0].axes[0].get_ylim()[1] > 1e30
     write_run(tmp_path / "finished")
     assert figures("training", tmp_path)[0].axes[0].get_ylim()[1] < 10
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("after", "drawn"), [(0.0, [0.5]), (0.2, [0.5, 0.2])])
+def test_the_error_that_an_exchange_leaves_has_its_own_panels(tmp_path, after, drawn):
+    write_run(tmp_path)
+    line = {"step": 10, "time": 1001, "consensus_error": 0.5, "consensus_error_after_exchange": after}
+    write_lines(tmp_path / "metrics.jsonl", [line])
+    (figure,) = figures("consensus-error", tmp_path)
+    assert [axis.get_lines()[0].get_ydata()[0] for axis in figure.axes[::3]] == drawn

@@ -35,7 +35,7 @@ _CHARTS: dict[str, Callable[[Sequence[Group]], Iterable[Figure]]] = {
     "consensus-model": group_charts.consensus_model,
     "training": group_charts.training,
     "consensus-error": group_charts.consensus_error,
-    **worker_charts.CHARTS,
+    **{name: chart.figures for name, chart in worker_charts.CHARTS.items()},
 }
 
 

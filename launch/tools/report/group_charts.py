@@ -78,7 +78,11 @@ def consensus_error(groups: Sequence[Group]) -> Iterator[Figure]:
     def read(run: RunData, key: str) -> Curve | None:
         return curve_of(run, [line for line in run.evaluations if line["step"]], key)
 
-    return _figures(groups, [_row(groups, "consensus error", read, "consensus_error")])
+    after = _row(groups, "after the exchange", read, "consensus_error_after_exchange")
+    if not any((band.mean.values > 0).any() for band in after.bands.values()):
+        return _figures(groups, [_row(groups, "consensus error", read, "consensus_error")])
+    # The last local step dominates the error before an exchange, so only the error after it ranks graphs.
+    return _figures(groups, [_row(groups, "consensus error before the exchange", read, "consensus_error"), after])
 
 
 def _row(groups: Sequence[Group], title: str, read: Callable[[RunData, str], Curve | None], key: str) -> _Row:

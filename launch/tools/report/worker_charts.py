@@ -35,7 +35,7 @@ class WorkerChart(NamedTuple):
     has_data: Callable[[RunData], object]
     columns: int = 1
 
-    def __call__(self, groups: Sequence[Group]) -> list[Figure]:
+    def figures(self, groups: Sequence[Group]) -> list[Figure]:
         """Draw all runs. Of many runs, draw the first one of the first groups."""
         by_group = [[run for run in group.runs if self.has_data(run)] for group in groups]
         runs = [run for own in by_group for run in own]
