@@ -30,10 +30,10 @@ BATCH_SIZE = 32
 MODELS = {"wide_resnet": WideResNetConfig(depth=10, k=1, width=0.5), "inception": InceptionConfig(width=0.125)}
 ARMS: dict[str, tuple[Any, list[float]]] = {
     "none": (None, [0.0]),
-    "weight_decay": (None, [1e-2, 1e-3]),
-    "mean_square": (MeanSquare, [1e-1, 1e-2]),
-    "shade_at_layer": (partial(Shade, at="layer"), [1e-2, 1e-3]),
-    "shade": (Shade, [1e-2, 1e-3]),
+    "weight_decay": (None, [1e-1, 1e-2, 1e-3]),
+    "mean_square": (MeanSquare, [10.0, 1.0, 1e-1, 1e-2]),
+    "shade_at_layer": (partial(Shade, at="layer"), [1e-1, 1e-2, 1e-3]),
+    "shade": (Shade, [1e-1, 1e-2, 1e-3]),
 }
 """The regularizer of each variant, and the weights with which its search begins."""
 
