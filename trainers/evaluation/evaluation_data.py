@@ -12,7 +12,7 @@ from gosgd.trainers.data.images.image_folder import ImageFolderConfig, images_fo
 from gosgd.trainers.data.map_style_dataset import MapStyleData
 from gosgd.trainers.data.sampling.samples import RawData
 from gosgd.trainers.data.summary_line import listed
-from gosgd.trainers.data.tables.table_dataset import TableConfig, table, whole_table
+from gosgd.trainers.data.tables.table_dataset import TableConfig, split_table, whole_table
 from gosgd.trainers.data.text.text_dataset import TextConfig
 from gosgd.trainers.data.text.token_dataset import TokensConfig
 from gosgd.trainers.evaluation.trained_model import TrainedModel
@@ -34,7 +34,7 @@ def evaluation_data(config: Any, trained: TrainedModel) -> Data:
         return _tokens(config, trained)
     inputs = trained.inputs
     if isinstance(config, CustomData):
-        data = datasets.build(config)
+        data = datasets.build(config, workers=trained.run.run.workers)
     else:
         data = MapStyleData(
             _raw(config, inputs), config.model_copy(update={"train_samples": None}), inputs.preprocessing
@@ -54,7 +54,7 @@ def _raw(config: DataConfig, inputs: ModelInputs) -> RawData:
         assert preprocessing.table is not None
         if config.test_path is not None and config.held_out == "test":
             return whole_table(config, config.test_path, preprocessing.table, inputs.class_names)
-        return table(config, preprocessing.table, inputs.class_names)
+        return split_table(config, preprocessing.table, inputs.class_names)
     if isinstance(config, ImageFolderConfig):
         assert preprocessing.images is not None
         raw = images_for_model(config, preprocessing.images, inputs.names_or_numbers())

@@ -102,15 +102,16 @@ class ImageFolderConfig(ImageConfig):
 
 
 @DATA.register(ImageFolderConfig)
-def image_folder(config: ImageFolderConfig, classes: list[str] | None = None) -> RawData:
+def image_folder(config: ImageFolderConfig) -> RawData:
     """Read a folder of images; the classes are the folder names in alphabetical order.
-
-    Args:
-        classes: those of a trained model, in place of the folder names.
 
     Raises:
         UserError: folders are missing or empty, or the test set has other classes than the training set.
     """
+    return _read(config, None)
+
+
+def _read(config: ImageFolderConfig, classes: list[str] | None) -> RawData:
     root = Path(config.root).expanduser()
     train_folder, test_folder = _split_folders(config)
     validation = find_validation(root, train_folder, test_folder) if config.held_out == "validation" else None
@@ -178,7 +179,7 @@ def images_for_model(config: ImageFolderConfig, form: ImageFormat, classes: list
     elif config.held_out == "test":
         _, folder = _split_folders(config)
     if folder is None:
-        return image_folder(config.model_copy(update=dict(form)), classes)
+        return _read(config.model_copy(update=dict(form)), classes)
     split = _list_test(folder, config, classes)
     in_memory = _is_in_memory(config, form, [split])
     images = _source(split, form, in_memory)

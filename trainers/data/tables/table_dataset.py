@@ -21,15 +21,17 @@ _CELLS_AT_ONCE = 2**14
 
 
 @DATA.register(TableConfig)
-def table(config: TableConfig, layout: TableLayout | None = None, class_names: Sequence[str] = ()) -> RawData:
+def table(config: TableConfig) -> RawData:
     """Read a table; the classes are the values of the target in ascending order.
-
-    Args:
-        layout, class_names: see `read_table`.
 
     Raises:
         UserError: a file is missing, damaged or ambiguous, a cell is not a number, or the table is too large.
     """
+    return split_table(config, None, ())
+
+
+def split_table(config: TableConfig, layout: TableLayout | None, class_names: Sequence[str]) -> RawData:
+    """Read the training rows and the test rows; see `read_table` for the arguments."""
     require_pyarrow(config.path)
     try:
         return _read_and_split(config, layout, class_names)
