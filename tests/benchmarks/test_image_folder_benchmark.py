@@ -1,0 +1,12 @@
+"""The benchmark of large folders of images runs."""
+
+import pytest
+
+from benchmarks.speed import image_folder
+
+
+@pytest.mark.nightly
+def test_the_default_is_measured_beside_images_in_memory(capsys):
+    image_folder.main(["--quick"])
+    table = capsys.readouterr().out
+    assert "400 files, in memory" in table and "400 files, default" in table
