@@ -1,0 +1,1 @@
+"""Popular architectures with moved rows."""

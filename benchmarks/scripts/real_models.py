@@ -1,0 +1,102 @@
+"""Time and memory of models of transformers under `gosgd run` and torchrun, with equal cores or a slow one.
+
+python -m benchmarks.scripts.real_models --json benchmarks/results/scripts_real_models.json
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import json
+import os
+import statistics
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from benchmarks.common import command_line, report
+from benchmarks.scripts import launchers
+
+
+class Case(NamedTuple):
+    """A job of real_training.py. Its rank 1 shares a core with some busy loops."""
+
+    model: str
+    steps: int
+    rows: int
+    busy_loops: int = 0
+    options: tuple[str, ...] = ()
+
+
+CASES = {
+    "equal-llama": Case("narrow-llama", 200, 4),
+    "equal-vit": Case("narrow-vit", 200, 4),
+    "slow-llama": Case("llama", 400, 32, busy_loops=2),
+    "slow-vit": Case("vit", 400, 32, busy_loops=2),
+    "slow-resnet": Case("resnet", 60, 32, busy_loops=2),
+    "memory-128k": Case("narrow-128k", 2, 8, options=("--exchange=split=[3,1]",)),
+    "memory-distilgpt2": Case("distilgpt2", 2, 4, options=("--exchange=split=[3,1]",)),
+}
+_FIGURES = ("job_s", "step_ms", "step_cpu_ms", "peak_mib_0", "peak_mib_1")
+
+
+@contextlib.contextmanager
+def busy_loops(count: int) -> Iterator[None]:
+    """Keep the core of rank 1 busy. Each loop has its own session like a rank, by which Linux may divide the time."""
+    with contextlib.ExitStack() as loops:
+        for _ in range(count):
+            command = [sys.executable, "-c", f"import os\nwhile os.getppid() == {os.getpid()}: pass"]
+            loop = loops.enter_context(subprocess.Popen(command, start_new_session=True))
+            loops.callback(loop.kill)
+            os.sched_setaffinity(loop.pid, [max(os.sched_getaffinity(0))])
+        yield
+
+
+def run_job(case: Case, launcher: str) -> dict[str, Any]:
+    """Return the figures of a job. "by hand" is torchrun with batches in the ratio of the cores' speeds."""
+    slow_rows = 2 * case.rows // (case.busy_loops + 2) if launcher == "by hand" else case.rows
+    numbers = case.steps, 2 * case.rows - slow_rows, slow_rows
+    script = [str(Path(__file__).with_name("real_training.py")), case.model, *map(str, numbers)]
+    command = [*launchers.gosgd_run(2), *case.options] if launcher == "gosgd" else launchers.torchrun(2)
+    with tempfile.TemporaryDirectory() as folder, busy_loops(case.busy_loops):
+        output = launchers.run(command, script, Path(folder))
+        first, second = (json.loads(Path(folder, f"{rank}.json").read_text()) for rank in (0, 1))
+    return {
+        "job_s": first["wall_s"][-1] - first["wall_s"][0],
+        "step_ms": _median_step_ms(first["wall_s"]),
+        "step_cpu_ms": _median_step_ms(first["cpu_s"]),
+        "peak_mib_0": first["peak_mib"],
+        "peak_mib_1": second["peak_mib"],
+        "lines": [line for line in output.splitlines() if line.startswith("batches:") or "timed steps" in line],
+    }
+
+
+def _median_step_ms(times_s: list[float]) -> float:
+    return 1000 * statistics.median(end - start for start, end in itertools.pairwise(times_s))
+
+
+def main(arguments: list[str] | None = None) -> None:
+    """Run the benchmark."""
+    command = command_line.parser("scripts.real_models", __doc__)
+    command.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
+    command.add_argument("--turns", type=command_line.COUNT, default=3, help="runs of each launcher")
+    command.add_argument("--steps", type=command_line.COUNT, help="in place of those of each case")
+    given, machine = command_line.begin(command, arguments, cases=["equal-vit"], turns=1, steps=3)
+    results, rows = {}, []
+    for name in given.cases:
+        case = CASES[name]._replace(steps=given.steps or CASES[name].steps)
+        rivals = ["torchrun", "by hand"] if case.busy_loops else ["torchrun"]
+        orders = itertools.cycle([[*rivals, "gosgd"], ["gosgd", *rivals]])
+        results[name] = turns = [{one: run_job(case, one) for one in next(orders)} for _ in range(given.turns)]
+        for rival in rivals:
+            ratios = ([turn["gosgd"][figure] / turn[rival][figure] for turn in turns] for figure in _FIGURES)
+            rows.append((name, rival, *(report.spread(one).text(2) for one in ratios)))
+    print(report.table(("case", "gosgd run over", "job", "step", "its CPU time", "peak of rank 0", "of rank 1"), rows))
+    report.finish(given, machine, {"cases": results})
+
+
+if __name__ == "__main__":
+    report.run(main)
