@@ -40,6 +40,7 @@ def on_two_hosts(job, host, address):
 
     def run(script, *options):
         (job / "train.py").write_text(script)
+        options = ("--exchange=method=balanced_sync", *options)  # a script that imports gosgd would get local steps
         with start(0, options) as first, start(1, options) as second:
             codes = [first.wait(), second.wait()]
             output = "".join(one.output(stream) for one in (first, second) for stream in (0, 1))
