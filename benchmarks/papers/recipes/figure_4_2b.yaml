@@ -1,3 +1,4 @@
+# SHADE's weight is the best one of benchmarks.accuracy.normalized_network, scaled to Inception's 1,712 channels.
 title: Few samples of CIFAR-10 with and without SHADE (Inception)
 source: Thesis, figure 4.2b, section 4.4.3
 claim: SHADE gains 6 points with 4,000 samples.
@@ -16,7 +17,7 @@ rows:
   "50,000": {}
 arms:
   none: {}
-  SHADE: {regularizers: [{name: shade, weight: 1.0e-3}]}
+  SHADE: {regularizers: [{name: shade, weight: 1.0e-4}]}
 control: none
 scales:
   smoke: {over: {data: {batch_size: 8, train_samples: 100}, model: {width: 0.1}, train: {steps: 4}}, rows: ["4,000"]}

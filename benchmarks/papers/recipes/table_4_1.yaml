@@ -1,3 +1,5 @@
+# For Inception and ResNet, SHADE's weight is the best one of benchmarks.accuracy.normalized_network, scaled to their
+# 1,712 and 8,976 channels. It differs between the rows, so the job has SHADE and the other arms replace it.
 title: Accuracy on CIFAR-10 without regularization, with weight decay, dropout and SHADE
 source: Thesis, table 4.1, section 4.4.1
 claim: SHADE is ahead of weight decay and dropout on all four networks.
@@ -8,18 +10,19 @@ job:
   model: {name: mlp}
   optimizer: {name: sgd, lr: 0.1, momentum: 0.9, schedule: {name: exponential, gamma: 0.97, every: 0.01}}
   exchange: {method: none}
+  regularizers: [{name: shade, weight: 1.0e-4}]
   train: {epochs: 100}
   run: {workers: 1, log_every: 20, tensorboard: false}
 rows:
   MLP: {optimizer: {lr: 0.02}}
   AlexNet: {model: {name: alexnet}, optimizer: {lr: 0.05}}
   Inception: {model: {name: inception}}
-  ResNet: {model: {name: wide_resnet, depth: 28, k: 10}}
+  ResNet: {model: {name: wide_resnet, depth: 28, k: 10}, regularizers: [{name: shade, weight: 1.0e-5}]}
 arms:
-  none: {}
-  weight decay: {optimizer: {weight_decay: 5.0e-4}}
-  dropout: {model: {dropout: 0.3}}
-  SHADE: {regularizers: [{name: shade, weight: 1.0e-4}]}
+  none: {regularizers: []}
+  weight decay: {optimizer: {weight_decay: 5.0e-4}, regularizers: []}
+  dropout: {model: {dropout: 0.3}, regularizers: []}
+  SHADE: {}
   mean(y^2): {regularizers: [{name: mean_square, weight: 1.0e-2}]}
 control: none
 paper:
