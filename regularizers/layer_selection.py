@@ -91,10 +91,12 @@ def named_layers(
         UserError: a pattern matches no layer.
     """
     every, known = dict(model.named_modules()), among(model)
+    # A model without convolutions has only an nn.Flatten of its inputs in `features`, where a loss has no effect.
+    others = [name for name, module in every.items() if not isinstance(module, nn.Flatten)]
     wanted: set[str] = set()
     for pattern in patterns:
         found = [name for name in known if fnmatchcase(name, pattern)]
-        found = found or [name for name in every if name == pattern or fnmatchcase(name, pattern)]
+        found = found or ([pattern] if pattern in every else [name for name in others if fnmatchcase(name, pattern)])
         if not found:
             raise UserError(unknown_pattern(pattern, known))
         wanted.update(found)
