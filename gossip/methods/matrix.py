@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from gosgd.configs.support.errors import ConfigError, UserError
 from gosgd.gossip import periods
 from gosgd.gossip.communication_matrices import Mix, Push, as_one_rule
 from gosgd.gossip.job import SILENCE_S
@@ -124,7 +125,10 @@ class MatrixExchange(Collective):
         """Count the step and exchange if the schedule has a matrix for it."""
         self.count_step()
         self._check_lr_factor()
-        move = self._move_after(self.steps - 1)
+        try:
+            move = self._move_after(self.steps - 1)
+        except UserError as error:  # a restart would meet the same matrices
+            raise ConfigError(str(error)) from error
         if move is None:
             return
         self._exchange(self._masses.advance(move))

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from gosgd.configs import load
-from gosgd.configs.support.errors import UserError
+from gosgd.configs.support.errors import ConfigError, UserError
 from gosgd.configs.user_code_location import in_users_code, is_mistake, message
 from gosgd.gossip.health.recovery import DivergedError
 from gosgd.gossip.job import Job
@@ -97,7 +97,7 @@ def _train(
         trained = worker is not None and worker.exchange.status.steps_made > 0
         if reporter is not None and worker is not None and trained and in_users_code(error):
             reporter.note_error(error, worker.exchange.steps)
-        if trained or not is_mistake(error):
+        if (trained and not isinstance(error, ConfigError)) or not is_mistake(error):
             raise
         if job.supervised:
             traceback.print_exc()
