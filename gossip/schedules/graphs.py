@@ -48,7 +48,7 @@ def torus(workers: int) -> Matrix:
             f" {max(4, workers + 1)}; or use ring"
         )
     grid = np.arange(workers).reshape(rows, -1)
-    edges = [edge for axis in (0, 1) for edge in zip(grid.flat, np.roll(grid, 1, axis).flat, strict=True)]
+    edges = [edge for axis in (0, 1) for edge in enumerate(np.roll(grid, 1, axis).ravel().tolist())]
     return metropolis(edges, workers)
 
 

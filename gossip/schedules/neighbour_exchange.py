@@ -30,7 +30,7 @@ class NeighbourExchange:
         self._wire = torch.device("cpu") if by_gloo else own.device  # gloo cannot send from GPU memory
         size = min(BUFFER_BYTES // own.element_size(), len(own) * workers)
         self._received = torch.empty(size, dtype=own.dtype, device=self._wire)
-        self._mixed = {row: own.new_empty(min(size, len(own)), dtype=summation_dtype(own.dtype)) for row in rows}
+        self._sums_in_own_dtype = summation_dtype(own.dtype) == own.dtype
 
     def mix(self, move: Mix) -> int:
         """Apply a row-stochastic K [M + 1, M + 1] together with the other workers. Return the vectors sent."""
@@ -65,12 +65,19 @@ class NeighbourExchange:
 
     def _combine(self, move: Mix, own: dict[int, Tensor], received: dict[int, Tensor]) -> None:
         known = own | received
-        mixed = {}
-        for row, chunk in own.items():
-            sources = np.flatnonzero(move.matrix[row]).tolist()
-            shares = move.matrix[row, sources].tolist()
-            if (sources, shares) != ([row], [1]):
-                out = self._mixed[row][: len(chunk)]
-                mixed[row] = mean_by_shares([known[source] for source in sources], shares, out)
-        for row, value in mixed.items():
+        sources = {row: np.flatnonzero(move.matrix[row]).tolist() for row in own}
+        changed = [row for row in own if sources[row] != [row]]
+        if len(changed) == 1 and changed[0] in sources[changed[0]] and self._sums_in_own_dtype:
+            (row,) = changed
+            total = move.matrix[row, row]
+            for source in sources[row]:
+                if source != row:  # a running mean needs one pass over the memory for each neighbour
+                    total += move.matrix[row, source]
+                    own[row].lerp_(known[source], float(move.matrix[row, source] / total))
+            return
+        mixed = [
+            mean_by_shares([known[source] for source in sources[row]], move.matrix[row, sources[row]].tolist())
+            for row in changed
+        ]
+        for row, value in zip(changed, mixed, strict=True):
             own[row].copy_(value)
