@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import shutil
+import sys
 import time
 from collections import Counter
 from collections.abc import Sequence
@@ -14,6 +16,8 @@ from gosgd.launch.supervisor.script_output import FAILURE, ScriptOutput
 from gosgd.launch.supervisor.supervised_process import WorkerProcess
 from gosgd.launch.supervisor.supervisor import Exit, Supervisor
 from gosgd.trainers.user_scripts.files.job_marks import JobMarks
+
+_SHOWN_DEVIATIONS = 10
 
 
 class ScriptSupervisor(Supervisor):
@@ -32,6 +36,16 @@ class ScriptSupervisor(Supervisor):
         self._new_starts = 0
         self._deaths: Counter[int] = Counter()
         self._shown_errors: set[str] = set()
+
+    def run(self) -> int:
+        code = super().run()
+        if entries := (self.plan.directory.read_summary() or {}).get("deviations"):
+            lines = [f"  step {one['step']}: {one['reason']}" for one in entries[:_SHOWN_DEVIATIONS]]
+            if len(entries) > len(lines):
+                lines.append(f"  and {len(entries) - len(lines)} more in {self.plan.directory.summary}")
+            with contextlib.suppress(OSError):  # the terminal may have been closed
+                print("deviations (the result may differ from torchrun's):", *lines, sep="\n", file=sys.stderr)
+        return code
 
     def _enter_job(self) -> None:
         super()._enter_job()

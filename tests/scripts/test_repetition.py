@@ -67,12 +67,15 @@ def test_a_script_that_needs_more_than_small_values_is_exact_too(run, check_exac
 
 def test_each_line_that_lacks_a_value_is_named(run):
     train(run, "departs lone_average predictions width=256")
-    named = re.findall(r"after its restart, rank 0 (.*) at \S+repeats.py:\d+ \((.*)\); what", run.output)
+    named = re.findall(r"warning: after its restart, rank 0 (.*) at \S+repeats.py:\d+ \((.*)\); what", run.output)
     assert named == [
         ("gives its model other inputs than the first time", "logits, last_hidden = model(x, hidden)"),
         ("uses a value that it could not restore", "mean.data.lerp_(weight.data, 0.1)"),
         ("uses a value that it could not restore", "log(torch.cat(predictions).std().item())"),
     ], run.output
+    entries = json.loads((run.folder / "run-0/final/summary.json").read_text())["deviations"]
+    assert len(entries) >= len(named)
+    assert run.output.splitlines()[-len(entries) :] == [f"  step {one['step']}: {one['reason']}" for one in entries]
 
 
 @pytest.mark.parametrize("fault", ["die=60", "die=40 stop"])

@@ -5,12 +5,19 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Mapping
-from typing import Any, TypedDict
+from typing import Any, NotRequired, TypedDict
 
 from gosgd.configs.support.atomic_files import to_json, write_atomically
 from gosgd.configs.support.format_versions import SUMMARY
 from gosgd.gossip.methods import Exchange
 from gosgd.trainers.run_files.run_directory import RunDirectory
+
+
+class Deviation(TypedDict):
+    """A reason for which the result of a script may differ from torchrun's, from a step on."""
+
+    step: int
+    reason: str
 
 
 class RunSummary(TypedDict):
@@ -31,6 +38,7 @@ class RunSummary(TypedDict):
     interrupted: bool
     job: int
     diverged: bool
+    deviations: NotRequired[list[Deviation]]
 
 
 def task_figures(summary: Mapping[str, Any]) -> dict[str, Any]:

@@ -19,6 +19,7 @@ from gosgd.gossip.lifecycle.listener import follow_exchanges
 from gosgd.gossip.store.relayed_store import supervised_hosts
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.user_scripts.config import BALANCED, ScriptRun
+from gosgd.trainers.user_scripts.files.job_marks import JobMarks
 from gosgd.trainers.user_scripts.files.run_files import RunFiles
 from gosgd.trainers.user_scripts.local_steps.launched import LaunchedSteps
 from gosgd.trainers.user_scripts.local_steps.trainings import Choices
@@ -51,9 +52,9 @@ class ScriptWorker(ScriptProcess):
         self._store = job.store(f"script-{shard.start}", own_replica=True) if shard.count > 1 else HashStore()
         whole = job.directory.of_all_shards()
         job = dataclasses.replace(job, directory=whole, hosts=supervised_hosts(whole, job.rank, 0), shard=None)
-        self._files = files = RunFiles(run, directory, job)
-        self.marks = files.marks
+        self.marks = JobMarks(job.directory, directory)
         super().__init__(job, Ranks(job, WorkerGroup(shard.index, shard.count), self.marks.spill))
+        self._files = files = RunFiles(run, directory, job, self.marks, self.ranks.board)
         self._protection: FileProtection | None = None
         own = (f"{job.directory.path.parent}/", f"{directory.path.absolute()}/")
         self.logs = LogFiles(directory.journal.absolute(), self.ranks.board, self.ranks.rank, exempt=own)
@@ -66,6 +67,7 @@ class ScriptWorker(ScriptProcess):
         """Prepare torch and gosgd for the script."""
         ranks, trainings = self.ranks, self._local_steps.trainings
         self.collectives.replaces_groups = True
+        self._files.deviations.install()
         torch_distributed.patch_process_groups(ranks.visible_rank, ranks.size, self._store, not self.needs_exchange)
         torch_distributed.patch_checkpoints()
         torch_distributed.patch_other_parallelism()

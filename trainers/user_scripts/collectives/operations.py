@@ -13,7 +13,6 @@ Otherwise there is no result. `Operation._do_without` says what happens then.
 from __future__ import annotations
 
 import contextlib
-import logging
 import math
 import time
 from collections import Counter
@@ -28,6 +27,7 @@ from torch.futures import Future
 
 from gosgd.configs.support.errors import UserError
 from gosgd.gossip.synchronous.group import GroupBrokenError, text_of
+from gosgd.trainers.user_scripts import deviations
 from gosgd.trainers.user_scripts.collectives.call import CPU, Call, Needs, Restore
 from gosgd.trainers.user_scripts.collectives.kept_results import KeptResults, Result
 from gosgd.trainers.user_scripts.collectives.plain_groups import plain_group
@@ -35,8 +35,6 @@ from gosgd.trainers.user_scripts.collectives.roll_call import Invitation, LostRa
 from gosgd.trainers.user_scripts.ranks.ranks import RESTART_S, Presence, Ranks
 from gosgd.trainers.user_scripts.ranks.status import START, Status
 from gosgd.trainers.user_scripts.ranks.waits import Waiting
-
-_log = logging.getLogger("gosgd")
 
 
 class Situation(NamedTuple):
@@ -121,10 +119,10 @@ class GroupState:
             )
 
     def warn_once(self, key: tuple[Any, ...], message: str) -> None:
-        """Log a warning, unless there has been one with the same key."""
+        """Warn of a deviation, unless there has been one with the same key."""
         if key not in self.warned:
             self.warned.add(key)
-            _log.warning("%s", message)
+            deviations.warn(message)
 
 
 class ScriptWork(dist.Work):

@@ -13,12 +13,14 @@ from gosgd.trainers.run_files import loggers
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.run_files.run_summary import RunSummary, empty_summary, summarize, write_summary
 from gosgd.trainers.user_scripts.config import ScriptRun
+from gosgd.trainers.user_scripts.deviations import Deviations
 
 
 class ScriptRecords:
     """Writes the same files as a worker of `gosgd train`, as far as a script tells the figures."""
 
-    def __init__(self, run: ScriptRun, directory: RunDirectory, rank: int) -> None:
+    def __init__(self, run: ScriptRun, directory: RunDirectory, rank: int, deviations: Deviations) -> None:
+        self._deviations = deviations
         self._run = run
         self._directory = directory
         self._rank = rank
@@ -34,6 +36,7 @@ class ScriptRecords:
     def follow(self, exchange: Exchange) -> None:
         """Write the figures of this exchange from now on."""
         self._exchange = exchange
+        self._deviations.present_step = lambda: exchange.steps
         self._final_figures = {}
         self._written_steps = 0
         self._written_at = time.monotonic()
@@ -91,6 +94,8 @@ class ScriptRecords:
         began = exchange.job.started_at()
         summary = summarize(self._run.name, method, exchange, self._directory, self._samples_per_step, began)
         summary["interrupted"] = interrupted
+        if exchange.job.workers > 1:
+            self._deviations.extend([{"step": 0, "reason": f"the workers train with the method {method}, not as DDP"}])
         if (consensus := exchange.consensus()) is not None:
             summary["consensus_error"] = consensus.error
         return summary
@@ -101,6 +106,7 @@ class ScriptRecords:
 
     def write_summary(self, summary: RunSummary) -> None:
         """Write the summary, which tells the launcher that the job is done."""
+        summary["deviations"] = self._deviations.entries()
         write_summary(self._directory, summary, self._final_figures)
 
     def close(self) -> None:

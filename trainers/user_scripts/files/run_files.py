@@ -8,8 +8,10 @@ import time
 from gosgd.gossip.job import Job
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.user_scripts.config import ScriptRun
+from gosgd.trainers.user_scripts.deviations import Deviations
 from gosgd.trainers.user_scripts.files.job_marks import JobMarks
 from gosgd.trainers.user_scripts.files.metrics_and_summary import ScriptRecords
+from gosgd.trainers.user_scripts.ranks.board import Board
 
 
 class CheckpointFile:
@@ -37,9 +39,10 @@ class CheckpointFile:
 class RunFiles:
     """The files of one worker."""
 
-    def __init__(self, run: ScriptRun, directory: RunDirectory, job: Job) -> None:
+    def __init__(self, run: ScriptRun, directory: RunDirectory, job: Job, marks: JobMarks, board: Board) -> None:
         self.run = run
         self.directory = directory
-        self.marks = JobMarks(job.directory, directory)
-        self.records = ScriptRecords(run, directory, job.rank)
+        self.marks = marks
+        self.deviations = Deviations(board)
+        self.records = ScriptRecords(run, directory, job.rank, self.deviations)
         self.checkpoint = CheckpointFile(directory)

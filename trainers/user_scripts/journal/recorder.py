@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import sys
 from collections.abc import Callable
@@ -12,6 +11,7 @@ from typing import Any, Protocol
 import torch
 from torch.overrides import TorchFunctionMode
 
+from gosgd.trainers.user_scripts import deviations
 from gosgd.trainers.user_scripts.journal.frames import OPEN, Entry, Key
 from gosgd.trainers.user_scripts.journal.generators import Generators
 from gosgd.trainers.user_scripts.journal.journal import Journal
@@ -183,8 +183,7 @@ class Recorder:
             return  # without a journal, another line has said that nothing is exact
         if (line := line_of_user(sys._getframe())) not in self._named:
             self._named.add(line)
-            self._say(
+            deviations.warn(
                 f"after its restart, rank {self._ranks.rank} {fault} at {line}; what the script derives from it is not"
-                " exact",
-                logging.WARNING,
+                " exact"
             )

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
-import logging
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -13,10 +12,9 @@ from typing import Any
 from torch import Tensor, nn
 
 from gosgd.configs.support.patches import patched, when_imported, wrap
+from gosgd.trainers.user_scripts import deviations
 from gosgd.trainers.user_scripts.patches.accelerate import patch_accelerate
 from gosgd.trainers.user_scripts.process import current_strategy, in_main_thread
-
-_log = logging.getLogger("gosgd")
 
 
 @functools.cache
@@ -78,11 +76,9 @@ def _check_best_model(trainer: Any) -> None:
     state = trainer.state
     is_expected = trainer.args.load_best_model_at_end and state.best_metric is not None
     if is_expected and not Path(state.best_model_checkpoint or "", "trainer_state.json").is_file():
-        _log.warning(
-            "rank %d has the last model instead of the best, because %s lacks its checkpoint; give a restarted script"
-            " the same output folder",
-            trainer.args.process_index,
-            trainer.args.output_dir,
+        deviations.warn(
+            f"rank {trainer.args.process_index} has the last model instead of the best, because"
+            f" {trainer.args.output_dir} lacks its checkpoint; give a restarted script the same output folder"
         )
 
 

@@ -7,12 +7,12 @@ their state wherever the script needs real weights.
 
 from __future__ import annotations
 
-import logging
 import pickle
 from collections.abc import Callable
 from typing import Any
 
 from gosgd.gossip.queue.joining_and_leaving import JobOverError
+from gosgd.trainers.user_scripts import deviations
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.ranks.status import END, START, Position, Status
 from gosgd.trainers.user_scripts.recovery.snapshots import (
@@ -25,8 +25,6 @@ from gosgd.trainers.user_scripts.recovery.snapshots import (
     seat_record,
     weights_record,
 )
-
-_log = logging.getLogger("gosgd")
 
 NEVER = Position(END)
 
@@ -172,10 +170,10 @@ class CatchUp:
         found += [] if kept is None else [kept]
         self.has_newer_state = not found or not _is_of(found[-1], own.position)
         if kept is None and is_repetition and warns and self._board.put(f"warned-of-weights-{ranks.rank}"):
-            _log.warning(
-                "the restarted rank %d repeats early evaluations with newer weights, because the old ones were too"
-                " large to keep or are lost with their host; its best result so far may differ from that of the job",
-                ranks.rank,
+            deviations.warn(
+                f"the restarted rank {ranks.rank} repeats early evaluations with newer weights, because the old ones"
+                " were too large to keep or are lost with their host; its best result so far may differ from that of"
+                " the job"
             )
         ranks.behind_until = own.position
         ranks.announce()

@@ -10,18 +10,16 @@ from __future__ import annotations
 import hashlib
 import itertools
 import json
-import logging
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
+from gosgd.trainers.user_scripts import deviations
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.synchronous.reports import Report
 from gosgd.trainers.user_scripts.synchronous.step_group import StepGroup, sum_of
-
-_log = logging.getLogger("gosgd")
 
 _NUMBER_BYTES = 6
 """A float64 holds such a number exactly."""
@@ -111,7 +109,7 @@ class Ledger:
                 parameter.grad = torch.zeros_like(parameter)
             group.begin(sum_of(parameter.grad)).wait()
         if group.members != members:
-            _log.warning("a further rank has died while the gradient of a step was corrected, which is not exact")
+            deviations.warn("a further rank has died while the gradient of a step was corrected, which is not exact")
 
     def _union(self, own: set[int]) -> set[int]:
         return own.union(*map(json.loads, self._group.gather_bytes(json.dumps(list(own)).encode()).values()))

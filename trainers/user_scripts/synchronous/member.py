@@ -11,6 +11,7 @@ from typing import NamedTuple
 from gosgd.configs.support.errors import UserError
 from gosgd.gossip.membership.member import Finish
 from gosgd.gossip.synchronous.commits import Standing
+from gosgd.trainers.user_scripts import deviations
 from gosgd.trainers.user_scripts.collectives.roll_call import LostRankError
 from gosgd.trainers.user_scripts.files.job_marks import Stopped
 from gosgd.trainers.user_scripts.health.replicas import ReplicaWatch
@@ -90,6 +91,7 @@ class Member:
         self._steps = steps
         self._models = models
         self._division = division
+        run.deviations.present_step = lambda: steps.count
         self.group = StepGroup(ranks, self)
         self.ledger = Ledger(ranks, self.group)
         self.clock = StepClock()
@@ -342,7 +344,9 @@ class Member:
         self._stopping = [rank for rank, one in reports.items() if one.stops]
         lacking = set(range(self._ranks.size)) - reports.keys()
         for rank in sorted(lacking - self._lacking):
-            self._run.say(f"from step {self._steps.count} on the job lacks the samples of rank {rank}")
+            line = f"from step {self._steps.count} on the job lacks the samples of rank {rank}"
+            self._run.say(line)
+            deviations.record(line)
         self._lacking = lacking
         if len(lacking) == self._ranks.size:
             raise LostRankError("all ranks that have samples are lost, and workers that have joined have none")
@@ -431,7 +435,7 @@ class Member:
     def note_lost_gradient(self, missing: Sequence[int]) -> None:
         self._abandon_step_if_possible(missing, self._lost_gradient)
         line = f"step {self._steps.count} lacks the gradient of rank {self._ranks.rank}, because {_NO_BACKUP}"
-        self._run.say(line, logging.WARNING)
+        deviations.warn(line)
 
     def _abandon_step_if_stopping(self) -> None:
         """A job that stops restarts no rank. It resumes with the whole step."""

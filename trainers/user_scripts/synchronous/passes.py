@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from gosgd.trainers.user_scripts import deviations
 from gosgd.trainers.user_scripts.batch_contents import leading_size, tensors_in
 from gosgd.trainers.user_scripts.call_places import place_of
 from gosgd.trainers.user_scripts.collectives.call import CPU, Call
@@ -225,6 +226,7 @@ class Passes:
         self._member.ledger.clear()
         line = f"step {self._steps.count} differs from torchrun's, because {reason}; --steps equal avoids that"
         self._run.say(line, logging.WARNING, key="local-gradients")
+        deviations.record(f"work had moved to other ranks, although {reason}")
 
     @property
     def has_journal(self) -> bool:

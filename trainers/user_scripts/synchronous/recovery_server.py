@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import logging
 import pickle
 from collections.abc import Callable
 from typing import Any
 
+from gosgd.trainers.user_scripts import deviations
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.ranks.status import Position, Status
 from gosgd.trainers.user_scripts.recovery.script_state import fingerprint
@@ -22,8 +22,6 @@ from gosgd.trainers.user_scripts.recovery.snapshots import (
 )
 from gosgd.trainers.user_scripts.synchronous.models import Models
 from gosgd.trainers.user_scripts.synchronous.step_group import StepGroup
-
-_log = logging.getLogger("gosgd")
 
 _ALWAYS_KEPT_BYTES = 2**28
 """A larger model is kept at an evaluation only while a rank is missing, because the others wait for the disk."""
@@ -109,11 +107,9 @@ class RecoveryServer:
         if position != self._ranks.own.position:
             return
         if not self._snapshots.has_kept(position) and weights != self._fingerprint():
-            _log.warning(
-                "the script has changed its weights since the update of step %d; %s takes them for the trained ones,"
-                " and is not exact",
-                steps,
-                receiver,
+            deviations.warn(
+                f"the script has changed its weights since the update of step {steps}; {receiver} takes them for the"
+                " trained ones, and is not exact"
             )
 
     def _fingerprint(self) -> str:

@@ -10,6 +10,7 @@ from typing import Any
 
 from torch import Tensor
 
+from gosgd.trainers.user_scripts import deviations
 from gosgd.trainers.user_scripts.journal.batches import Batches
 from gosgd.trainers.user_scripts.journal.calls import Calls
 from gosgd.trainers.user_scripts.journal.frames import OPEN, Entry, Key
@@ -228,5 +229,9 @@ class Repetition:
         if self._ranks.is_guest:
             return ""
         if self.journal.end == OPEN:
+            if self._steps.count:
+                deviations.record(
+                    f"rank {self._ranks.rank} has no journal, and so lacks its earlier losses and random generators"
+                )
             return "; what the script has added up from the losses of its earlier steps is not exact"
         return f"; its buffer {large} is that of another rank, and not exact" if large else ""

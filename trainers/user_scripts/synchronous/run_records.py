@@ -79,6 +79,7 @@ class RunRecords:
         self._ranks = ranks
         self._marks = files.marks
         self._records = files.records
+        self.deviations = files.deviations
         self._checkpoint = files.checkpoint
         self._evaluated = files.directory.checkpoints / "evaluated"
         self.archive = Archive(ranks.board, files.directory.journal.absolute())
@@ -257,6 +258,7 @@ class RunRecords:
             "reached": saved.reached,
             "journals": saved.journals,
             "operation": saved.operation,
+            "deviations": self.deviations.entries(),
         }
         content = {"vector": vector, "began_at": self._checkpoint.run_began_at, "script": script}
         return file_format.to_file(about, content, copy=copies)
@@ -277,6 +279,7 @@ class RunRecords:
             return None
         self._checkpoint.run_began_at = content["began_at"]
         script = content["script"]
+        self.deviations.extend(script.get("deviations", ()))
         state = script["state"]
         shapes = state.pop("trained")
         parts = content["vector"].split([shape.numel() for shape in shapes.values()])

@@ -6,8 +6,7 @@ large to record, for a rank that has missed the step, and after the last cut.
 
 from __future__ import annotations
 
-import logging
-
+from gosgd.trainers.user_scripts import deviations
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.ranks.status import Position
 from gosgd.trainers.user_scripts.recovery.catch_up import CatchUp
@@ -96,7 +95,7 @@ class ShownWeights:
         is_kept = self._load_kept(self._run.read_evaluated(self._ranks.own.position))
         if not is_kept and self._computes_evaluation:
             line = "the resumed script repeats earlier evaluations with newer weights, so its best one may be wrong"
-            self._run.say(line, logging.WARNING, key="newer-weights")
+            deviations.warn(line)
         return is_kept
 
     def before_new_file(self) -> None:
@@ -108,7 +107,7 @@ class ShownWeights:
             self._load_from_members()
         if self._recorder.has_stale_weights or (self._catch_up.has_newer_state and not self._journal.repeats):
             line = f"the restarted rank {rank} saves its file of step {steps.count} with later weights"
-            self._run.say(line, logging.WARNING, key=f"later-weights-{rank}-{steps.count}")
+            deviations.warn(line)
 
     def _note_overflow(self) -> None:
         """Take note that the journal has no room for a value, so that its evaluation will be computed again."""

@@ -11,6 +11,7 @@ from torch import Tensor
 
 from gosgd.gossip.synchronous.split import passes
 from gosgd.trainers.torch_settings import rng_state
+from gosgd.trainers.user_scripts import deviations
 from gosgd.trainers.user_scripts.synchronous.division import Division, MovedWorkError
 from gosgd.trainers.user_scripts.synchronous.ledger import Ledger
 from gosgd.trainers.user_scripts.synchronous.rows import partner as kinds
@@ -172,6 +173,7 @@ class Owner:
             )
         if verdict.differences:
             names = " and ".join(sorted(verdict.differences))
+            deviations.record(f"rows have moved in a model with {names}; --steps equal avoids that")
             self._say(
                 f"batches: the model has {names}, whose results depend on the parts and so differ from torchrun's;"
                 " --steps equal avoids that"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import logging
 import weakref
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
@@ -11,6 +10,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from gosgd.trainers.user_scripts import deviations
 from gosgd.trainers.user_scripts.synchronous.ledger import Entry, Ledger
 from gosgd.trainers.user_scripts.synchronous.rows import partner as kinds
 from gosgd.trainers.user_scripts.synchronous.rows.batches import Inputs
@@ -18,8 +18,6 @@ from gosgd.trainers.user_scripts.synchronous.rows.computation import Computation
 from gosgd.trainers.user_scripts.synchronous.rows.graphs import Graph
 from gosgd.trainers.user_scripts.synchronous.rows.partner import Partner
 from gosgd.trainers.user_scripts.trees import Parcel, Tree
-
-_log = logging.getLogger("gosgd")
 
 
 class Absent(NamedTuple):
@@ -124,7 +122,7 @@ class RemotePart:
             if (value := link.fetch(number, helper.is_alive)) is not None:
                 return value
             if versions != [one._version for one in call.module.parameters()]:
-                _log.warning("rank %d has died with rows of an output, which come from newer weights", helper.rank)
+                deviations.warn(f"rank {helper.rank} has died with rows of an output, which come from newer weights")
             value = call.run_aside(parcel.open(call.device), seed, keeps_activations=False).leaves[index]
             return value.detach()  # type: ignore[no-any-return]
 
