@@ -38,8 +38,8 @@ from gosgd.trainers.user_scripts.config import HOST_MEMORY, Script, ScriptOption
 from gosgd.trainers.user_scripts.files.job_marks import Stopped
 from gosgd.trainers.user_scripts.patches.lightning import patch_lightning
 from gosgd.trainers.user_scripts.patches.transformers import patch_transformers
-from gosgd.trainers.user_scripts.recovery.catch_up import NoMemberLeftError
-from gosgd.trainers.user_scripts.synchronous.division import MovedWorkError
+from gosgd.trainers.user_scripts.synchronous.balancing.division import MovedWorkError
+from gosgd.trainers.user_scripts.synchronous.restart.catch_up import NoMemberLeftError
 from gosgd.trainers.user_scripts.terminal import NOTE
 from gosgd.trainers.user_scripts.worker import ScriptWorker
 

@@ -225,7 +225,12 @@ def result_of_torchrun(folder, *traits):
 @pytest.mark.nightly
 def test_a_rank_whose_moved_rows_fail_on_one_of_two_hosts_is_restarted_with_equal_parts(job, host, address):
     def start(node):
-        words = ["--exchange", "split=[3,1]", OWN_LOOP, "fail=bug:synchronous.rows.helper.Helper._add_gradient"]
+        words = [
+            "--exchange",
+            "split=[3,1]",
+            OWN_LOOP,
+            "fail=bug:synchronous.balancing.rows.helper.Helper._add_gradient",
+        ]
         return start_node(job, host(f"node-{node}").room, address, node, *words, NOTES=".")
 
     with start(0) as first, start(1) as second:

@@ -1,7 +1,7 @@
 """The account with which a script's job ends."""
 
-from gosgd.trainers.user_scripts.synchronous.account import Account
-from gosgd.trainers.user_scripts.synchronous.reports import Report
+from gosgd.trainers.user_scripts.synchronous.balancing.account import Account
+from gosgd.trainers.user_scripts.synchronous.step.reports import Report
 
 
 def add_steps(account, count, parts, link_s=0.0):

@@ -3,8 +3,8 @@
 import pytest
 import torch
 
-from gosgd.trainers.user_scripts.synchronous.rows.compilations import compilation_seconds
-from gosgd.trainers.user_scripts.synchronous.rows.computation import PartGuard
+from gosgd.trainers.user_scripts.synchronous.balancing.rows.compilations import compilation_seconds
+from gosgd.trainers.user_scripts.synchronous.balancing.rows.computation import PartGuard
 
 pytestmark = pytest.mark.slow
 

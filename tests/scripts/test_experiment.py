@@ -6,12 +6,12 @@ import pytest
 import torch
 from torch import nn
 
-from gosgd.trainers.user_scripts.synchronous.rows.batches import guesses
-from gosgd.trainers.user_scripts.synchronous.rows.computation import Computation, PartGuard
-from gosgd.trainers.user_scripts.synchronous.rows.experiment import Experiment, Trial, run_trial
-from gosgd.trainers.user_scripts.synchronous.rows.joining import Kind, Rule
-from gosgd.trainers.user_scripts.synchronous.rows.obstacle import NotDivisibleError
-from gosgd.trainers.user_scripts.synchronous.rows.sketches import sketch_rows
+from gosgd.trainers.user_scripts.synchronous.balancing.rows.batches import guesses
+from gosgd.trainers.user_scripts.synchronous.balancing.rows.computation import Computation, PartGuard
+from gosgd.trainers.user_scripts.synchronous.balancing.rows.experiment import Experiment, Trial, run_trial
+from gosgd.trainers.user_scripts.synchronous.balancing.rows.joining import Kind, Rule
+from gosgd.trainers.user_scripts.synchronous.balancing.rows.obstacle import NotDivisibleError
+from gosgd.trainers.user_scripts.synchronous.balancing.rows.sketches import sketch_rows
 
 ROWS, TOKENS, VOCABULARY = 8, 10, 5000
 

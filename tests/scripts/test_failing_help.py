@@ -35,7 +35,11 @@ def test_the_diagnosis_fails(run, train_with_failures, kind):
 WRITING = ["journal.store.Store.write"]
 RECORDING = [
     *("journal.journal.Journal.part_of", "journal.generators.Generators.read"),
-    *("journal.layouts.Layouts.take_apart", "synchronous.buffers.Buffers.read", "recovery.snapshots.Snapshots.write"),
+    *(
+        "journal.layouts.Layouts.take_apart",
+        "synchronous.step.buffers.Buffers.read",
+        "synchronous.restart.snapshots.Snapshots.write",
+    ),
 ]
 
 
@@ -68,7 +72,7 @@ def test_a_job_without_its_journal_survives_a_death_and_a_stop_and_says_what_is_
     ],
 )
 def test_moved_rows_fail_in_a_forward_pass(run, train_with_failures, kind, method):
-    train_with_failures(kind, [f"synchronous.rows.{method}"], THREE_TO_ONE)
+    train_with_failures(kind, [f"synchronous.balancing.rows.{method}"], THREE_TO_ONE)
     assert "batches: equal parts, because" in run.output and "start again" not in run.output, run.output
 
 
@@ -81,7 +85,7 @@ def test_moved_rows_fail_in_a_forward_pass(run, train_with_failures, kind, metho
     ],
 )
 def test_moved_rows_fail_in_a_backward_pass(run, train_with_failures, kind, method):
-    train_with_failures(kind, [f"synchronous.rows.{method}"], THREE_TO_ONE)
+    train_with_failures(kind, [f"synchronous.balancing.rows.{method}"], THREE_TO_ONE)
     assert "all ranks start again from step 5" in run.output
 
 

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from gosgd.trainers.user_scripts.synchronous.division import Division
-from gosgd.trainers.user_scripts.synchronous.reports import Report
+from gosgd.trainers.user_scripts.synchronous.balancing.division import Division
+from gosgd.trainers.user_scripts.synchronous.step.reports import Report
 
 ROWS = 32
 

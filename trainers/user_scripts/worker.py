@@ -30,9 +30,9 @@ from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.ranks.status import END, START, Position
 from gosgd.trainers.user_scripts.ranks.worker_group import WorkerGroup
 from gosgd.trainers.user_scripts.recovery import unfinished_files
-from gosgd.trainers.user_scripts.recovery.catch_up import NoMemberLeftError
 from gosgd.trainers.user_scripts.recovery.file_protection import FileProtection, keep_working_directories
 from gosgd.trainers.user_scripts.recovery.log_files import LogFiles
+from gosgd.trainers.user_scripts.synchronous.restart.catch_up import NoMemberLeftError
 from gosgd.trainers.user_scripts.synchronous.strategy import Synchronous
 from gosgd.trainers.user_scripts.terminal import NOTE
 

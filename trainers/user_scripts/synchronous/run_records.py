@@ -38,8 +38,8 @@ from gosgd.trainers.user_scripts.health.losses import check_finite
 from gosgd.trainers.user_scripts.journal.store import Archive
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.ranks.status import Position
-from gosgd.trainers.user_scripts.recovery.snapshots import Snapshot
-from gosgd.trainers.user_scripts.synchronous.account import Account
+from gosgd.trainers.user_scripts.synchronous.balancing.account import Account
+from gosgd.trainers.user_scripts.synchronous.restart.snapshots import Snapshot
 from gosgd.trainers.user_scripts.terminal import NOTE
 
 _log = logging.getLogger("gosgd")

@@ -33,13 +33,13 @@ from gosgd.trainers.user_scripts.recovery.log_files import LogFiles
 from gosgd.trainers.user_scripts.recovery.script_state import can_be_sent
 from gosgd.trainers.user_scripts.strategy import Forward, Function, Strategy
 from gosgd.trainers.user_scripts.synchronous import lightning_trainer, transformers_trainer
-from gosgd.trainers.user_scripts.synchronous.division import Division, MovedWorkError
-from gosgd.trainers.user_scripts.synchronous.member import ADVICE_TO_JOIN, Member
-from gosgd.trainers.user_scripts.synchronous.models import Models
-from gosgd.trainers.user_scripts.synchronous.passes import Passes
+from gosgd.trainers.user_scripts.synchronous.balancing.division import Division, MovedWorkError
+from gosgd.trainers.user_scripts.synchronous.restart.member import ADVICE_TO_JOIN, Member
 from gosgd.trainers.user_scripts.synchronous.run_records import RunRecords
 from gosgd.trainers.user_scripts.synchronous.signal_handlers import SignalHandlers
-from gosgd.trainers.user_scripts.synchronous.steps import Role, Steps
+from gosgd.trainers.user_scripts.synchronous.step.models import Models
+from gosgd.trainers.user_scripts.synchronous.step.passes import Passes
+from gosgd.trainers.user_scripts.synchronous.step.steps import Role, Steps
 from gosgd.trainers.user_scripts.watched_pass import Batch, WatchedPass
 
 _LINEAR_HOOKS = (default_hooks.allreduce_hook, default_hooks.fp16_compress_hook, default_hooks.bf16_compress_hook)

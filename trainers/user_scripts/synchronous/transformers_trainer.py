@@ -16,10 +16,10 @@ from gosgd.configs.support.patches import patched
 from gosgd.trainers.torch_settings.rng_state import seeded
 from gosgd.trainers.user_scripts.process import ScriptProcess
 from gosgd.trainers.user_scripts.recovery.trainer_records import note_logs, save_checkpoint
-from gosgd.trainers.user_scripts.synchronous.division import Mode
-from gosgd.trainers.user_scripts.synchronous.passes import Passes
-from gosgd.trainers.user_scripts.synchronous.steps import Steps
-from gosgd.trainers.user_scripts.synchronous.whole_batches import WholeBatch
+from gosgd.trainers.user_scripts.synchronous.balancing.division import Mode
+from gosgd.trainers.user_scripts.synchronous.balancing.whole_batches import WholeBatch
+from gosgd.trainers.user_scripts.synchronous.step.passes import Passes
+from gosgd.trainers.user_scripts.synchronous.step.steps import Steps
 
 _KNOWN_STEPS = ("transformers.trainer", "trl.trainer.sft_trainer")
 

@@ -1,0 +1,164 @@
+"""Moves whole batches from slow to fast members, if a trainer accumulates batches that cannot be cut.
+
+The sum of the gradients does not depend on who computes a batch, so this is exact for any loss and any loader, and
+needs no memory.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import json
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple, cast
+
+import safetensors.torch
+from torch import Tensor
+
+from gosgd.configs.support.errors import UserError
+from gosgd.gossip.weights.state_tree import from_tree, to_tree
+from gosgd.trainers.user_scripts.collectives.call import Call
+from gosgd.trainers.user_scripts.ranks.ranks import Ranks
+from gosgd.trainers.user_scripts.synchronous.balancing.division import Division, Mode, MovedWorkError
+from gosgd.trainers.user_scripts.synchronous.balancing.ledger import Entry, Ledger
+from gosgd.trainers.user_scripts.synchronous.step.step_group import Seat, StepGroup
+
+
+class WholeBatch(NamedTuple):
+    """A batch that moves.
+
+    Attributes:
+        number: in the ledger, and the seed of its random numbers.
+        items: the count by which its rank would divide its loss.
+    """
+
+    number: int
+    inputs: dict[str, Any]
+    items: Any
+
+
+class WholeBatches:
+    """The batches of the present step, as one rank sees them.
+
+    Attributes:
+        has_moved: whether batches have moved in this step.
+        redo: computes a batch again, and adds its gradient times a factor. The trainer sets it.
+    """
+
+    def __init__(self, ranks: Ranks, division: Division, group: StepGroup, ledger: Ledger, say: Callable[..., None]):
+        self._ranks = ranks
+        self._division = division
+        self._group = group
+        self._ledger = ledger
+        self._say = say
+        self._offered: list[tuple[dict[str, Any], Any]] = []
+        self._taken: list[WholeBatch] = []
+        self._members: dict[int, Seat] = {}
+        self._given = self._number = 0
+        self._is_computing = self.has_moved = False
+        self.redo: Callable[[WholeBatch, float], None] = lambda batch, factor: None
+
+    @contextlib.contextmanager
+    def with_accumulation(self, batches: int) -> Iterator[None]:
+        """Take note that a trainer runs in a block, which has so many batches in a step."""
+        self._division.accumulation = batches
+        try:
+            yield
+        finally:
+            self._division.accumulation, self.has_moved = 0, False
+
+    @property
+    def mode(self) -> Mode:
+        """What moves in the job."""
+        return self._division.plan.mode
+
+    # ---- one step, in the order of the calls
+
+    def offer(self, batches: Sequence[Any], items: Any) -> None:
+        """Take note of this rank's batches for the next step."""
+        is_usual = len(batches) == self._division.accumulation and all(isinstance(one, Mapping) for one in batches)
+        self._offered = [(dict(batch), items) for batch in batches] if is_usual else []
+        self._taken, self._given, self._number, self.has_moved = [], 0, 0, False
+
+    def move(self) -> None:
+        """Send and receive batches. All members call this at the beginning of a step."""
+        plan, own = self._division.plan, self._ranks.rank
+        if plan.mode is not Mode.BATCHES or not plan.transfers:
+            return
+        count = sum(one.units for one in plan.transfers if one.owner == own)
+        given = [WholeBatch(self._ledger.new_number(), *offered) for offered in self._offered[1 : 1 + count]]
+        records = self._group.gather_bytes(_packed(given if self._offered else None))
+        surplus = {rank: _unpacked(record) for rank, record in records.items()}
+        if surplus.keys() != plan.parts.keys() or None in surplus.values():
+            return
+        queues = {rank: iter(batches or ()) for rank, batches in surplus.items()}
+        moved = [(one.helper, next(queues[one.owner])) for one in plan.transfers for _ in range(one.units)]
+        self._taken = [batch for helper, batch in moved if helper == own]
+        for batch in (*given, *self._taken):
+            self._ledger.add(Entry(batch.number, bool(given), None, functools.partial(self.redo, batch)))
+        self._given, self._members = len(given), dict(self._group.members)
+        self.has_moved = True
+        self._division.note_move()
+        batches = plan.units * len(plan.parts)
+        line = f"batches: the {batches} batches of a step are divided into {self._division.describe(plan.units)}"
+        self._say(line, key="moved-batches")
+
+    def begin_batch(self) -> bool:
+        """Take note of this rank's next batch, and return whether it computes that itself."""
+        self._number += 1
+        return not 1 < self._number <= 1 + self._given
+
+    @contextlib.contextmanager
+    def computing(self) -> Iterator[None]:
+        """Take note that the trainer is at work on batches in a block."""
+        self._is_computing = True
+        try:
+            yield
+        finally:
+            self._is_computing = False
+
+    def take(self) -> list[WholeBatch]:
+        """Return the batches of other ranks, once."""
+        taken, self._taken = self._taken, []
+        return taken
+
+    def note_operation(self, call: Call, is_for_log: bool) -> bool:
+        """Take note of a collective operation, and return whether all ranks call it equally often.
+
+        Raises:
+            MovedWorkError: they do not, and the script needs its result.
+        """
+        if not self._is_computing:
+            return True
+        if not is_for_log:
+            reason = f"the loss calls torch.distributed.{call.name}"
+            if self.has_moved:
+                raise MovedWorkError(reason)
+            self._division.forbid_batches(reason)
+        return not self.has_moved
+
+    @property
+    def has_same_members(self) -> bool:
+        """Whether batches have moved in this step, and no member has come or gone since."""
+        return self.has_moved and self._group.members == self._members
+
+    def values_of_members(self, own: Any) -> list[Any]:
+        """Return a small value of each member."""
+        return self._group.gather(own)
+
+
+def _packed(batches: list[WholeBatch] | None) -> bytes:
+    """Return a record of batches. None stands for a short step, or for batches that cannot be sent."""
+    try:
+        tree, tensors = to_tree(None if batches is None else [list(batch) for batch in batches])
+    except UserError:
+        tree, tensors = to_tree(None)
+    # gloo does not authenticate the sender, so this is no pickle. safetensors refuses tensors that share memory.
+    copies = {name: cast(Tensor, one).detach().to("cpu", copy=True).contiguous() for name, one in tensors.items()}
+    return json.dumps(tree).encode() + b"\n" + safetensors.torch.save(copies)
+
+
+def _unpacked(record: bytearray) -> list[WholeBatch] | None:
+    tree, _, tensors = bytes(record).partition(b"\n")
+    batches = from_tree(json.loads(tree), safetensors.torch.load(tensors))
+    return None if batches is None else [WholeBatch(*batch) for batch in batches]

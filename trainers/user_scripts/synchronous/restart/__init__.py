@@ -1,0 +1,1 @@
+"""Recovery after a death or a stop: checkpoints, the replay of the script, and state from a peer."""

@@ -1,0 +1,209 @@
+"""A process that repeats the script until it reaches the members. recovery_server.py is their side.
+
+The process never passes the members. If they wait for it, it makes their present step and takes its seat at their sum.
+Otherwise it applies when it is near, and they admit it at the beginning of their next step. Until then it asks them for
+their state wherever the script needs real weights.
+"""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Callable
+from typing import Any
+
+from gosgd.gossip.queue.joining_and_leaving import JobOverError
+from gosgd.trainers.user_scripts import deviations
+from gosgd.trainers.user_scripts.ranks.ranks import Ranks
+from gosgd.trainers.user_scripts.ranks.status import END, START, Position, Status
+from gosgd.trainers.user_scripts.synchronous.restart.snapshots import (
+    COMPLETE,
+    Snapshot,
+    Snapshots,
+    admission_record,
+    answer_record,
+    due_record,
+    seat_record,
+    weights_record,
+)
+
+NEVER = Position(END)
+
+
+class NoMemberLeftError(RuntimeError):
+    """No process has the state of the training."""
+
+
+class CatchUp:
+    """A process that is not a member.
+
+    Args:
+        read_checkpoint: returns the state in the run directory, if there is one.
+
+    Attributes:
+        is_near: whether the members may admit it within a few steps, so that it has to load real batches.
+        is_admitted: whether the last state of `begin_step` makes it a member.
+        has_newer_state: whether its last state is of a later place in the script, for lack of the right one.
+    """
+
+    def __init__(self, ranks: Ranks, read_checkpoint: Callable[[], Snapshot | None]) -> None:
+        self._ranks = ranks
+        self._board = ranks.board
+        self._snapshots = Snapshots(ranks.board)
+        self._read_checkpoint = read_checkpoint
+        self._has_whole_state = False
+        self._used_at = NEVER
+        self.is_near = self.is_admitted = False
+        self.has_newer_state = False
+
+    def _members(self) -> list[Status | None]:
+        """Return the status of each process that has the state of the training, or has yet to begin with it."""
+        ranks, found = self._ranks, []
+        for rank, status in ranks.others().items():
+            is_founder = rank < ranks.size and (status is None or max(status.position, status.earlier) == START)
+            if (is_founder and not ranks.is_lost(rank, status)) or (
+                status is not None and status.in_exchange and ranks.may_return(rank, status)
+            ):
+                found.append(status)
+        return found
+
+    def position_of_weights(self, fingerprint: str) -> Position:
+        """Return where the members have had the weights with which this script begins, or their first position."""
+        record = self._board.get(weights_record(fingerprint))
+        position: Position = Position(1, 0, 0) if record is None else pickle.loads(record)
+        return position
+
+    def has_members(self) -> bool:
+        """Return whether another process has the state of the training."""
+        return bool(self._members())
+
+    def members_are_past(self, position: Position) -> bool:
+        """Return whether the training has gone on after a position."""
+        reached = [status.position for status in self._members() if status is not None]
+        return position < max(reached, default=START) or position < self.end < NEVER
+
+    @property
+    def end(self) -> Position:
+        """The position at which the members have completed the script, or `NEVER`."""
+        record = self._board.get(COMPLETE)
+        return NEVER if record is None else pickle.loads(record)
+
+    def _check_job(self) -> None:
+        """Call this if no member is left."""
+        if self.end == NEVER:
+            raise NoMemberLeftError
+        if self._ranks.rank:  # scripts save on rank 0
+            raise JobOverError("the other ranks have completed the script")
+
+    def begin_step(self, may_apply: bool, lead: int) -> Snapshot | None:
+        """Wait until the members are past this step, and return None, or until they send a state for it.
+
+        Args:
+            lead: the distance of positions from which on it is near.
+        """
+        ranks, own = self._ranks, self._ranks.own
+        admission = admission_record(ranks.rank, own, own.position)
+        answer = answer_record(ranks.rank, own, own.position, at_once=False)
+        ranks.behind_until, own.in_step, self._used_at = NEVER, False, NEVER
+        found: list[Snapshot | None] = []
+
+        def is_decided() -> bool:
+            members = self._members()  # first, because a member moves on only after it has admitted
+            met = max((status.met for status in members if status is not None), default=START)
+            name = admission if self._board.has(due_record(admission)) else answer if own.needs is not None else None
+            if name is not None and (snapshot := self._snapshots.read(name)) is not None:
+                self._board.remove(name)
+                found.append(snapshot)
+                self.is_admitted = name == admission
+                return True
+            if not members:
+                self._check_job()
+                return True
+            self.is_near = met.step - own.position.step <= lead
+            is_behind = met > own.position and name != admission
+            wants = own.position if self.is_near and may_apply else None
+            needs = None if is_behind else own.position
+            if (wants, needs) != (own.wants, own.needs) or own.needs_at_once:
+                own.wants, own.needs, own.needs_at_once = wants, needs, False
+                ranks.announce()
+            return is_behind
+
+        ranks.wait(is_decided)
+        own.needs = None
+        if found and found[0] is not None:
+            self._has_whole_state, self.has_newer_state = True, False
+            ranks.behind_until = found[0].position
+        return found[0] if found else None
+
+    def await_seat(self) -> Any:
+        """Return what the members offer if they wait for this process in its sum, or None once they are past it."""
+        position = self._ranks.own.position
+        name = seat_record(position)
+
+        def are_past() -> bool:
+            members = [status for status in self._members() if status is not None]
+            return not members or any(status.position > position for status in members)
+
+        self._ranks.announce()
+        self._ranks.wait(lambda: self._board.has(name) or are_past())
+        return None if are_past() else pickle.loads(self._board.get(name) or b"")
+
+    def kept_state(self) -> Snapshot | None:
+        """Return the weights that the members have kept at the present position."""
+        return self._snapshots.kept(self._ranks.own.position)
+
+    def states_for_use(self, warns: bool) -> list[Snapshot]:
+        """Return the snapshots to load in this order, because the script is about to evaluate or save its model.
+
+        Args:
+            warns: whether newer weights would change what the script sees.
+        """
+        ranks, own = self._ranks, self._ranks.own
+        if self._used_at == own.position:
+            return []
+        self._used_at = own.position
+        is_repetition = own.position < own.earlier
+        found, kept = [], self._snapshots.kept(own.position)
+        if (kept is None or "optimizers" not in kept.state) and not (is_repetition and self._has_whole_state):
+            found.append(self._ask())
+            self._has_whole_state = True
+            kept = self._snapshots.kept(own.position)
+        found += [] if kept is None else [kept]
+        self.has_newer_state = not found or not _is_of(found[-1], own.position)
+        if kept is None and is_repetition and warns and self._board.put(f"warned-of-weights-{ranks.rank}"):
+            deviations.warn(
+                f"the restarted rank {ranks.rank} repeats early evaluations with newer weights, because the old ones"
+                " were too large to keep or are lost with their host; its best result so far may differ from that of"
+                " the job"
+            )
+        ranks.behind_until = own.position
+        ranks.announce()
+        return found
+
+    def _ask(self) -> Snapshot:
+        ranks, own = self._ranks, self._ranks.own
+        name = answer_record(ranks.rank, own, own.position, at_once=True)
+        self._board.remove(due_record(name))
+        own.needs, own.needs_at_once = own.position, True
+        ranks.announce()
+        ranks.wait(lambda: self._board.has(name) or not self._members())
+        own.needs = None
+        snapshot = self._snapshots.read(name)
+        self._board.remove(name)
+        return snapshot or self.final_state()
+
+    def final_state(self) -> Snapshot:
+        """Return the state with which the members have completed the script."""
+        self._check_job()
+        snapshot = self._read_checkpoint()
+        if snapshot is None or snapshot.position != self.end:  # they are on other hosts
+            snapshot = self._snapshots.kept(self.end)
+        if snapshot is None:
+            raise NoMemberLeftError
+        return snapshot
+
+
+def _is_of(snapshot: Snapshot, position: Position) -> bool:
+    """Return whether a snapshot has the weights of a position. Its sender may have accumulated batches since."""
+    membership = snapshot.membership
+    is_in_its_step = membership is not None and membership.is_at_start and membership.began_at == position
+    return snapshot.position == position or is_in_its_step
