@@ -10,7 +10,7 @@ from gosgd.configs.support.patches import patched
 from gosgd.trainers.user_scripts.process import ScriptProcess
 from gosgd.trainers.user_scripts.recovery.trainer_records import without_repeated_checkpoints
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.module_state import TakenMethod
-from gosgd.trainers.user_scripts.synchronous.step.passes import Passes
+from gosgd.trainers.user_scripts.synchronous.passes import Passes
 
 
 @contextlib.contextmanager

@@ -34,11 +34,12 @@ from gosgd.trainers.user_scripts.recovery.script_state import can_be_sent
 from gosgd.trainers.user_scripts.strategy import Forward, Function, Strategy
 from gosgd.trainers.user_scripts.synchronous import lightning_trainer, transformers_trainer
 from gosgd.trainers.user_scripts.synchronous.balancing.division import Division, MovedWorkError
+from gosgd.trainers.user_scripts.synchronous.passes import Passes
+from gosgd.trainers.user_scripts.synchronous.restart.checkpoint_store import CheckpointStore
 from gosgd.trainers.user_scripts.synchronous.restart.member import ADVICE_TO_JOIN, Member
 from gosgd.trainers.user_scripts.synchronous.run_records import RunRecords
 from gosgd.trainers.user_scripts.synchronous.signal_handlers import SignalHandlers
 from gosgd.trainers.user_scripts.synchronous.step.models import Models
-from gosgd.trainers.user_scripts.synchronous.step.passes import Passes
 from gosgd.trainers.user_scripts.synchronous.step.steps import Role, Steps
 from gosgd.trainers.user_scripts.watched_pass import Batch, WatchedPass
 
@@ -60,16 +61,17 @@ class Synchronous(Strategy):
         self._marks = files.marks
         options = files.run.run
         self._run = run = RunRecords(files, process.job, ranks)
+        self._store = store = CheckpointStore(files, process.job, ranks)
         self._steps = steps = Steps()
         self._models = models = Models()
         split: Any = "equal" if options.steps == "equal" else options.exchange.get("split", "auto")
-        self._division = Division(ranks, split, run.say_once)
+        self._division = Division(ranks, split, run.log_once)
         if (failure := files.marks.failed_rows()) is not None:
             self._division.request_equal_split(failure)
         handlers = SignalHandlers(files.marks, options.grace_s)
-        self._member = Member(process, run, steps, models, self._division, logs, handlers)
-        self._repetition = self._member.repetition
-        self._unwatched = self._repetition.unwatched
+        self._member = Member(process, run, store, steps, models, self._division, logs, handlers)
+        self._replay = self._member.replay
+        self._unwatched = self._replay.unwatched
         self._updating = contextlib.ExitStack()
         self._passes = Passes(ranks, run, steps, models, self._division, self._member)
         self._uses = RoutineUses(2)
@@ -94,7 +96,7 @@ class Synchronous(Strategy):
 
     @property
     def repeats_journal(self) -> bool:
-        return self._repetition.journal.repeats and self._steps.is_followed
+        return self._replay.journal.repeats and self._steps.is_followed
 
     @property
     def is_outside_steps(self) -> bool:
@@ -173,21 +175,21 @@ class Synchronous(Strategy):
         return self._unwatched
 
     def call_of_module(self, module: nn.Module) -> Function | None:
-        return self._repetition.calls.of_module(module) if self._unwatched.is_watching else None
+        return self._replay.calls.of_module(module) if self._unwatched.is_watching else None
 
     def call_compiled(self, function: Function, arguments: Any, options: Any) -> Any:
         if not self._unwatched.is_watching:
             return function(*arguments, **options)
-        return self._repetition.calls.call_unskipped(function, arguments, options)
+        return self._replay.calls.call_unskipped(function, arguments, options)
 
     def call_on_gradients(self, name: str, run: Callable[[], Any]) -> Any:
-        repetition = self._repetition
+        replay = self._replay
         if not self._steps.is_followed:
             return run()
         if not self._unwatched.is_watching:
-            repetition.make_gradients_writable()
+            replay.make_gradients_writable()
             return run()
-        return repetition.calls.call_on_gradients(name, run, repetition.make_gradients_writable)
+        return replay.calls.call_on_gradients(name, run, replay.make_gradients_writable)
 
     # ---- models
 
@@ -257,7 +259,7 @@ class Synchronous(Strategy):
             member.weights.show()
 
     def before_save(self, saved: Any) -> None:
-        recorder = self._repetition.recorder
+        recorder = self._replay.recorder
         with self._unwatched:
             if self._steps.trains and recorder.stand_ins and recorder.stand_ins.origin(tensors_in(saved)):
                 recorder.name_line()
@@ -276,19 +278,19 @@ class Synchronous(Strategy):
             return
         if self._steps.role is Role.STARTS and member.is_behind:
             position = member.first_position().step or None
-        self._repetition.batches.begin_loading(frame, position)
+        self._replay.batches.begin_loading(frame, position)
 
     def new_pass(self, sampler: Iterable[Batch], samples: int | None, loader: Any, frame: FrameType) -> WatchedPass:
         if self.is_plain:
             return WatchedPass(sampler, samples)
-        return self._repetition.batches.new_pass(sampler, samples, loader, frame)
+        return self._replay.batches.new_pass(sampler, samples, loader, frame)
 
     def note_loading(self, seconds: float) -> None:
         self._member.clock.data.note_loading(seconds)
 
     def hand_over(self, loader_pass: WatchedPass, frame: FrameType) -> None:
         if isinstance(loader_pass, SkippingPass):
-            self._repetition.batches.hand_over(loader_pass, may_train=torch.is_grad_enabled())
+            self._replay.batches.hand_over(loader_pass, may_train=torch.is_grad_enabled())
 
     def begin_forward(self, ddp: Any, inputs: Any, frame: FrameType) -> Forward:
         model = None if self.is_plain else self._models.find(ddp)
@@ -317,8 +319,8 @@ class Synchronous(Strategy):
     def note_gradient_call(self, creates_graph: bool) -> None:
         self._passes.rows.guard.forbid("needs a gradient in its forward pass")
         if self._steps.is_followed and not self.is_in_backward and not self._steps.present.is_in_forward:
-            self._repetition.note_gradient_call()
-        self._repetition.can_skip &= not (creates_graph and self._steps.is_followed)
+            self._replay.note_gradient_call()
+        self._replay.can_skip &= not (creates_graph and self._steps.is_followed)
 
     def before_update(self, optimizer: Optimizer, closure: Function | None) -> Function | None:
         if closure is None:
@@ -372,7 +374,7 @@ class Synchronous(Strategy):
 
     def finish_pass(self, loader_pass: WatchedPass) -> None:
         """After an epoch a script may read its model in any way."""
-        current = self._repetition.batches.current
+        current = self._replay.batches.current
         if self._steps.is_followed and loader_pass is current and not current.waiting:
             with self._unwatched:
                 self._member.weights.show()
@@ -391,7 +393,7 @@ class Synchronous(Strategy):
             return False
         is_watched = self._unwatched.is_watching
         with self._unwatched:
-            return self._repetition.operations.answer(group, call, frame, is_watched)
+            return self._replay.operations.answer(group, call, frame, is_watched)
 
     def situation_of(self, call: Call, frame: FrameType) -> Situation | None:
         steps, step = self._steps, self._steps.present
@@ -460,6 +462,6 @@ class Synchronous(Strategy):
             self._member.checkpoints.save(is_at_step=not step.has_updated)
 
     def close(self) -> None:
-        self._run.wait_for_checkpoint()
+        self._store.wait_for_checkpoint()
         self._passes.close()
         self._member.group.close()

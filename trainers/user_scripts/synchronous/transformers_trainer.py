@@ -18,7 +18,7 @@ from gosgd.trainers.user_scripts.process import ScriptProcess
 from gosgd.trainers.user_scripts.recovery.trainer_records import note_logs, save_checkpoint
 from gosgd.trainers.user_scripts.synchronous.balancing.division import Mode
 from gosgd.trainers.user_scripts.synchronous.balancing.whole_batches import WholeBatch
-from gosgd.trainers.user_scripts.synchronous.step.passes import Passes
+from gosgd.trainers.user_scripts.synchronous.passes import Passes
 from gosgd.trainers.user_scripts.synchronous.step.steps import Steps
 
 _KNOWN_STEPS = ("transformers.trainer", "trl.trainer.sft_trainer")

@@ -13,10 +13,11 @@ from gosgd.trainers.user_scripts.journal.journal import tick_of_step
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.ranks.status import END, Position
 from gosgd.trainers.user_scripts.synchronous.balancing.division import Division, Mode
+from gosgd.trainers.user_scripts.synchronous.restart.checkpoint_store import CheckpointStore, Saved
 from gosgd.trainers.user_scripts.synchronous.restart.recovery_server import RecoveryServer
-from gosgd.trainers.user_scripts.synchronous.restart.replay import Repetition
+from gosgd.trainers.user_scripts.synchronous.restart.replay import Replay
 from gosgd.trainers.user_scripts.synchronous.restart.snapshots import Snapshot
-from gosgd.trainers.user_scripts.synchronous.run_records import RunRecords, Saved
+from gosgd.trainers.user_scripts.synchronous.run_records import RunRecords
 from gosgd.trainers.user_scripts.synchronous.step.models import Models
 from gosgd.trainers.user_scripts.synchronous.step.step_group import StepGroup
 from gosgd.trainers.user_scripts.synchronous.step.steps import Role, Steps
@@ -43,15 +44,17 @@ class Checkpoints:
         self,
         ranks: Ranks,
         run: RunRecords,
+        store: CheckpointStore,
         steps: Steps,
         models: Models,
         division: Division,
         server: RecoveryServer,
-        repetition: Repetition,
+        replay: Replay,
     ) -> None:
-        self._repetition = repetition
+        self._replay = replay
         self._ranks = ranks
         self._run = run
+        self._store = store
         self._steps = steps
         self._models = models
         self._division = division
@@ -59,13 +62,13 @@ class Checkpoints:
         self.saved: Saved | None = None
         self.resumed_at: int | None = None
         self.is_in_place = self.had_ended = self.script_resumes = False
-        repetition.operations.on_begin = self._load_in_operation
+        replay.operations.on_begin = self._load_in_operation
 
     # ---- resuming
 
     def read(self) -> None:
         """Read the checkpoint, if there is one, and keep what an earlier job has learned about the division."""
-        self.saved = saved = self._run.read()
+        self.saved = saved = self._store.read()
         if saved is not None:
             self.resumed_at = saved.steps
             self._division.plan.short_of_memory = set(saved.short_of_memory)
@@ -77,24 +80,24 @@ class Checkpoints:
         """Agree on the checkpoint to continue from. Hosts with a run directory of their own may have older ones."""
         saved, self.saved = self.saved, None
         own = 0 if saved is None else saved.snapshot.position.step
-        ranks, journal = self._ranks, self._repetition.journal
-        found = group.gather((ranks.rank, own, self._run.has_own_checkpoint))
+        ranks, journal = self._ranks, self._replay.journal
+        found = group.gather((ranks.rank, own, self._store.has_own_checkpoint))
         newest = max((step for _, step, _ in found), default=0)
         self.script_resumes = bool(newest) and any(has_own for _, _, has_own in found)
         if not newest or self.script_resumes:
-            self._run.forget_evaluated()
+            self._store.forget_evaluated()
             return
         if saved is None or own < newest:
             group.leave()
             ranks.wait(lambda: ranks.board.has(_RESTORED) or not has_members())
             journal.begin_to_repeat()
             return
-        self._run.check_ranks(saved)
+        self._store.check_ranks(saved)
         resuming = [rank for rank, step, _ in found if step == newest]
         if saved.journals is not None:
             others = set(range(ranks.size)) - set(resuming) if ranks.rank == min(resuming) else ()
             for rank in (ranks.rank, *others):
-                self._run.archive.restore(saved.journals, Path(self._run.path), rank)
+                self._store.archive.restore(saved.journals, Path(self._store.path), rank)
         if ranks.rank == min(resuming):
             ranks.board.put(_RESTORED)
         # A rank may have died before it wrote its last cut. All have to make the operations after it again.
@@ -104,8 +107,9 @@ class Checkpoints:
         self._steps.role, self.saved = Role.RESUMES, saved
         self._models.state.write({"weights": saved.snapshot.state["weights"]}, with_schedules=False)
         inexact = "" if saved.journals else "; what it adds up from their losses is not exact"
-        self._run.say(
-            f"the script repeats {saved.steps:,} steps without their work, and continues from {self._run.path}{inexact}"
+        self._run.log(
+            f"the script repeats {saved.steps:,} steps without their work, and continues from {self._store.path}"
+            + inexact
         )
 
     @property
@@ -133,8 +137,8 @@ class Checkpoints:
         """
         assert self.saved is not None
         if other := self._models.state.difference(self.saved.snapshot.state):
-            raise UserError(f"got a model with {other}, expected the one in {self._run.path}; start a new run")
-        self._repetition.load(self.saved.snapshot.state, with_schedules)
+            raise UserError(f"got a model with {other}, expected the one in {self._store.path}; start a new run")
+        self._replay.load(self.saved.snapshot.state, with_schedules)
         self.is_in_place = False
 
     def _load_in_operation(self, key: Key) -> None:
@@ -152,12 +156,12 @@ class Checkpoints:
     def save(self, is_at_step: bool, is_final: bool = False, in_background: bool = False) -> bool:
         """Write the checkpoint, unless another process does. Return whether that has worked."""
         self.complete_journal()
-        return not self._run.claims_checkpoint(self._position) or self._write(is_at_step, is_final, "", in_background)
+        return not self._store.claims_checkpoint(self._position) or self._write(is_at_step, is_final, "", in_background)
 
     def complete_journal(self) -> None:
         """Write all entries so far, for the checkpoint of any rank."""
-        self._repetition.journal.publish()
-        self._repetition.journal.write(waits=True)
+        self._replay.journal.publish()
+        self._replay.journal.write(waits=True)
 
     def save_to_start_again(self, reason: str, obstacle: str = "") -> bool:
         """Write the checkpoint from which all ranks start again, with equal parts if there is an `obstacle`."""
@@ -173,27 +177,25 @@ class Checkpoints:
 
     def _write(self, is_at_step: bool, is_final: bool, obstacle: str, in_background: bool) -> bool:
         position, server = self._position, self._server
-        missing, awaited = server.steps_of_missing(), self._repetition.operations.awaited
+        missing, awaited = server.steps_of_missing(), self._replay.operations.awaited
         operation = awaited.name if awaited and awaited.position == position.step and not is_at_step else None
         if is_at_step:
             self._await_cut([rank for rank in range(self._ranks.size) if rank not in missing], position)
 
         def read() -> Saved:
             snapshot = Snapshot(position, self._models.state.read(is_whole=True))
-            facts = obstacle, sorted(self._division.plan.short_of_memory), missing, self._run.archive.collect()
+            facts = obstacle, sorted(self._division.plan.short_of_memory), missing, self._store.archive.collect()
             return Saved(snapshot, self._ranks.size, self._steps.count, is_at_step, *facts, operation)
 
-        with self._repetition.unwatched:
+        with self._replay.unwatched:
             if operation is not None:
                 server.warn_of_changed_weights(self._steps.count, "a resume")
-            return self._run.save(read, [] if is_final else server.all_kept(), in_background)
+            return self._store.save(read, [] if is_final else server.all_kept(), in_background)
 
     def _await_cut(self, members: list[int], position: Position) -> None:
         ranks, deadline = self._ranks, time.monotonic() + _JOURNALS_S
         for rank in members:
-            while (
-                self._repetition.journal.will_reach(rank, tick_of_step(position.step)) and time.monotonic() < deadline
-            ):
+            while self._replay.journal.will_reach(rank, tick_of_step(position.step)) and time.monotonic() < deadline:
                 if not ranks.responds(rank, status := ranks.status(rank)) or (status and not status.in_exchange):
                     break
                 time.sleep(_PAUSE_S)

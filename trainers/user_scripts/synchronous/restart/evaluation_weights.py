@@ -10,9 +10,10 @@ from gosgd.trainers.user_scripts import deviations
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.ranks.status import Position
 from gosgd.trainers.user_scripts.synchronous.restart.catch_up import CatchUp
+from gosgd.trainers.user_scripts.synchronous.restart.checkpoint_store import CheckpointStore
 from gosgd.trainers.user_scripts.synchronous.restart.checkpoints import Checkpoints
 from gosgd.trainers.user_scripts.synchronous.restart.recovery_server import RecoveryServer
-from gosgd.trainers.user_scripts.synchronous.restart.replay import Repetition
+from gosgd.trainers.user_scripts.synchronous.restart.replay import Replay
 from gosgd.trainers.user_scripts.synchronous.restart.snapshots import Snapshot
 from gosgd.trainers.user_scripts.synchronous.run_records import RunRecords
 from gosgd.trainers.user_scripts.synchronous.step.steps import Steps
@@ -25,18 +26,20 @@ class ShownWeights:
         self,
         ranks: Ranks,
         run: RunRecords,
+        store: CheckpointStore,
         steps: Steps,
-        repetition: Repetition,
+        replay: Replay,
         checkpoints: Checkpoints,
         catch_up: CatchUp,
         server: RecoveryServer,
     ) -> None:
         self._ranks = ranks
         self._run = run
+        self._store = store
         self._steps = steps
-        self._repetition = repetition
-        self._recorder = repetition.recorder
-        self._journal = repetition.journal
+        self._replay = replay
+        self._recorder = replay.recorder
+        self._journal = replay.journal
         self._checkpoints = checkpoints
         self._catch_up = catch_up
         self._server = server
@@ -58,13 +61,13 @@ class ShownWeights:
         elif self._computes_evaluation or self._recorder.is_before_last_step:
             has_weights = self._load_from_checkpoint(is_first, reads) if steps.is_member else self._load_from_members()
         else:
-            has_weights = reads and self._load_kept(self._run.read_evaluated(position) or self._catch_up.kept_state())
+            has_weights = reads and self._load_kept(self._store.read_evaluated(position) or self._catch_up.kept_state())
         if has_weights and steps.is_member:  # a resumed job keeps them again, for its own checkpoints
             with self._recorder.safeguard:
                 self._server.keep(is_needed or not (steps.trains or journal.repeats))
         if is_needed:
             with self._recorder.safeguard:
-                self._repetition.follow_saved_buffers()
+                self._replay.follow_saved_buffers()
 
     @property
     def _computes_evaluation(self) -> bool:
@@ -73,14 +76,14 @@ class ShownWeights:
     def _load_kept(self, kept: Snapshot | None, is_present: bool = False) -> bool:
         if kept is not None:
             state = {name: part for name, part in kept.state.items() if name in ("weights", "outside")}
-            self._repetition.load(state, with_schedules=False, is_present=is_present)
+            self._replay.load(state, with_schedules=False, is_present=is_present)
         return kept is not None
 
     def _load_from_members(self) -> bool:
         for snapshot in self._catch_up.states_for_use(warns=self._computes_evaluation):
-            self._repetition.load(snapshot.state, with_schedules=False)
+            self._replay.load(snapshot.state, with_schedules=False)
         if self._catch_up.has_newer_state and self._journal.repeats:
-            self._repetition.note_stale_weights()
+            self._replay.note_stale_weights()
         return not self._catch_up.has_newer_state
 
     def _load_from_checkpoint(self, is_first_use: bool, reads: bool) -> bool:
@@ -90,9 +93,9 @@ class ShownWeights:
             if self._recorder.has_stale_weights or (is_first_use and not checkpoints.is_in_place):
                 checkpoints.load(with_schedules=False)
             if reads and not checkpoints.is_in_place:  # the checkpoint may have those of the evaluation that follows
-                self._load_kept(self._run.read_evaluated(self._ranks.own.position), is_present=True)
+                self._load_kept(self._store.read_evaluated(self._ranks.own.position), is_present=True)
             return True
-        is_kept = self._load_kept(self._run.read_evaluated(self._ranks.own.position))
+        is_kept = self._load_kept(self._store.read_evaluated(self._ranks.own.position))
         if not is_kept and self._computes_evaluation:
             line = "the resumed script repeats earlier evaluations with newer weights, so its best one may be wrong"
             deviations.warn(line)
@@ -113,5 +116,5 @@ class ShownWeights:
         """Take note that the journal has no room for a value, so that its evaluation will be computed again."""
         if self._steps.trains and not self._steps.is_in_step:
             self._journal.mark_incomplete()
-            with self._repetition.unwatched:
+            with self._replay.unwatched:
                 self.show(reads=True)

@@ -23,11 +23,12 @@ from gosgd.trainers.user_scripts.synchronous.balancing.division import EQUAL_PAR
 from gosgd.trainers.user_scripts.synchronous.balancing.ledger import Ledger
 from gosgd.trainers.user_scripts.synchronous.balancing.step_clock import StepClock
 from gosgd.trainers.user_scripts.synchronous.restart.catch_up import NEVER, CatchUp
+from gosgd.trainers.user_scripts.synchronous.restart.checkpoint_store import CheckpointStore, Saved
 from gosgd.trainers.user_scripts.synchronous.restart.checkpoints import Checkpoints
 from gosgd.trainers.user_scripts.synchronous.restart.evaluation_weights import ShownWeights
 from gosgd.trainers.user_scripts.synchronous.restart.recovery_server import RecoveryServer
-from gosgd.trainers.user_scripts.synchronous.restart.replay import Repetition
-from gosgd.trainers.user_scripts.synchronous.run_records import RunRecords, Saved
+from gosgd.trainers.user_scripts.synchronous.restart.replay import Replay
+from gosgd.trainers.user_scripts.synchronous.run_records import RunRecords
 from gosgd.trainers.user_scripts.synchronous.signal_handlers import SignalHandlers
 from gosgd.trainers.user_scripts.synchronous.step.models import Models
 from gosgd.trainers.user_scripts.synchronous.step.reports import Report
@@ -77,6 +78,7 @@ class Member:
         self,
         process: ScriptProcess,
         run: RunRecords,
+        store: CheckpointStore,
         steps: Steps,
         models: Models,
         division: Division,
@@ -88,6 +90,7 @@ class Member:
         self._handlers = handlers
         self._ranks = ranks = process.ranks
         self._run = run
+        self._store = store
         self._steps = steps
         self._models = models
         self._division = division
@@ -96,12 +99,12 @@ class Member:
         self.ledger = Ledger(ranks, self.group)
         self.clock = StepClock()
         self.replicas = ReplicaWatch(ranks, lambda: [(one.module, one.synchronized) for one in models])
-        self.repetition = repetition = Repetition(ranks, steps, models, run.say, self._is_near)
-        self._journal = repetition.journal
-        self.catch_up = CatchUp(ranks, run.read_snapshot)
+        self.replay = replay = Replay(ranks, steps, models, run.log, self._is_near)
+        self._journal = replay.journal
+        self.catch_up = CatchUp(ranks, store.read_snapshot)
         self._server = RecoveryServer(ranks, self.group, models, self._membership)
-        self.checkpoints = Checkpoints(ranks, run, steps, models, division, self._server, repetition)
-        self.weights = ShownWeights(ranks, run, steps, repetition, self.checkpoints, self.catch_up, self._server)
+        self.checkpoints = Checkpoints(ranks, run, store, steps, models, division, self._server, replay)
+        self.weights = ShownWeights(ranks, run, store, steps, replay, self.checkpoints, self.catch_up, self._server)
         self._due = Report()
         self._look_at = self._look_between_steps_at = self._look_in_sum_at = self._announce_at = 0.0
         self._stopping: list[int] = []
@@ -115,7 +118,7 @@ class Member:
 
     def _is_near(self) -> bool:
         if self._steps.role is Role.RESUMES:
-            return self.checkpoints.distance <= self.repetition.batches.lead
+            return self.checkpoints.distance <= self.replay.batches.lead
         return self._steps.role is not Role.REPEATS or self.catch_up.is_near
 
     def prepare_training(self) -> None:
@@ -141,7 +144,7 @@ class Member:
             self._begin_training()
         before, steps.present = steps.present.began_at, Step(own.position, has_updated=False)
         steps.present.is_in_forward = True
-        self.repetition.begin_step()
+        self.replay.begin_step()
         self._logs.begin_step(own.position.step)
         self._process.collectives.begin_step(before if steps.trains and self.group.has_all_founders else None)
         if steps.is_behind and not self._is_time_to_look():
@@ -164,16 +167,16 @@ class Member:
             self.checkpoints.load(with_schedules=saved.is_at_step)
         self._steps.count, self.checkpoints.saved = saved.steps, None
         if (inexact := self._become_member()) and saved.journals:  # otherwise the first line has said it
-            self._run.say(f"rank {self._ranks.rank} trains from step {saved.steps} on{inexact}")
+            self._run.log(f"rank {self._ranks.rank} trains from step {saved.steps} on{inexact}")
 
     def _is_time_to_look(self) -> bool:
-        """Return whether a repetition has to tell the others where it is, and to see where they are."""
+        """Return whether a replay has to tell the others where it is, and to see where they are."""
         journal, now = self._journal, time.monotonic()
-        is_far = journal.repeats and self._models.are_warm and journal.to_last_step > self.repetition.batches.lead
+        is_far = journal.repeats and self._models.are_warm and journal.to_last_step > self.replay.batches.lead
         if is_far and now < self._announce_at:
             return False
         self._announce_at = now + _LOOK_BETWEEN_STEPS_S
-        self.repetition.show_progress(self._goal)
+        self.replay.show_progress(self._goal)
         return True
 
     def _goal(self) -> int:
@@ -200,7 +203,7 @@ class Member:
         self._handlers.install(self._interrupt)
         self._continue_logs()
         if not self._steps.trains or not self.group.members:
-            self.repetition.note_stale_weights()
+            self.replay.note_stale_weights()
         ranks.on_announcement()
 
     def _continue_logs(self) -> None:
@@ -210,10 +213,10 @@ class Member:
             shown_until = saved.reached.get(ranks.rank, saved.snapshot.position.step)
             self.checkpoints.had_ended = self._logs.ended_at == saved.snapshot.position.step
         if self.checkpoints.had_ended:
-            self._run.say("the script has run to its end before; unless it trains on, it overwrites no file", key="end")
+            self._run.log("the script has run to its end before; unless it trains on, it overwrites no file", key="end")
         self._logs.begin_training(not self.checkpoints.script_resumes, shown_until)
         if self._steps.trains and self.group.members and self._logs.printed_until > 0:
-            self._run.say(
+            self._run.log(
                 "there is no checkpoint; the script computes its steps again, and logs only new ones", key="anew"
             )
 
@@ -221,12 +224,12 @@ class Member:
         """Wait if this process has reached the members, and take what they send."""
         ranks, steps = self._ranks, self._steps
         self.check_use_of_guest()
-        snapshot = self.catch_up.begin_step(self._models.are_warm, self.repetition.batches.lead)
+        snapshot = self.catch_up.begin_step(self._models.are_warm, self.replay.batches.lead)
         steps.role = Role.REPEATS if snapshot is None else Role.SHADOWS
         if snapshot is None:
             return
         membership: Membership = snapshot.membership
-        self.repetition.load(snapshot.state, with_schedules=membership.is_at_start)
+        self.replay.load(snapshot.state, with_schedules=membership.is_at_start)
         if membership.is_at_start and membership.began_at == ranks.own.position:
             self._journal.end_repetition()
         self._division.plan, self._shadowed_steps = membership.plan, membership.steps
@@ -258,7 +261,7 @@ class Member:
         self._steps.count, self._division.plan = membership.steps, membership.plan
         self.group.enter(membership.seats, membership.standing)
         line = f"rank {self._ranks.rank} trains from step {membership.steps} on, with the state of the others"
-        self._run.say(line + self._become_member())
+        self._run.log(line + self._become_member())
 
     def _membership(self) -> Membership:
         used, group = {one.number for one in self._models if one.syncs}, self.group
@@ -269,7 +272,7 @@ class Member:
         """Return what is not exact, as the end of a line for the user."""
         ranks, own = self._ranks, self._ranks.own
         self._steps.role, self._due = Role.TRAINS, Report()
-        inexact = self.repetition.end()
+        inexact = self.replay.end()
         self.clock.restart(is_timed=False)
         ranks.behind_until = START
         own.earlier = min(own.earlier, own.position)
@@ -303,12 +306,12 @@ class Member:
             self.check()
             if account.link_fraction > _SLOW_LINK:
                 advice = "on a slow link, --exchange method=async_diloco needs far fewer bytes"
-                self._run.say(f"the all-reduce takes {account.link_fraction:.0%} of a step; {advice}", key="link")
+                self._run.log(f"the all-reduce takes {account.link_fraction:.0%} of a step; {advice}", key="link")
         self._run.count_step(self._steps.count, account)
         self.replicas.begin_step(self._steps.count)
         if due.stops and self.stop_is_asked:
             self._stop(is_at_step=True, saves=self._is_writer(self._stopping))
-        if not self.stop_is_asked and self._run.is_checkpoint_due(lambda: self._is_writer(self.group.members)):
+        if not self.stop_is_asked and self._store.is_checkpoint_due(lambda: self._is_writer(self.group.members)):
             self.clock.is_timed = False
             self.checkpoints.save(is_at_step=True, in_background=True)
         if due.stops:  # a sum in place that began without the leaving rank might destroy this one's gradient
@@ -319,7 +322,7 @@ class Member:
         ranks = self._ranks
         for rank in among:
             status = ranks.status(rank) if rank < ranks.rank else None
-            if status is not None and self._run.shares_directory(status.host):
+            if status is not None and self._store.shares_directory(status.host):
                 has_died = not ranks.may_return(rank, status) and not self._run.has_stopped
                 if not has_died:
                     return False
@@ -345,7 +348,7 @@ class Member:
         lacking = set(range(self._ranks.size)) - reports.keys()
         for rank in sorted(lacking - self._lacking):
             line = f"from step {self._steps.count} on the job lacks the samples of rank {rank}"
-            self._run.say(line)
+            self._run.log(line)
             deviations.record(line)
         self._lacking = lacking
         if len(lacking) == self._ranks.size:
@@ -364,13 +367,13 @@ class Member:
         self._steps.count += 1
         self.move_to(own.position.step + 1)
         if not self._steps.trains:
-            self.repetition.note_stale_weights()
+            self.replay.note_stale_weights()
         if checkpoints.saved is not None and not checkpoints.saved.is_at_step and checkpoints.distance <= 0:
             step.is_last_repeated = True  # a second optimizer may follow, and has to be skipped too
             checkpoints.load(with_schedules=False)
             self._ranks.on_announcement()
         elif self._steps.role is Role.REPEATS and not self._journal.repeats and own.position == self.catch_up.end:
-            self.repetition.load(self.catch_up.final_state().state, with_schedules=False)
+            self.replay.load(self.catch_up.final_state().state, with_schedules=False)
 
     # ---- what the group asks; see `StepGroup`
 
@@ -417,7 +420,7 @@ class Member:
             return False
         count, status = self._steps.count, self._ranks.status(rank)
         if status is not None and (status.host != self._ranks.own.host or self._ranks.responds(rank, status)):
-            self._run.say(f"step {count} waits for the restart of rank {rank}", key=f"waits-{rank}-{count}")
+            self._run.log(f"step {count} waits for the restart of rank {rank}", key=f"waits-{rank}-{count}")
         self._server.offer_seat()
         return True
 
@@ -426,7 +429,7 @@ class Member:
         if all(self._ranks.is_out_of_reach(rank) for rank in unreachable):
             count, names = self._steps.count, ", ".join(map(str, unreachable))
             line = f"step {count} waits for rank {names}, which is out of reach and may be training without this host"
-            self._run.say(line, logging.WARNING, key=f"minority-{count}")
+            self._run.log(line, logging.WARNING, key=f"minority-{count}")
 
     @property
     def _lost_gradient(self) -> str:
@@ -459,6 +462,7 @@ class Member:
         self.checkpoints.complete_journal()
         has_saved = not saves or self.checkpoints.save(is_at_step)
         self.group.leave()
+        self._store.wait_for_checkpoint()
         self._run.stop(has_saved)
 
     # ---- waits, signals and the end
@@ -490,6 +494,7 @@ class Member:
         """Stop in an operation of the script for which a rank has left, or is dead. A stopping job restarts none."""
         ranks = self._ranks
         if self._run.has_stopped:
+            self._store.wait_for_checkpoint()
             self._run.stop(has_saved=True)
         is_missing = any(ranks.is_returning(rank, status) for rank, status in ranks.others().items())
         if is_missing:
@@ -525,22 +530,25 @@ class Member:
         if steps.role is Role.TRAINS and self._handlers.were_called:
             # The journal may have the script's decision to end, which a resumed script would take again.
             line = "the script has handled the stop signal and has ended by itself, so gosgd writes no checkpoint"
-            self._run.say(line, key="own-handler")
+            self._run.log(line, key="own-handler")
+            self._store.wait_for_checkpoint()
             self._run.complete([], interrupted=True)
         elif steps.role is Role.TRAINS:
             self._logs.note_end(self._ranks.own.position.step)
             self._division.end_step()
             account = self._division.plan.account
-            with self.repetition.recorder.safeguard:
+            with self.replay.recorder.safeguard:
                 self._server.keep(is_needed=True)
             self._run.count_step(steps.count, account)
             is_final = 0 in self.group.members  # otherwise a resume may have to write the script's files
             checkpoints.save(is_at_step=False, is_final=is_final)
             if is_final:
-                self._run.forget_evaluated()
+                self._store.forget_evaluated()
             self._server.complete()
+            self._store.wait_for_checkpoint()
             self._run.complete(account.lines() if self._ranks.rank == min(self.group.members) else [])
         elif steps.role is Role.PLAIN:
+            self._store.wait_for_checkpoint()
             self._run.leave(Finish.ALL_STEPS_DONE)
         elif steps.is_followed and (checkpoints.saved or self.catch_up.members_are_past(self._ranks.own.position)):
             raise LostRankError(

@@ -29,7 +29,7 @@ _PROGRESS_S = 5.0
 _GRAPHS, _STEP = "graphs", "step"
 
 
-class Repetition:
+class Replay:
     """What a process records in its steps, and what takes the place of their work when it repeats them.
 
     Args:
@@ -167,7 +167,7 @@ class Repetition:
 
     @contextlib.contextmanager
     def real_backward(self) -> Iterator[None]:
-        """Take note of a backward pass that is made. In a repetition only DDP needs it, to order its buckets."""
+        """Take note of a backward pass that is made. In a replay only DDP needs it, to order its buckets."""
         self.make_gradients_writable()
         self.recorder.is_discarded = self._steps.is_behind and self.journal.repeats
         try:
@@ -197,7 +197,7 @@ class Repetition:
                 parameter.grad = None
 
     def show_progress(self, goal: Callable[[], int]) -> None:
-        """Tell the user from time to time how far a repetition is. `goal` returns the position of its end."""
+        """Tell the user from time to time how far a replay is. `goal` returns the position of its end."""
         now = time.monotonic()
         self._progress_at = self._progress_at or now
         if now - self._progress_at >= _PROGRESS_S:

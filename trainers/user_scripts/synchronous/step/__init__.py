@@ -1,1 +1,1 @@
-"""One step of a script: its passes, DDP's buckets and buffers, and the commit of each all-reduce."""
+"""One step of a script: its models, DDP's buckets and buffers, and the commit of each all-reduce."""

@@ -15,9 +15,11 @@ from torch._C._dynamo.eval_frame import set_eval_frame
 
 from gosgd.gossip.devices.out_of_memory import is_out_of_memory
 from gosgd.trainers.user_scripts.call_places import place_of
+from gosgd.trainers.user_scripts.journal.recorder import Unwatched
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.safeguard import describe_error
 from gosgd.trainers.user_scripts.synchronous.balancing.division import Division, Transfer
+from gosgd.trainers.user_scripts.synchronous.balancing.ledger import Ledger
 from gosgd.trainers.user_scripts.synchronous.balancing.rows import partner as kinds
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.batches import Inputs
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.computation import Computation, PartGuard
@@ -31,8 +33,9 @@ from gosgd.trainers.user_scripts.synchronous.balancing.rows.owner import Owner
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.partner import Partner
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.remote_part import part_of
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.verdicts import Verdicts
-from gosgd.trainers.user_scripts.synchronous.restart.member import Member
+from gosgd.trainers.user_scripts.synchronous.balancing.step_clock import StepClock
 from gosgd.trainers.user_scripts.synchronous.step.models import DDPModel
+from gosgd.trainers.user_scripts.synchronous.step.step_group import StepGroup
 
 _LEAST_SHARE = 0.1
 """Of a model's parameters. The rows of a smaller module are not worth their way."""
@@ -51,14 +54,25 @@ class MovedRows:
         call_outside_compiler: see `_outside_compiler`. It is an attribute, because Dynamo warns of a cached function.
     """
 
-    def __init__(self, ranks: Ranks, division: Division, member: Member, say: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        ranks: Ranks,
+        division: Division,
+        group: StepGroup,
+        ledger: Ledger,
+        clock: StepClock,
+        unwatched: Unwatched,
+        say: Callable[[str], None],
+    ) -> None:
         self._ranks = ranks
         self._division = division
-        self._member = member
+        self._group = group
+        self._clock = clock
+        self._unwatched = unwatched
         self._say = say
         self._links = Links(ranks)
-        self._owner = Owner(division, member.ledger, self._untime, say, self._give_up)
-        self._helper = Helper(member.ledger, self._note_failure)
+        self._owner = Owner(division, ledger, self._untime, say, self._give_up)
+        self._helper = Helper(ledger, self._note_failure)
         self._stand_ins = StandInOutputs()
         self._partners: list[Partner] = []
         self._audience: Sequence[Partner] = ()
@@ -119,7 +133,7 @@ class MovedRows:
         ranks, links = self._ranks, self._links
         rank = transfer.helper if self._is_owner else transfer.owner
         known = links.to_helpers if self._is_owner else links.from_owners
-        seat, status = self._member.group.members.get(rank), ranks.status(rank)
+        seat, status = self._group.members.get(rank), ranks.status(rank)
         generation = seat.generation if seat is not None else None
         process = rank, (status.generation if status else 0) if generation is None else generation
         partner = functools.partial(Partner, ranks, known, process, step, transfer.units / self._division.plan.units)
@@ -157,7 +171,7 @@ class MovedRows:
             partner.tell_of_wait()
 
     def _untime(self) -> None:
-        self._member.clock.is_timed = False
+        self._clock.is_timed = False
 
     def _note_failure(self, error: BaseException) -> None:
         """Take note that this rank has failed to compute rows of another one."""
@@ -228,7 +242,7 @@ class MovedRows:
             return call.run(inputs)
         self._is_in_call = True
         try:
-            with self._member.repetition.unwatched:
+            with self._unwatched:
                 return self._own(call, inputs) if self._is_owner else self._help(call, inputs)
         finally:
             self._is_in_call = False

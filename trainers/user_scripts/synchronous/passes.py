@@ -60,13 +60,15 @@ class Passes:
         self._member = member
         self._group = member.group
         self._run = run
-        self._repetition = member.repetition
+        self._replay = member.replay
         self._first_place = self._own_steps = 0
         self._room: Room | None = None
         self._is_ordering_buckets = False
         self._local_gradients = LocalGradients()
-        self.rows = MovedRows(ranks, division, member, run.say_once)
-        self.whole_batches = WholeBatches(ranks, division, member.group, member.ledger, run.say)
+        self.rows = MovedRows(
+            ranks, division, member.group, member.ledger, member.clock, member.replay.unwatched, run.log_once
+        )
+        self.whole_batches = WholeBatches(ranks, division, member.group, member.ledger, run.log)
         self.hook_model: DDPModel | None = None
 
     def add_model(self, ddp: Any, state: GroupState) -> None:
@@ -81,7 +83,7 @@ class Passes:
         model = self._models.add(ddp, state.name)
         group.device = ddp.device if state.uses_gpus else CPU
         group.timeout_s, group.options = state.timeout_s, state.options
-        self._repetition.add_model(model)
+        self._replay.add_model(model)
         if not model.number:
             member.prepare_training()
         self._read_buckets(model)
@@ -106,7 +108,7 @@ class Passes:
         self._member.check()
         self.check_local_gradients()
         if not step.forwarded:
-            self._repetition.batches.begin_batch()
+            self._replay.batches.begin_batch()
             if step.has_updated and self._is_first_place(frame):
                 self._begin_step()
                 step = self._steps.present
@@ -119,9 +121,7 @@ class Passes:
         step.forwarded.append(model)
         # Lightning's step logs, so its calls are skipped and taken below it.
         is_lightning = hasattr(model.module, "training_step")
-        call = (
-            None if is_lightning or is_tracing() else self._repetition.calls.begin(model.module, inputs, is_pass=True)
-        )
+        call = None if is_lightning or is_tracing() else self._replay.calls.begin(model.module, inputs, is_pass=True)
         step.is_in_forward = call is None or call.output is MISSING
         if call is not None and call.output is not MISSING:
             return Forward(is_skipped=True, output=call.output)
@@ -138,15 +138,15 @@ class Passes:
         """Take note of a forward pass without gradients."""
         if hasattr(model.module, "training_step") or self._steps.present.is_in_further_batch or is_tracing():
             return Forward()
-        calls = self._repetition.calls
+        calls = self._replay.calls
         call = calls.begin(model.module, inputs, is_pass=not self._steps.has_updated)
         if call.output is not MISSING:
             return Forward(is_skipped=True, output=call.output)
         return Forward(end=functools.partial(self._end_call, call))
 
     def _end_call(self, call: ModuleCall, output: Any) -> None:
-        with self._repetition.unwatched:
-            self._repetition.calls.end(call, MISSING if output is None else output)
+        with self._replay.unwatched:
+            self._replay.calls.end(call, MISSING if output is None else output)
 
     def _order_buckets(self, model: DDPModel) -> None:
         """Take DDP past its first iteration. A script that has loaded its own checkpoint may have no step to repeat."""
@@ -174,9 +174,9 @@ class Passes:
         was_skipped = steps.present.skips_work and steps.is_behind
         member.begin_step()
         is_warm = all(one.is_warm for one in models if one.is_used)
-        steps.present.skips_work = steps.is_behind and is_warm and not self._repetition.needs_graphs
+        steps.present.skips_work = steps.is_behind and is_warm and not self._replay.needs_graphs
         if not steps.present.skips_work:
-            self._repetition.forget_gradients()
+            self._replay.forget_gradients()
         if steps.present.skips_work and was_skipped:  # all that follows is as the last step has left it
             self._division.forget_work()
             return
@@ -225,13 +225,13 @@ class Passes:
             raise MovedWorkError(reason)
         self._member.ledger.clear()
         line = f"step {self._steps.count} differs from torchrun's, because {reason}; --steps equal avoids that"
-        self._run.say(line, logging.WARNING, key="local-gradients")
+        self._run.log(line, logging.WARNING, key="local-gradients")
         deviations.record(f"work had moved to other ranks, although {reason}")
 
     @property
     def has_journal(self) -> bool:
         """Whether the steps that this process repeats have true numbers."""
-        return self._repetition.journal.end != OPEN
+        return self._replay.journal.end != OPEN
 
     @property
     def may_move_rows(self) -> bool:
@@ -259,7 +259,7 @@ class Passes:
     def _end_forward(
         self, model: DDPModel, call: ModuleCall | None, changes: contextlib.ExitStack, output: Any
     ) -> None:
-        with self._repetition.unwatched:
+        with self._replay.unwatched:
             changes.close()
             self._steps.present.is_in_forward = False
             if self.rows.is_active and output is not None:
@@ -268,23 +268,23 @@ class Passes:
             self._read_buckets(model)
             if call is not None:
                 self._end_call(call, output)
-            self._repetition.journal.write()
+            self._replay.journal.write()
 
     # ---- backward passes
 
     def backward(self, run: Callable[[], None], roots: Any, is_usual: bool) -> None:
         """Make a backward pass; see `Strategy.backward`."""
-        step, repetition = self._steps.present, self._repetition
+        step, replay = self._steps.present, self._replay
         if step.is_in_further_batch:
             with self._watching_gradients([]), self._in_backward():
                 run()
             return
         step.summed = []
         if step.skips_work and step.forwarded:
-            repetition.skip_backward(step.forwarded)
+            replay.skip_backward(step.forwarded)
         else:
             self.check_local_gradients()
-            with self._watching_gradients(step.summed), self._in_backward(), repetition.real_backward():
+            with self._watching_gradients(step.summed), self._in_backward(), replay.real_backward():
                 if self.rows.is_active:
                     self.rows.backward(run, tensors_in(roots), is_usual)
                 else:
@@ -292,11 +292,11 @@ class Passes:
                 self._finish_sums()
         if not step.forwarded and not step.summed:  # it has not gone through DDP
             return
-        repetition.can_skip &= bool(step.forwarded) and not step.is_in_forward
+        replay.can_skip &= bool(step.forwarded) and not step.is_in_forward
         if not step.summed:
-            repetition.end_pass(sums=False)
+            replay.end_pass(sums=False)
         elif not self._steps.trains:
-            repetition.note_local_gradients(one for model in step.summed for one in model.synchronized)
+            replay.note_local_gradients(one for model in step.summed for one in model.synchronized)
         for model in step.summed:
             model.note_sum()
         step.holds_sum |= bool(step.summed)
@@ -329,7 +329,7 @@ class Passes:
 
     def skip_batch(self, rows: int) -> None:
         """Count a batch of this rank that another one computes."""
-        self._repetition.batches.begin_batch()
+        self._replay.batches.begin_batch()
         self._division.count_batch(rows)
         self._end_batch()
 
@@ -339,7 +339,7 @@ class Passes:
         step = self._steps.present
         step.is_in_further_batch = True
         try:
-            with self._repetition.unwatched:
+            with self._replay.unwatched:
                 yield
         finally:
             step.is_in_further_batch = False
@@ -373,7 +373,7 @@ class Passes:
         prepare_restore = functools.partial(model.restoration.prepare, call, is_of_hook=self.hook_model is not None)
         work = self._group.begin_gradients(call, model.defers, prepare_restore)
         if is_first:  # while the sum is under way
-            self._repetition.end_pass(sums=True)
+            self._replay.end_pass(sums=True)
         if not model.defers:
             self._finish_sums()
         elif not step.is_finish_queued:  # DDP queues its own wait after its last all-reduce, and so behind this one

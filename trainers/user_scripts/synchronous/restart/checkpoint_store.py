@@ -1,0 +1,277 @@
+"""Writes and reads the checkpoint in the run directory, and the weights of earlier evaluations beside it."""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import logging
+import os
+import shutil
+import threading
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.utils._pytree import tree_leaves
+
+from gosgd.configs.support.errors import UserError
+from gosgd.configs.support.usable_memory import free_memory
+from gosgd.gossip.devices.sharded_replicas import Part, Scattered
+from gosgd.gossip.job import Job
+from gosgd.trainers.checkpoints import file_format
+from gosgd.trainers.checkpoints.tensor_file import TensorFile
+from gosgd.trainers.run_files.run_directory import packages
+from gosgd.trainers.user_scripts.config import BALANCED
+from gosgd.trainers.user_scripts.files.run_files import RunFiles
+from gosgd.trainers.user_scripts.health.losses import check_finite
+from gosgd.trainers.user_scripts.journal.store import Archive
+from gosgd.trainers.user_scripts.ranks.ranks import Ranks
+from gosgd.trainers.user_scripts.ranks.status import Position
+from gosgd.trainers.user_scripts.synchronous.restart.snapshots import Snapshot
+
+_log = logging.getLogger("gosgd")
+
+
+class Saved(NamedTuple):
+    """Content of the checkpoint.
+
+    Attributes:
+        steps: the updates that it contains.
+        is_at_step: whether it is of the beginning of a step. Otherwise the script may not have stepped its schedulers.
+        obstacle: why all ranks start again with equal parts, or an empty text.
+        short_of_memory: see `Plan`.
+        reached: the `Position.step` of each rank that was dead or behind.
+        journals: see `Archive`; None if one has failed, and in the runs of gosgd 0.4.0.
+        operation: the journal's name of the collective operation in which the script was waiting, if any.
+    """
+
+    snapshot: Snapshot
+    ranks: int
+    steps: int
+    is_at_step: bool
+    obstacle: str
+    short_of_memory: list[int]
+    reached: dict[int, int]
+    journals: dict[str, Any] | None = None
+    operation: str | None = None
+
+
+class CheckpointStore:
+    """The checkpoint files of a run, as one process sees them."""
+
+    def __init__(self, files: RunFiles, job: Job, ranks: Ranks) -> None:
+        self._run = files.run
+        self._directory = files.directory
+        self._marks = files.marks
+        self._deviations = files.deviations
+        self._job = job
+        self._ranks = ranks
+        self._checkpoint = files.checkpoint
+        self._evaluated = files.directory.checkpoints / "evaluated"
+        self.archive = Archive(ranks.board, files.directory.journal.absolute())
+        self._writer: threading.Thread | None = None
+        self._periods = 0
+
+    @functools.cached_property
+    def _began_at(self) -> float:
+        return self._job.started_at()
+
+    # ---- the checkpoint
+
+    def is_checkpoint_due(self, is_writer: Callable[[], bool]) -> bool:
+        """Return whether another period is over, and this process is free to write the checkpoint."""
+        every_s = self._run.run.checkpoint_every_s
+        if self._writer is not None and self._writer.is_alive():
+            return False
+        periods = int((time.time() - self._began_at) / every_s) if every_s else 0
+        is_new, self._periods = periods > self._periods, periods
+        return is_new and is_writer()
+
+    def shares_directory(self, host: str) -> bool:
+        """Return whether a host writes its checkpoint to the same file as this one."""
+        return host == self._ranks.own.host or os.access(self._marks.spill_of(host), os.F_OK)
+
+    def claims_checkpoint(self, position: Position) -> bool:
+        """Return whether this process is the first with its run directory to ask for the checkpoint of a position."""
+        name = f"saves-{position}"
+        if not self._job.directory.claim(name):
+            return False
+        hosts = {self._ranks.own.host, *(status.host for status in self._ranks.others().values() if status)}
+        try:
+            (self._marks.spill_of(min(filter(self.shares_directory, hosts))) / name).touch(exist_ok=False)
+        except OSError as error:  # after any other error, two checkpoints are better than none
+            return not isinstance(error, FileExistsError)
+        return True
+
+    def save(self, read: Callable[[], Saved], evaluated: Sequence[Snapshot], in_background: bool) -> bool:
+        """Write the checkpoint, and return whether that has worked or is under way.
+
+        Args:
+            evaluated: the weights that the script has copied or saved so far.
+            in_background: whether a thread may write a copy of the state, if the host has room for one.
+        """
+        self.wait_for_checkpoint()
+        try:
+            saved = read()
+            check_finite(saved.snapshot.state["weights"].values())
+            tensors = [one for one in tree_leaves(saved.snapshot.state) if isinstance(one, Tensor)]
+            in_background = in_background and 2 * sum(one.nbytes for one in tensors) < free_memory()
+            file = self._file_of(saved, copies=in_background)
+        except Exception as error:  # the script needs no checkpoint of ours
+            return self._note_unwritten(error)
+
+        def write() -> bool:
+            try:
+                self.archive.write_segments(saved.journals or {})
+                file.write(self._checkpoint.path)
+            except Exception as error:
+                return self._note_unwritten(error)
+            self._save_evaluated(evaluated)
+            return True
+
+        if not in_background:
+            return write()
+        self._writer = threading.Thread(target=write, name="gosgd-checkpoint")
+        self._writer.start()
+        return True
+
+    def _note_unwritten(self, error: Exception) -> bool:
+        _log.warning("the checkpoint of step %d is not written: %s", self._deviations.present_step(), error)
+        return False
+
+    def wait_for_checkpoint(self) -> None:
+        """Wait until one that is being written in the background is complete."""
+        if self._writer is not None:
+            self._writer.join()
+            self._writer = None
+
+    def _file_of(self, saved: Saved, copies: bool = False) -> TensorFile:
+        state = dict(saved.snapshot.state)
+        weights = state["weights"]
+        trained = {name: one for name, one in weights.items() if one.requires_grad and one.is_floating_point()}
+        state["weights"] = {name: one for name, one in weights.items() if name not in trained}
+        state["trained"] = {name: one.shape for name, one in trained.items()}
+        vector = _joined(list(trained.values()))
+        about = file_format.About(
+            step=saved.steps,
+            worker=self._ranks.rank,
+            workers=self._ranks.size,
+            incarnation=self._ranks.own.generation,
+            job=max(0, self._directory.job_number()),
+            method=BALANCED,
+            optimizer="",
+            fingerprint=0,
+            dimension=vector.shape[0],
+            packages=packages(),
+            job_step=saved.steps,
+        )
+        script = {
+            "position": saved.snapshot.position.step,
+            "state": state,
+            "is_at_step": saved.is_at_step,
+            "equal_parts": saved.obstacle,
+            "short_of_memory": saved.short_of_memory,
+            "reached": saved.reached,
+            "journals": saved.journals,
+            "operation": saved.operation,
+            "deviations": self._deviations.entries(),
+        }
+        content = {"vector": vector, "began_at": self._checkpoint.run_began_at, "script": script}
+        return file_format.to_file(about, content, copy=copies)
+
+    def read(self) -> Saved | None:
+        """Return the checkpoint, or None if there is none of this method.
+
+        Raises:
+            UserError: it is damaged.
+        """
+        return self._read(self._checkpoint.path)
+
+    def _read(self, path: Path) -> Saved | None:
+        if not path.exists():
+            return None
+        about, content = file_format.read(path)
+        if "script" not in content:
+            return None
+        self._checkpoint.run_began_at = content["began_at"]
+        script = content["script"]
+        self._deviations.extend(script.get("deviations", ()))
+        state = script["state"]
+        shapes = state.pop("trained")
+        parts = content["vector"].split([shape.numel() for shape in shapes.values()])
+        state["weights"] |= {name: part.view(shape) for (name, shape), part in zip(shapes.items(), parts, strict=False)}
+        snapshot = Snapshot(Position(1, 0, script["position"]), state)
+        # gosgd 0.4.0 has other entries here, about batches that it cut in the loader.
+        division = script.get("equal_parts", ""), script.get("short_of_memory", [])
+        return Saved(
+            snapshot,
+            about.workers,
+            about.step,
+            script["is_at_step"],
+            *division,
+            script["reached"],
+            script.get("journals"),
+            script.get("operation"),
+        )
+
+    def check_ranks(self, saved: Saved) -> None:
+        """Raise a `UserError` unless this job can continue from a checkpoint."""
+        if saved.ranks != self._ranks.size:
+            raise UserError(
+                f"got {self._ranks.size} ranks, expected {saved.ranks} as in {self.path}, because the script's steps"
+                " depend on their number; resume with as many, or start a new run"
+            )
+
+    def read_snapshot(self) -> Snapshot | None:
+        """Return the state in the checkpoint."""
+        saved = self.read()
+        return None if saved is None else saved.snapshot
+
+    @property
+    def has_own_checkpoint(self) -> bool:
+        """Whether the script has loaded a file that this run has written, and so resumes by itself."""
+        return self._checkpoint.has_loaded_file_of_run
+
+    @property
+    def path(self) -> os.PathLike[str]:
+        """The file of the checkpoint."""
+        return self._checkpoint.path
+
+    # ---- the weights of earlier evaluations, with which a resumed script repeats its decisions
+
+    def _save_evaluated(self, kept: Sequence[Snapshot]) -> None:
+        """Let the run directory have these snapshots, and no others."""
+        paths = {self._path_of_evaluated(snapshot.position): snapshot for snapshot in kept}
+        try:
+            for path in set(self._evaluated.glob("*.safetensors")) - paths.keys():
+                path.unlink(missing_ok=True)
+            for path, snapshot in paths.items():
+                if not path.exists():
+                    self._evaluated.mkdir(mode=0o700, exist_ok=True)
+                    self._file_of(Saved(snapshot, self._ranks.size, 0, False, "", [], {})).write(path)
+        except (OSError, UserError) as error:
+            _log.warning("the weights of earlier evaluations are not written: %s", error)
+
+    def read_evaluated(self, position: Position) -> Snapshot | None:
+        """Return the weights that an earlier job has had at a position, or None if they are not kept."""
+        saved = self._read(self._path_of_evaluated(position))
+        return None if saved is None else saved.snapshot
+
+    def forget_evaluated(self) -> None:
+        """Remove them, because the script is complete or begins anew."""
+        self.wait_for_checkpoint()
+        shutil.rmtree(self._evaluated, ignore_errors=True)
+
+    def _path_of_evaluated(self, position: Position) -> Path:
+        return self._evaluated / f"position-{position.step}.safetensors"
+
+
+def _joined(tensors: Sequence[Tensor]) -> Scattered:
+    """Return tensors as one vector of a type that holds all their values. Only those of other types are copied."""
+    dtype = functools.reduce(torch.promote_types, {one.dtype for one in tensors} or {torch.float32})
+    starts = list(itertools.accumulate((one.numel() for one in tensors), initial=0))
+    of_one_type = (one.detach() if one.dtype == dtype else one.detach().to("cpu").to(dtype) for one in tensors)
+    return Scattered(torch.Size([starts[-1]]), dtype, list(map(Part, starts, of_one_type)))
