@@ -16,6 +16,8 @@ from gosgd.configs.support.errors import UserError, describe
 SUFFIXES = (".npy", ".csv")
 _DELIMITERS = ";\t|, "
 """If several of them fit a file, the first applies: a comma may also be the decimal separator."""
+_COMMENT = re.compile(r"#(?![A-Z/0]+[!?]|N/A).*")
+"""The errors of spreadsheets, such as #DIV/0!, are no comments."""
 _NUMBER = re.compile(r"([+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?) *(?:/ *([1-9]\d*)|(%))?")
 
 
@@ -48,9 +50,11 @@ def _read_csv(path: Path) -> NDArray[np.float64]:
     is_wide = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     text = content.decode("utf-16" if is_wide else "utf-8-sig", errors="replace")  # only labels have other letters
     try:
-        lines = _without_labels(_split(text))
+        lines = _split(text)
     except csv.Error as error:
         raise UserError(f"{path}: got no CSV ({error}), expected one line for each row of the matrix") from None
+    _check_order_of_names(path, lines)
+    lines = _without_labels(lines)
     if not lines:
         raise UserError(f"{path}: got no numbers, expected one line for each row of the matrix")
     size = len(lines[0].cells)
@@ -74,7 +78,7 @@ def _read_csv(path: Path) -> NDArray[np.float64]:
 
 def _split(text: str) -> list[_Line]:
     """Return the lines that are not empty, split at the delimiter that makes most of them end in two numbers."""
-    texts = [line.partition("#")[0].strip(" \x1a") for line in text.splitlines()]
+    texts = [_COMMENT.sub("", line).strip(" \x1a") for line in text.splitlines()]
 
     def split_at(delimiter: str) -> list[_Line]:
         lines = []
@@ -92,6 +96,18 @@ def _split(text: str) -> list[_Line]:
 
     used = [delimiter for delimiter in _DELIMITERS if delimiter in text]
     return max(map(split_at, used or ","), key=fitting_lines)
+
+
+def _check_order_of_names(path: Path, lines: list[_Line]) -> None:
+    """Refuse a table whose columns have the names of its rows in another order, because only positions count."""
+    rows = [cells[0] for _, cells in lines if _value(cells[0]) is None and _value(cells[-1]) is not None]
+    for number, cells in lines:
+        columns = cells[-len(rows) :]
+        if columns != rows and sorted(columns) == sorted(rows):
+            raise UserError(
+                f"{path}:{number}: got the columns {', '.join(columns)}, expected the order of the rows:"
+                f" {', '.join(rows)}"
+            )
 
 
 def _without_labels(lines: list[_Line]) -> list[_Line]:
