@@ -7,10 +7,12 @@ step (`queued`).
 
 from __future__ import annotations
 
+import itertools
 import math
 import random
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any, Literal, Protocol, get_args
 
@@ -331,14 +333,23 @@ def _updates(settings: Settings) -> Iterator[tuple[NDArray[Any], NDArray[Any] | 
     generator = np.random.Generator(np.random.SFC64([settings.seed, 0]))
     ticks = settings.clock == "tick"
     block = max(1, min(settings.steps, _BLOCK // (settings.repeats * settings.dimension))) if ticks else 1
-    noise = np.empty(
-        (block, settings.repeats, *([] if ticks else [settings.workers]), settings.dimension), settings.dtype
-    )
+    shape = (block, settings.repeats, *([] if ticks else [settings.workers]), settings.dimension)
+    buffers = itertools.cycle(np.empty((2, *shape), settings.dtype))
     choices = (settings.workers - 1) * settings.slow + 1  # one for the first worker, `slow` for every other
-    for step in range(settings.steps):
-        if step % block == 0:
-            draws = generator.integers(choices, size=(block, settings.repeats)) if ticks else None
-            active = None if draws is None else -(-draws // settings.slow)
-            generator.standard_normal(out=noise, dtype=noise.dtype.type)
+
+    def draw(noise: NDArray[Any]) -> tuple[NDArray[Any], NDArray[Any] | None]:
+        draws = generator.integers(choices, size=(block, settings.repeats)) if ticks else None
+        generator.standard_normal(out=noise, dtype=noise.dtype.type)
+        if settings.variance != 1:
             noise *= math.sqrt(settings.variance)
-        yield noise[step % block], None if active is None else active[step % block]
+        return noise, None if draws is None else -(-draws // settings.slow)
+
+    # Drawing takes half of the time of a large simulation, so a thread draws the next block meanwhile.
+    is_large = math.prod(shape) > _BLOCK
+    with ThreadPoolExecutor(1) as thread:
+        ahead = None
+        for start in range(0, settings.steps, block):
+            noise, active = ahead.result() if ahead else draw(next(buffers))
+            ahead = thread.submit(draw, next(buffers)) if is_large else None
+            for index in range(min(block, settings.steps - start)):
+                yield noise[index], None if active is None else active[index]

@@ -11,6 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.constant_weight import ConstantWeightConfig
 
+from gosgd.gossip.analysis import simulator
 from gosgd.gossip.analysis.simulator import Settings, compare, simulate
 from gosgd.gossip.methods.downpour import DownpourConfig
 from gosgd.gossip.methods.easgd import EASGDConfig
@@ -268,3 +269,10 @@ def test_a_million_workers_are_simulated_in_100_mib():
 def test_invalid_settings_are_refused(make, says):
     with pytest.raises(ValueError, match=says):
         make()
+
+
+def test_updates_that_a_thread_draws_ahead_are_the_same(monkeypatch):
+    arguments = PerSynConfig(rho=0.3), Settings(8, 500, 30, variance=2.0, repeats=3)
+    expected = simulate(*arguments).errors
+    monkeypatch.setattr(simulator, "_BLOCK", 1)
+    np.testing.assert_allclose(simulate(*arguments).errors, expected, rtol=1e-6)
