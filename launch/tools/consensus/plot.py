@@ -33,7 +33,8 @@ def draw(path: Path, curves: list[Curve], live: list[Curve], settings: Settings)
     rates = rates or [None]
     columns = min(_PANELS_A_ROW, len(rates))
     rows = -(-len(rates) // columns)
-    size = (max(7.5, 4.6 * columns), 1.2 + 4.6 * rows)
+    legend_inches = 0.17 * len(names) * (2 if live else 1)
+    size = (max(7.5, 4.6 * columns), 1.2 + (4.2 + legend_inches) * rows)
     figure, axes = pyplot.subplots(
         rows, columns, figsize=size, sharex=True, sharey=True, squeeze=False, constrained_layout=True
     )
