@@ -21,7 +21,7 @@ COMMA := ,
 BIN := $(VENV)/bin
 INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check $(addprefix --constraint ,$(CONSTRAINTS))
 
-.PHONY: train test test-slow test-cuda cuda-stand-in ci-packages coverage lint docs clean
+.PHONY: train test test-slow test-cuda test-all cuda-stand-in ci-packages coverage lint docs clean
 
 train: $(VENV)/.demo
 	$(BIN)/gosgd train digits --workers 4 run.dir=runs/digits-$$(date +%Y%m%d-%H%M%S)
@@ -30,17 +30,24 @@ train: $(VENV)/.demo
 # file in the order of tests/conftest.py, so that the jobs and imports that the tests of a file share are made once.
 PYTEST := -m pytest --numprocesses 4 --dist loadfile --no-loadscope-reorder
 
+# Only test-all runs the tests with the marker `nightly`.
+IN_CI := and not nightly
+
 test: $(VENV)/.dev
-	$(BIN)/python $(PYTEST) -m 'not slow' $(SELECTION)
+	$(BIN)/python $(PYTEST) -m 'not slow $(IN_CI)' $(SELECTION)
 
 test-slow: $(VENV)/.dev
-	$(BIN)/python $(PYTEST) -m slow --durations 10 $(SELECTION)
+	$(BIN)/python $(PYTEST) -m 'slow $(IN_CI)' --durations 10 $(SELECTION)
 
 # The tests with the marker `gpu`, on three GPUs of the stand-in for CUDA. Only this target needs a C++ compiler.
 STAND_IN := $(CURDIR)/build/cuda_stand_in
 GPU_TESTS = $(shell grep -rl --include 'test_*.py' 'mark\.gpu' tests)
 test-cuda: cuda-stand-in
-	PYTHONPATH=$(STAND_IN) STANDIN_GPUS=3 GOSGD_TEST_GPU=1 $(BIN)/python $(PYTEST) $(GPU_TESTS) $(SELECTION)
+	PYTHONPATH=$(STAND_IN) STANDIN_GPUS=3 GOSGD_TEST_GPU=1 $(BIN)/python $(PYTEST) -m 'gpu $(IN_CI)' $(GPU_TESTS) $(SELECTION)
+
+# The stand-in is written for the pinned version of torch.
+test-all: IN_CI :=
+test-all: test test-slow $(if $(filter pinned,$(VERSIONS)),test-cuda)
 
 cuda-stand-in: $(VENV)/.dev
 	$(MAKE) --no-print-directory --directory tests/cuda_stand_in PYTHON=$(CURDIR)/$(BIN)/python BUILD=$(STAND_IN)

@@ -15,6 +15,8 @@ jobs:
       fail-fast: false
       matrix:
         include:
+          - versions: pinned
+            python: "3.11"
           - versions: oldest
             python: "3.10"
           - versions: newest
@@ -23,3 +25,4 @@ jobs:
     with:
       versions: ${{ matrix.versions }}
       python: ${{ matrix.python }}
+      targets: '["test-all"]'

@@ -14,6 +14,10 @@ on:
         description: Version of Python.
         type: string
         required: true
+      targets:
+        description: Targets of the Makefile, as a JSON list. Each gets a job.
+        type: string
+        required: true
 
 permissions:
   contents: read
@@ -27,13 +31,11 @@ jobs:
   tests:
     name: make ${{ matrix.target }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 45
+    timeout-minutes: 120
     strategy:
       fail-fast: false
       matrix:
-        target: [test, test-slow, test-cuda]
-        exclude: # the stand-in for CUDA is written for the pinned version of torch
-          - target: ${{ (inputs.versions || 'pinned') != 'pinned' && 'test-cuda' || 'none' }}
+        target: ${{ fromJSON(inputs.targets || '["test", "test-slow", "test-cuda"]') }}
     container:
       image: python:${{ inputs.python || '3.11' }}-bookworm
       # The tests make network namespaces, mount small file systems, and expect that orphaned processes are reaped.
