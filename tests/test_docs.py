@@ -70,7 +70,7 @@ SCALED = {
     r"gosgd train .*--hosts": [],
     r"gosgd train": ["--dry-run"],
     r"gosgd sweep": ["--dry-run"],
-    r"gosgd consensus": ["--dim", "20", "--steps", "50", "--repeats", "2", "--workers", "3"],
+    r"gosgd consensus": ["--dim", "20", "--steps", "50", "--repeats", "2", "--workers", "4"],
     r"gosgd analyze": ["--samples", "50", "--steps", "5"],
     r"python -m docs.generate": ["--check"],
 }
@@ -169,7 +169,8 @@ def test_the_job_of_the_readme_trains_under_torchrun_and_then_starts_on_slurm(tm
     monkeypatch.chdir(tmp_path)
     (job,) = blocks(PAGES[0], "yaml")
     Path("job.yaml").write_text(job)
-    start, launch, submit = (shlex.split(line) for line in commands(PAGES[0]) if re.search("job.yaml|sbatch", line))
+    Path("my_graph.py").write_text(*blocks(PAGES[0], "python"))
+    _, start, launch, submit = (shlex.split(line) for line in commands(PAGES[0]) if re.search("job.yaml|sbatch", line))
     with Command(tmp_path, ["--standalone", *start[1:]], environment(), torchrun) as process:
         assert process.wait() == 0, process.communicate()
     assert json.loads(Path("runs/first/final/summary.json").read_text())["accuracy"] > 0.9
@@ -361,7 +362,7 @@ def test_every_figure_of_a_run_is_explained(place):
     figures = [json.loads(path.read_text().splitlines()[-1]) for path in written]
     summary = json.loads((place / "runs/digits/final/summary.json").read_text())
     keys = {key for one in [*figures, *(line.get("exchange", {}) for line in figures), summary] for key in one}
-    for method, options in {"persyn": {"tau": 2}, "easgd": {}, "matrix": {"schedule": "docs.plots:ring"}}.items():
+    for method, options in {"persyn": {"tau": 2}, "easgd": {}, "matrix": {"schedule": "ring"}}.items():
         exchange = gosgd.build(method, nn.Linear(2, 2), **options)
         keys |= set(exchange.stats())
         exchange.close()
