@@ -41,17 +41,6 @@ STYLE: Any = {
     "axes.spines.right": False,
     "font.size": 9,
 }
-RING = "docs.plots:ring"
-
-
-def ring(step: int, workers: int) -> Any:
-    """Workers average with their neighbours on a ring after every tenth step."""
-    if (step + 1) % 10:
-        return None
-    own = np.eye(workers)
-    return (own + np.roll(own, 1, 0) + np.roll(own, -1, 0)) / 3
-
-
 METHOD_OPTIONS: dict[str, Sequence[dict[str, Any]]] = {
     "none": [{}],
     "fully_sync": [{}],
@@ -61,7 +50,7 @@ METHOD_OPTIONS: dict[str, Sequence[dict[str, Any]]] = {
     "downpour": [{"n_fetch": 10, "n_push": 10}, {"n_fetch": 1, "n_push": 1}],
     "gosgd": [{"rho": 0.02}, {"rho": 0.1}, {"rho": 0.1, "peers": "uniform"}, {"rho": 0.4}],
     "async_diloco": [{"period": 10}, {"period": 40}],
-    "matrix": [{"schedule": RING}],
+    "matrix": [{"schedule": graph, "tau": 10} for graph in ("ring", "star", "exponential")],
 }
 
 
@@ -80,7 +69,7 @@ def method(name: str) -> None:
     settings = Settings(WORKERS, DIMENSION, ROUNDS, repeats=REPEATS, seed=0)
     none = NoneConfig.of()
     for color, given, result in zip(COLORS, METHOD_OPTIONS[name], compare(configs, settings), strict=False):
-        label = ", ".join([name, *(f"{key}: {value}" for key, value in given.items())]).replace(RING, "ring")
+        label = ", ".join([name, *(f"{key}: {value}" for key, value in given.items())])
         above = {"clip_on": False, "zorder": 3}  # an error of 0 is on the axis
         right.plot(result.steps, result.mean / DIMENSION, color=color, linewidth=1.3, label=label, **above)
     bound = expected(none, WORKERS, DIMENSION, ROUNDS)
