@@ -1,4 +1,4 @@
-"""The forward and backward passes of a script, and the sums of their gradients."""
+"""The forward and backward passes of a script, and the all-reduces of their gradients."""
 
 from __future__ import annotations
 
@@ -21,20 +21,19 @@ from gosgd.trainers.user_scripts.journal.calls import Call as ModuleCall
 from gosgd.trainers.user_scripts.journal.frames import OPEN
 from gosgd.trainers.user_scripts.journal.layouts import MISSING
 from gosgd.trainers.user_scripts.journal.recorder import is_tracing
-from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.safeguard import Safeguard
 from gosgd.trainers.user_scripts.strategy import Forward
-from gosgd.trainers.user_scripts.synchronous.balancing.division import Division, MovedWorkError
-from gosgd.trainers.user_scripts.synchronous.balancing.local_gradients import LocalGradients
+from gosgd.trainers.user_scripts.synchronous.balancing.division import MovedWorkError
+from gosgd.trainers.user_scripts.synchronous.balancing.local_gradients import EarlyChange, LocalGradients
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.compilations import compilation_seconds
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.memory import Room
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.moved_rows import MovedRows
 from gosgd.trainers.user_scripts.synchronous.balancing.whole_batches import WholeBatches
-from gosgd.trainers.user_scripts.synchronous.restart.member import Member, StepAbandonedError
-from gosgd.trainers.user_scripts.synchronous.run_records import RunRecords
+from gosgd.trainers.user_scripts.synchronous.restart.context import RankContext
+from gosgd.trainers.user_scripts.synchronous.restart.member import Member
+from gosgd.trainers.user_scripts.synchronous.restart.state_machine import Role
 from gosgd.trainers.user_scripts.synchronous.step.empty_pass import make_empty_pass
-from gosgd.trainers.user_scripts.synchronous.step.models import DDPModel, Models
-from gosgd.trainers.user_scripts.synchronous.step.steps import Role, Steps, after_backward
+from gosgd.trainers.user_scripts.synchronous.step.models import DDPModel
 from gosgd.trainers.user_scripts.trees import tensors_of_output
 
 _SETUP_S, _SETUP_S_PER_TENSOR = 0.2, 0.03
@@ -44,40 +43,45 @@ _OBSERVED_STEPS = 2
 
 
 class Passes:
-    """Follows the passes of one process, and skips those that it only repeats.
+    """Follows the passes of one process, and skips those that it only replays.
 
     Attributes:
+        forwarded: the models that have had a forward pass since the last backward pass.
         hook_model: the model whose communication hook is running.
     """
 
-    def __init__(
-        self, ranks: Ranks, run: RunRecords, steps: Steps, models: Models, division: Division, member: Member
-    ) -> None:
-        self._ranks = ranks
-        self._steps = steps
-        self._models = models
-        self._division = division
+    def __init__(self, context: RankContext, member: Member) -> None:
+        self._machine = context.machine
+        self._ranks = ranks = context.ranks
+        self._group = context.group
+        self._models = context.models
+        self._replay = context.replay
+        self._run = run = context.run
+        self._division = division = context.division
+        self._clock = context.clock
         self._member = member
-        self._group = member.group
-        self._run = run
-        self._replay = member.replay
+        self._faults = member.faults
+        self.forwarded: list[DDPModel] = []
+        self.is_in_forward = False
+        self._with_unsent_buffers: list[DDPModel] = []
+        self._is_in_further_batch = self._is_finish_queued = False
         self._first_place = self._own_steps = 0
         self._room: Room | None = None
         self._is_ordering_buckets = False
         self._local_gradients = LocalGradients()
         self.rows = MovedRows(
-            ranks, division, member.group, member.ledger, member.clock, member.replay.unwatched, run.log_once
+            ranks, division, self._group, member.ledger, self._clock, self._replay.unwatched, run.log_once
         )
-        self.whole_batches = WholeBatches(ranks, division, member.group, member.ledger, run.log)
+        self.whole_batches = WholeBatches(ranks, division, self._group, member.ledger, run.log)
         self.hook_model: DDPModel | None = None
 
     def add_model(self, ddp: Any, state: GroupState) -> None:
         """Follow a new DDP, whose gradients go through the process group with a state."""
         group, member = self._group, self._member
-        if self._steps.is_followed:
+        if self._machine.is_followed:
             self._first_place = 0
-            self._steps.present.has_updated = True
-        if self._steps.role is Role.TRAINS:
+            self._machine.on_new_model()
+        if self._machine.trains:
             self.rows.begin_other_model()
             self._division.begin_other_model()
         model = self._models.add(ddp, state.name)
@@ -85,9 +89,9 @@ class Passes:
         group.timeout_s, group.options = state.timeout_s, state.options
         self._replay.add_model(model)
         if not model.number:
-            member.prepare_training()
+            member.joining.prepare_training()
         self._read_buckets(model)
-        member.clock.measure_on(ddp.device)
+        self._clock.measure_on(ddp.device)
         self._room, self._own_steps = Room(ddp.device), 0
         self._division.note_room(0.0)
         batch_norms = (one for one in ddp.module.modules() if isinstance(one, nn.modules.batchnorm._BatchNorm))
@@ -100,32 +104,31 @@ class Passes:
     # ---- forward passes
 
     def forward(self, model: DDPModel, ddp: Any, inputs: Any, frame: FrameType) -> Forward:
-        """Take note of a forward pass with gradients."""
-        step = self._steps.present
-        if step.is_in_further_batch:
-            step.is_in_forward = True
+        """Begin a forward pass with gradients, and a step if it is the first. Return whether and how it is computed."""
+        if self._is_in_further_batch:
+            self.is_in_forward = True
             return Forward(end=functools.partial(self._end_forward, model, None, contextlib.ExitStack()))
-        self._member.check()
+        self._member.joining.check_membership()
         self.check_local_gradients()
-        if not step.forwarded:
+        if not self.forwarded:
             self._replay.batches.begin_batch()
-            if step.has_updated and self._is_first_place(frame):
+            if self._machine.has_updated and self._is_first_place(frame):
                 self._begin_step()
-                step = self._steps.present
             self._division.count_batch(leading_size(inputs))
         model.is_used = True
-        may_sum = self._steps.role in (Role.SHADOWS, Role.TRAINS)
+        may_sum = self._machine.role in (Role.REJOINING, Role.TRAINING)
         if may_sum and not model.has_static_graph and model.lacks_buckets(self._ranks):
             self._order_buckets(model)
-        step.skips_work &= model.is_warm
-        step.forwarded.append(model)
+        if not model.is_warm:
+            self._machine.on_passes_planned(needs_real_passes=True)
+        self.forwarded.append(model)
         # Lightning's step logs, so its calls are skipped and taken below it.
         is_lightning = hasattr(model.module, "training_step")
         call = None if is_lightning or is_tracing() else self._replay.calls.begin(model.module, inputs, is_pass=True)
-        step.is_in_forward = call is None or call.output is MISSING
+        self.is_in_forward = call is None or call.output is MISSING
         if call is not None and call.output is not MISSING:
             return Forward(is_skipped=True, output=call.output)
-        if step.skips_work:
+        if self._machine.skips_work:
             model.pause_sync(ddp)  # DDP would otherwise expect the backward pass, and sum the next one
         changes = contextlib.ExitStack()
         if self.rows.is_active and getattr(model.module, "automatic_optimization", True):
@@ -135,11 +138,11 @@ class Passes:
         return Forward(end=functools.partial(self._end_forward, model, call, changes))
 
     def evaluate(self, model: DDPModel, inputs: Any) -> Forward:
-        """Take note of a forward pass without gradients."""
-        if hasattr(model.module, "training_step") or self._steps.present.is_in_further_batch or is_tracing():
+        """Begin a forward pass without gradients. In a replay, return its output from the journal."""
+        if hasattr(model.module, "training_step") or self._is_in_further_batch or is_tracing():
             return Forward()
         calls = self._replay.calls
-        call = calls.begin(model.module, inputs, is_pass=not self._steps.has_updated)
+        call = calls.begin(model.module, inputs, is_pass=not self._machine.has_updated)
         if call.output is not MISSING:
             return Forward(is_skipped=True, output=call.output)
         return Forward(end=functools.partial(self._end_call, call))
@@ -150,10 +153,10 @@ class Passes:
 
     def _order_buckets(self, model: DDPModel) -> None:
         """Take DDP past its first iteration. A script that has loaded its own checkpoint may have no step to repeat."""
-        step, gradients = self._steps.present, [one.grad for one in model.synchronized]
-        self._is_ordering_buckets = step.is_in_forward = True
+        gradients = [one.grad for one in model.synchronized]
+        self._is_ordering_buckets = self.is_in_forward = True
         try:
-            with self._in_backward():
+            with self._faults.backward_pass():
                 make_empty_pass([model])
             model.note_sum()
             model.rebuild_buckets()
@@ -170,30 +173,33 @@ class Passes:
         return self._first_place == place_of(frame)
 
     def _begin_step(self) -> None:
-        steps, member, models = self._steps, self._member, self._models
-        was_skipped = steps.present.skips_work and steps.is_behind
+        machine, member, models = self._machine, self._member, self._models
+        was_skipped = machine.skips_work and machine.is_behind
+        self.is_in_forward = True
+        self._with_unsent_buffers, self._is_finish_queued = [], False  # a backward pass may have raised an error
         member.begin_step()
         is_warm = all(one.is_warm for one in models if one.is_used)
-        steps.present.skips_work = steps.is_behind and is_warm and not self._replay.needs_graphs
-        if not steps.present.skips_work:
+        if machine.is_behind:
+            machine.on_passes_planned(needs_real_passes=not is_warm or self._replay.needs_graphs)
+        if not machine.skips_work:
             self._replay.forget_gradients()
-        if steps.present.skips_work and was_skipped:  # all that follows is as the last step has left it
+        if machine.skips_work and was_skipped:  # all that follows is as the last step has left it
             self._division.forget_work()
             return
         may_move = all(one.takes_further_passes for one in models)
         self.rows.end_step()
-        if steps.role is Role.TRAINS:
-            member.check_use_of_guest()
+        if machine.trains:
+            member.joining.check_extra_worker()
             self._measure_room()
             self._division.setup_s = self._setup_seconds()
             self._division.begin_step(self._group.members, may_move)
             self.whole_batches.move()
-            member.check()
+            member.joining.check_membership()
         else:
             self._division.forget_work()
             member.ledger.clear()
-        is_present = steps.role in (Role.TRAINS, Role.SHADOWS)
-        self.rows.begin_step(steps.count, steps.role is Role.TRAINS, is_present)
+        is_current_step = machine.role in (Role.TRAINING, Role.REJOINING)
+        self.rows.begin_step(machine.updates, machine.trains, is_current_step)
         self.rows.is_active &= may_move
 
     def _setup_seconds(self) -> float:
@@ -213,18 +219,19 @@ class Passes:
         Raises:
             MovedWorkError: they have contained work of other ranks, and the step can be made again.
         """
-        reason, discarded = self._local_gradients.check()
+        change, discarded = self._local_gradients.check()
         if discarded:
             self._member.ledger.clear([model.number for model in discarded])
-        if not reason:
+        if change is None:
             return
+        reason = f"the script changes {change.value}"
         self._division.request_equal_split(reason)
         if not self._member.ledger:
             return
-        if "weights" not in reason and self._steps.present.can_be_repeated and self._run.can_start_all_again:
+        if change is EarlyChange.GRADIENTS and self._machine.can_save and self._run.can_start_all_again:
             raise MovedWorkError(reason)
         self._member.ledger.clear()
-        line = f"step {self._steps.count} differs from torchrun's, because {reason}; --steps equal avoids that"
+        line = f"step {self._machine.updates} differs from torchrun's, because {reason}; --steps equal avoids that"
         self._run.log(line, logging.WARNING, key="local-gradients")
         deviations.record(f"work had moved to other ranks, although {reason}")
 
@@ -248,7 +255,7 @@ class Passes:
             yield
 
     def prepare_manual_backward(self, ddp: Any, loss: Tensor) -> None:
-        """Take note of a loss whose backward pass a LightningModule makes inside DDP's forward pass."""
+        """Prepare the all-reduce of a backward pass that a LightningModule makes inside DDP's forward pass."""
         model = self._models.find(ddp)
         assert model is not None
         model.rebuild_buckets()
@@ -261,7 +268,7 @@ class Passes:
     ) -> None:
         with self._replay.unwatched:
             changes.close()
-            self._steps.present.is_in_forward = False
+            self.is_in_forward = False
             if self.rows.is_active and output is not None:
                 self.rows.sums.end_forward(model, tensors_of_output(output))
             model.resume_sync()
@@ -274,58 +281,46 @@ class Passes:
 
     def backward(self, run: Callable[[], None], roots: Any, is_usual: bool) -> None:
         """Make a backward pass; see `Strategy.backward`."""
-        step, replay = self._steps.present, self._replay
-        if step.is_in_further_batch:
-            with self._watching_gradients([]), self._in_backward():
+        replay = self._replay
+        if self._is_in_further_batch:
+            with self._watching_gradients([]), self._faults.backward_pass():
                 run()
             return
-        step.summed = []
-        if step.skips_work and step.forwarded:
-            replay.skip_backward(step.forwarded)
+        reduced = self._member.reduced = []
+        if self._machine.skips_work and self.forwarded:
+            replay.skip_backward(self.forwarded)
         else:
             self.check_local_gradients()
-            with self._watching_gradients(step.summed), self._in_backward(), replay.real_backward():
+            with self._watching_gradients(reduced), self._faults.backward_pass(), replay.real_backward():
                 if self.rows.is_active:
                     self.rows.backward(run, tensors_in(roots), is_usual)
                 else:
                     run()
                 self._finish_sums()
-        if not step.forwarded and not step.summed:  # it has not gone through DDP
+        if not self.forwarded and not reduced:  # it has not gone through DDP
             return
-        replay.can_skip &= bool(step.forwarded) and not step.is_in_forward
-        if not step.summed:
+        replay.can_skip &= bool(self.forwarded) and not self.is_in_forward
+        if not reduced:
             replay.end_pass(sums=False)
-        elif not self._steps.trains:
-            replay.note_local_gradients(one for model in step.summed for one in model.synchronized)
-        for model in step.summed:
+        elif not self._machine.trains:
+            replay.note_local_gradients(one for model in reduced for one in model.synchronized)
+        for model in reduced:
             model.note_sum()
-        step.holds_sum |= bool(step.summed)
+        if reduced:
+            self._machine.on_all_reduce()
         self._end_batch()
-        if step.summed and self._steps.role is Role.TRAINS:
-            with self._in_backward():
+        if reduced and self._machine.trains:
+            with self._faults.backward_pass():
                 self._member.read_reports()
-            self._local_gradients.forget(step.summed)  # a correction may have had passes of its own
+            self._local_gradients.forget(reduced)  # a correction may have had passes of its own
 
     def _watching_gradients(self, summed: list[DDPModel]) -> contextlib.AbstractContextManager[None]:
         may_move = self._division.may_move_soon  # values need a wait for the device
         return self._local_gradients.in_backward(list(self._models), summed, with_values=may_move)
 
-    @contextlib.contextmanager
-    def _in_backward(self) -> Iterator[None]:
-        step = self._steps.present
-        was_in_backward, step.is_in_backward = step.is_in_backward, True
-        try:
-            yield
-        except StepAbandonedError as error:
-            self._member.leave_step(error)
-        finally:
-            step.is_in_backward = was_in_backward
-
     def _end_batch(self) -> None:
-        step = self._steps.present
-        step.forwarded, step.has_updated, step.is_in_step = [], False, True
-        self._member.move_to(after_backward(self._ranks.own.position.step))
-        self._member.check()
+        self.forwarded = []
+        self._member.end_backward()
 
     def skip_batch(self, rows: int) -> None:
         """Count a batch of this rank that another one computes."""
@@ -336,39 +331,37 @@ class Passes:
     @contextlib.contextmanager
     def further_batch(self) -> Iterator[None]:
         """Let the passes in a block be those of a batch that is counted elsewhere."""
-        step = self._steps.present
-        step.is_in_further_batch = True
+        self._is_in_further_batch = True
         try:
             with self._replay.unwatched:
                 yield
         finally:
-            step.is_in_further_batch = False
+            self._is_in_further_batch = False
 
     # ---- collective operations
 
     def operation_of_ddp(self, group: GroupState, call: Call) -> ScriptWork | None:
         """Begin an operation if it is one of DDP's own, and otherwise return None."""
-        step = self._steps.present
         model = self.hook_model or next((one for one in self._models if one.group == group.name), None)
-        if model is not None and call.name == "all_reduce" and step.is_in_backward:
+        if model is not None and call.name == "all_reduce" and self._faults.is_in_backward:
             return ScriptWork(call) if self._is_ordering_buckets else self._sum_gradients(model, call)
-        if model is not None and call.name == "broadcast" and step.is_in_forward:
+        if model is not None and call.name == "broadcast" and self.is_in_forward:
             model.agree_on_buckets(call, self._ranks, self._group, self._member.catch_up.has_members)
             return ScriptWork(call)
         return None
 
     def _sum_gradients(self, model: DDPModel, call: Call) -> ScriptWork:
         """Begin an all-reduce of DDP or of its communication hook."""
-        steps, step = self._steps, self._steps.present
-        is_first = not step.summed
-        if is_first and steps.role is Role.SHADOWS and not self._ranks.is_guest:
-            self._member.take_seat()
-        if model not in step.summed:
-            step.summed.append(model)
-            step.with_own_buffers.append(model)
+        machine = self._machine
+        is_first = not self._member.reduced
+        if is_first and machine.role is Role.REJOINING and not self._ranks.is_guest:
+            self._member.joining.rejoin_pending_all_reduce()
+        if model not in self._member.reduced:
+            self._member.reduced.append(model)
+            self._with_unsent_buffers.append(model)
             # The job may have been restarted because this step ran out of memory beside the backups. So it runs without
             # them, and its peak then decides whether later steps have room.
-            model.begin_sum(may_back_up=steps.count != self._member.checkpoints.resumed_at)
+            model.begin_sum(may_back_up=machine.updates != self._member.checkpoints.resumed_at)
         model.count_bucket(call)
         prepare_restore = functools.partial(model.restoration.prepare, call, is_of_hook=self.hook_model is not None)
         work = self._group.begin_gradients(call, model.defers, prepare_restore)
@@ -376,22 +369,20 @@ class Passes:
             self._replay.end_pass(sums=True)
         if not model.defers:
             self._finish_sums()
-        elif not step.is_finish_queued:  # DDP queues its own wait after its last all-reduce, and so behind this one
-            step.is_finish_queued = True
+        elif not self._is_finish_queued:  # DDP queues its own wait after its last all-reduce, and so behind this one
+            self._is_finish_queued = True
             torch.autograd.Variable._execution_engine.queue_callback(self._end_graph)
         return work
 
     def _end_graph(self) -> None:
-        """Commit the sums if DDP is about to wait for them. Reentrant checkpoints end graphs of their own earlier."""
-        step = self._steps.present
-        step.is_finish_queued = False
-        if any(model.has_begun_all_sums for model in step.summed):
+        """Commit the all-reduces if DDP is about to wait for them, and not at the end of a reentrant checkpoint."""
+        self._is_finish_queued = False
+        if any(model.has_begun_all_sums for model in self._member.reduced):
             self._finish_sums()
 
     def _finish_sums(self) -> None:
-        step = self._steps.present
         # The buffers go last, so that their copy takes no memory beside the activations.
-        models, step.with_own_buffers = step.with_own_buffers, []
+        models, self._with_unsent_buffers = self._with_unsent_buffers, []
         deliveries = [
             deliver for model in models for deliver in model.begin_to_sync_buffers(self._group, self._ranks.rank)
         ]
@@ -400,12 +391,13 @@ class Passes:
         self._group.finish()
         for deliver in deliveries:
             deliver()
-        step.holds_sum |= has_sums
+        if has_sums:
+            self._machine.on_all_reduce()
 
     def note_operation(self, call: Call, is_for_log: bool) -> bool:
-        """Take note of a collective operation of the script, and return whether the other ranks call it too."""
+        """Tell the balancing of an operation of the script, and return whether the other ranks call it too."""
         self.rows.guard.forbid(f"calls torch.distributed.{call.name} in its pass")
-        self._division.plan.communicates_in_backward |= self._steps.present.is_in_backward
+        self._division.plan.communicates_in_backward |= self._faults.is_in_backward
         self.rows.note_operation()
         return self.whole_batches.note_operation(call, is_for_log)
 

@@ -72,7 +72,7 @@ class RunRecords:
         return {rank: deaths[rank // size] for rank in range(self._ranks.size) if rank // size in deaths}
 
     def count_step(self, steps: int, account: Account) -> None:
-        """Take note of the updates so far, and write the metrics if they are due."""
+        """Publish the number of optimizer steps to the launcher, and write the metrics if they are due."""
         self._first_step = steps if self._first_step is None else self._first_step
         self._samples += (steps - self._steps) * sum(account.parts.values()) if self._steps else 0
         self._steps = steps

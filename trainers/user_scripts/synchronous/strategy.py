@@ -34,13 +34,18 @@ from gosgd.trainers.user_scripts.recovery.script_state import can_be_sent
 from gosgd.trainers.user_scripts.strategy import Forward, Function, Strategy
 from gosgd.trainers.user_scripts.synchronous import lightning_trainer, transformers_trainer
 from gosgd.trainers.user_scripts.synchronous.balancing.division import Division, MovedWorkError
+from gosgd.trainers.user_scripts.synchronous.balancing.step_clock import StepClock
 from gosgd.trainers.user_scripts.synchronous.passes import Passes
 from gosgd.trainers.user_scripts.synchronous.restart.checkpoint_store import CheckpointStore
-from gosgd.trainers.user_scripts.synchronous.restart.member import ADVICE_TO_JOIN, Member
+from gosgd.trainers.user_scripts.synchronous.restart.context import RankContext
+from gosgd.trainers.user_scripts.synchronous.restart.joining import ADVICE_TO_JOIN
+from gosgd.trainers.user_scripts.synchronous.restart.member import Member
+from gosgd.trainers.user_scripts.synchronous.restart.replay import Replay
+from gosgd.trainers.user_scripts.synchronous.restart.state_machine import Role, StateMachine
 from gosgd.trainers.user_scripts.synchronous.run_records import RunRecords
 from gosgd.trainers.user_scripts.synchronous.signal_handlers import SignalHandlers
 from gosgd.trainers.user_scripts.synchronous.step.models import Models
-from gosgd.trainers.user_scripts.synchronous.step.steps import Role, Steps
+from gosgd.trainers.user_scripts.synchronous.step.step_group import StepGroup
 from gosgd.trainers.user_scripts.watched_pass import Batch, WatchedPass
 
 _LINEAR_HOOKS = (default_hooks.allreduce_hook, default_hooks.fp16_compress_hook, default_hooks.bf16_compress_hook)
@@ -62,71 +67,78 @@ class Synchronous(Strategy):
         options = files.run.run
         self._run = run = RunRecords(files, process.job, ranks)
         self._store = store = CheckpointStore(files, process.job, ranks)
-        self._steps = steps = Steps()
+        self._machine = machine = StateMachine(starts_late=ranks.own.earlier > START or ranks.is_guest)
         self._models = models = Models()
         split: Any = "equal" if options.steps == "equal" else options.exchange.get("split", "auto")
         self._division = Division(ranks, split, run.log_once)
         if (failure := files.marks.failed_rows()) is not None:
             self._division.request_equal_split(failure)
         handlers = SignalHandlers(files.marks, options.grace_s)
-        self._member = Member(process, run, store, steps, models, self._division, logs, handlers)
-        self._replay = self._member.replay
+        self._group = group = StepGroup(ranks)
+        self._clock = clock = StepClock()
+        self._replay = replay = Replay(ranks, machine, models, run.log, self._is_near_end_of_replay)
+        context = RankContext(machine, ranks, group, models, replay, store, run, logs, self._division, clock)
+        self._member = Member(context, process, handlers)
         self._unwatched = self._replay.unwatched
         self._updating = contextlib.ExitStack()
-        self._passes = Passes(ranks, run, steps, models, self._division, self._member)
+        self._passes = Passes(context, self._member)
         self._uses = RoutineUses(2)
         self._is_marked_plain = self.has_updated_without_ddp = False
         ranks.set_wait_for_restart(options.wait_for_restart_s)
 
+    def _is_near_end_of_replay(self) -> bool:
+        return self._member.joining.is_near_end_of_replay()
+
     @property
     def is_in_backward(self) -> bool:
-        return self._steps.present.is_in_backward
+        return self._member.faults.is_in_backward
 
     @property
     def is_training(self) -> bool:
-        return self._steps.is_followed
+        return self._machine.is_followed
 
     @property
     def is_plain(self) -> bool:
-        return self._steps.role is Role.PLAIN
+        return self._machine.role is Role.PLAIN
 
     @property
     def repeats_earlier_job(self) -> bool:
-        return self._member.checkpoints.repeats_earlier_job
+        return self._machine.repeats_earlier_job
 
     @property
     def repeats_journal(self) -> bool:
-        return self._replay.journal.repeats and self._steps.is_followed
+        return self._replay.journal.repeats and self._machine.is_followed
 
     @property
     def is_outside_steps(self) -> bool:
-        steps = self._steps
-        return steps.role is Role.TRAINS and steps.count > 0 and not steps.present.is_in_step
+        machine = self._machine
+        return machine.trains and machine.updates > 0 and not machine.is_in_step
 
     @property
     def findings(self) -> Sequence[Finding]:
         return self._member.replicas.findings
 
     def step_of_loss(self, updates: int) -> int | None:
-        if not self._steps.is_followed:
+        if not self._machine.is_followed:
             return updates
-        is_of_script = self._steps.role is Role.TRAINS and not self._passes.rows.guard.is_in_part
-        return self._steps.count if is_of_script else None
+        is_of_script = self._machine.trains and not self._passes.rows.guard.is_in_part
+        return self._machine.updates if is_of_script else None
 
     # ---- scripts that gosgd cannot follow
 
     def _become_plain(self, why: str) -> None:
         """Leave the rest of the script to torch. All ranks call this at the same place."""
-        steps = self._steps
+        machine = self._machine
         if self.is_plain:
             return
         if self._ranks.is_guest:
             raise UserError(f"a worker cannot join this job, because {why}; {ADVICE_TO_JOIN}")
-        if steps.role in (Role.REPEATS, Role.SHADOWS, Role.RESUMES):
+        if not machine.can_become_plain:
             raise LostRankError(f"rank {self._ranks.rank} cannot repeat its earlier steps, because {why}")
-        if steps.role is Role.STARTS:
-            self._member.group.close()  # its communicator would only take memory
-        steps.role, self._member.checkpoints.saved = Role.PLAIN, None
+        if machine.role is Role.STARTING:
+            self._group.close()  # its communicator would only take memory
+        machine.on_unsupported_feature()
+        self._member.checkpoints.release()
         self._run.mark_plain(why)
         self._logs.stop_following()
         self._process.collectives.agree_anew()
@@ -139,10 +151,9 @@ class Synchronous(Strategy):
 
     def note_cuda_graph(self, may_contain_step: bool) -> None:
         self._division.forbid_moves("the script uses CUDA graphs, whose further passes would overwrite the gradients")
-        step = self._steps.present
-        if not (may_contain_step and self._steps.trains and step.is_in_step and step.has_updated):
+        if not (may_contain_step and self._machine.trains and self._machine.is_in_step and self._machine.has_updated):
             return
-        # The commit of a sum waits for the device, and a replay of the graph would not be seen.
+        # The commit of an all-reduce waits for the device, and a replay of the graph would not be seen.
         self._become_plain("it captures a CUDA graph between its steps")
         for model in self._models:
             for group in (ddp.process_group, None) if (ddp := model.ddp()) is not None else ():
@@ -184,7 +195,7 @@ class Synchronous(Strategy):
 
     def call_on_gradients(self, name: str, run: Callable[[], Any]) -> Any:
         replay = self._replay
-        if not self._steps.is_followed:
+        if not self._machine.is_followed:
             return run()
         if not self._unwatched.is_watching:
             replay.make_gradients_writable()
@@ -203,10 +214,10 @@ class Synchronous(Strategy):
             construct(ddp, **options)
             return
         self._begin_to_follow()
-        self._steps.present.is_in_step = False
+        self._machine.on_step_left()
         if options.get("init_sync", True):
             take_weights_of_rank_0(module, with_buffers=options.get("broadcast_buffers") is not False)
-        # A group of its own tells the sums of gradients from the script's operations.
+        # A group of its own tells the all-reduces of gradients from the script's operations.
         whole, backend = collectives.default_group, dist.get_backend(options.get("process_group"))
         group = dist.new_group(None, timedelta(seconds=whole.timeout_s), backend, whole.options)
         with self._unwatched:
@@ -245,28 +256,28 @@ class Synchronous(Strategy):
         return not self.is_plain
 
     def before_use(self, module: nn.Module | None, frame: FrameType, evaluates: bool = False) -> None:
-        steps, member = self._steps, self._member
+        machine, member = self._machine, self._member
         is_other = module is not None and not any(module is model.module for model in self._models)
         if (
-            not steps.is_followed
-            or steps.present.is_in_forward
+            not machine.is_followed
+            or self._passes.is_in_forward
             or is_other
-            or self._uses.is_routine(frame, steps.count)
+            or self._uses.is_routine(frame, machine.updates)
         ):
             return
-        member.clock.is_timed = False
+        self._clock.is_timed = False
         with self._unwatched:
-            member.weights.show()
+            member.weights.before_use()
 
     def before_save(self, saved: Any) -> None:
         recorder = self._replay.recorder
         with self._unwatched:
-            if self._steps.trains and recorder.stand_ins and recorder.stand_ins.origin(tensors_in(saved)):
+            if self._machine.trains and recorder.stand_ins and recorder.stand_ins.origin(tensors_in(saved)):
                 recorder.name_line()
 
     def before_new_file(self) -> None:
-        """Take note that a script whose files are protected saves tensors to a new one."""
-        if self._steps.is_followed:
+        """Load trained weights, or warn, before a replaying script saves tensors to a file that does not exist yet."""
+        if self._machine.is_followed:
             with self._unwatched:
                 self._member.weights.before_new_file()
 
@@ -274,10 +285,10 @@ class Synchronous(Strategy):
 
     def begin_loading(self, frame: FrameType) -> None:
         member, position = self._member, None
-        if self.is_plain or (self._steps.role is Role.STARTS and not self._models):
+        if self.is_plain or (self._machine.role is Role.STARTING and not self._models):
             return
-        if self._steps.role is Role.STARTS and member.is_behind:
-            position = member.first_position().step or None
+        if self._machine.role is Role.STARTING:
+            position = member.joining.first_position().number or None
         self._replay.batches.begin_loading(frame, position)
 
     def new_pass(self, sampler: Iterable[Batch], samples: int | None, loader: Any, frame: FrameType) -> WatchedPass:
@@ -286,7 +297,7 @@ class Synchronous(Strategy):
         return self._replay.batches.new_pass(sampler, samples, loader, frame)
 
     def note_loading(self, seconds: float) -> None:
-        self._member.clock.data.note_loading(seconds)
+        self._clock.data.note_loading(seconds)
 
     def hand_over(self, loader_pass: WatchedPass, frame: FrameType) -> None:
         if isinstance(loader_pass, SkippingPass):
@@ -299,28 +310,28 @@ class Synchronous(Strategy):
         self._updating.close()  # the last update may have raised an error
         with self._unwatched:
             if torch.is_grad_enabled():
-                self._member.clock.data.begin_forward()
+                self._clock.data.begin_forward()
                 forward = self._passes.forward(model, ddp, inputs, frame)
             else:
                 self.before_use(model.module, frame)
-                forward = self._passes.evaluate(model, inputs) if self._steps.is_followed else Forward()
+                forward = self._passes.evaluate(model, inputs) if self._machine.is_followed else Forward()
             if forward.is_skipped:
                 model.skip_forward(ddp)
             return forward
 
     def backward(self, run: Callable[[], None], roots: Any, is_usual: bool, frame: FrameType) -> None:
         with self._unwatched:
-            if self._steps.is_followed and not self._passes.rows.guard.is_in_part:
+            if self._machine.is_followed and not self._passes.rows.guard.is_in_part:
                 self._passes.backward(run, roots, is_usual)
-                self._member.clock.data.end_computation()
+                self._clock.data.end_computation()
             else:
                 run()
 
     def note_gradient_call(self, creates_graph: bool) -> None:
         self._passes.rows.guard.forbid("needs a gradient in its forward pass")
-        if self._steps.is_followed and not self.is_in_backward and not self._steps.present.is_in_forward:
+        if self._machine.is_followed and not self.is_in_backward and not self._passes.is_in_forward:
             self._replay.note_gradient_call()
-        self._replay.can_skip &= not (creates_graph and self._steps.is_followed)
+        self._replay.can_skip &= not (creates_graph and self._machine.is_followed)
 
     def before_update(self, optimizer: Optimizer, closure: Function | None) -> Function | None:
         if closure is None:
@@ -328,8 +339,8 @@ class Synchronous(Strategy):
             return None
 
         def with_report() -> Any:
-            """Lightning makes the forward and the backward pass in here."""
-            self._steps.present.is_updating = False
+            """Begin the update only after the closure, in which Lightning makes its forward and backward pass."""
+            self._machine.on_optimizer(is_running=False)
             loss = closure()
             self._begin_update(optimizer)
             return loss
@@ -337,76 +348,75 @@ class Synchronous(Strategy):
         return with_report
 
     def _begin_update(self, optimizer: Optimizer) -> None:
-        """Take note that an optimizer has its gradients, and keep it from changing weights that are not the job's."""
-        steps = self._steps
-        if steps.role is Role.STARTS and not self._models:
+        """Add an optimizer to the script's state. In a replay, drop its gradients so that its step changes nothing."""
+        machine = self._machine
+        if machine.role is Role.STARTING and not self._models:
             self.has_updated_without_ddp = True
-        if not steps.is_followed or not self._models.state.add_optimizer(optimizer):
+        if not machine.is_followed or not self._models.state.add_optimizer(optimizer):
             return
         self._updating.enter_context(self._unwatched)
         self._passes.check_local_gradients()
-        steps.present.is_updating = True
-        if steps.role is not Role.TRAINS:
+        machine.on_optimizer(is_running=True)
+        if not machine.trains:
             for group in optimizer.param_groups:
                 for parameter in group["params"]:
                     parameter.grad = None
 
     def after_update(self, optimizer: Optimizer, frame: FrameType) -> None:
-        step = self._steps.present
-        was_updating, step.is_updating = step.is_updating, False
-        if was_updating:
-            if self._steps.count < 2 and not can_be_sent(optimizer):
+        if self._machine.is_in_optimizer:
+            self._machine.on_optimizer(is_running=False)
+            if self._machine.updates < 2 and not can_be_sent(optimizer):
                 self._become_plain(f"the state of {type(optimizer).__name__} cannot be sent to a restarted worker")
             self._member.count_update()
-            self._member.clock.data.end_computation()
+            self._clock.data.end_computation()
         self._updating.close()
 
     def after_scaler(self, scaler: Any, frame: FrameType) -> None:
-        if self._steps.is_followed:
+        if self._machine.is_followed:
             with self._unwatched:
                 self._models.state.add_control(scaler)
                 self._member.count_update()
 
     def step_scheduler(self, scheduler: Any, step: Callable[[], None], has_arguments: bool) -> None:
-        if self._steps.is_followed:
+        if self._machine.is_followed:
             self._models.state.add_control(scheduler)
         step()
 
     def finish_pass(self, loader_pass: WatchedPass) -> None:
-        """After an epoch a script may read its model in any way."""
+        """Keep or load the weights at the end of an epoch, after which a script may read its model in any way."""
         current = self._replay.batches.current
-        if self._steps.is_followed and loader_pass is current and not current.waiting:
+        if self._machine.is_followed and loader_pass is current and not current.waiting:
             with self._unwatched:
-                self._member.weights.show()
+                self._member.weights.before_use()
         self.epochs += loader_pass is current
-        if self._steps.role is Role.TRAINS and loader_pass is current:
+        if self._machine.trains and loader_pass is current:
             with self._unwatched:
-                self._member.replicas.end_epoch(self._steps.count)
+                self._member.replicas.end_epoch(self._machine.updates)
 
     # ---- collective operations
 
     def operation_of_ddp(self, group: GroupState, call: Call) -> ScriptWork | None:
-        return self._passes.operation_of_ddp(group, call) if self._steps.is_followed else None
+        return self._passes.operation_of_ddp(group, call) if self._machine.is_followed else None
 
     def repeat_operation(self, group: GroupState, call: Call, frame: FrameType) -> bool:
-        if not self._steps.is_followed:
+        if not self._machine.is_followed:
             return False
         is_watched = self._unwatched.is_watching
         with self._unwatched:
             return self._replay.operations.answer(group, call, frame, is_watched)
 
     def situation_of(self, call: Call, frame: FrameType) -> Situation | None:
-        steps, step = self._steps, self._steps.present
-        if step.is_updating:
+        machine = self._machine
+        if self._machine.is_in_optimizer:
             self._become_plain(f"its optimizer calls torch.distributed.{call.name}")
-        if not steps.is_followed:
+        if not machine.is_followed:
             return Situation(is_plain=self.is_plain or self.has_updated_without_ddp)
-        self._member.check()
+        self._member.joining.check_membership()
         is_number = call.name in ("all_gather", "all_reduce") and call.inputs[0].numel() == 1
-        is_for_log = step.is_in_step and is_number and is_trainers_own(frame)
+        is_for_log = self._machine.is_in_step and is_number and is_trainers_own(frame)
         if not self._passes.note_operation(call, is_for_log):
             return None
-        return Situation(step.is_in_step, steps.is_member, is_for_log, waits_for_restart=True)
+        return Situation(self._machine.is_in_step, machine.is_member, is_for_log, waits_for_restart=True)
 
     def while_waiting(self) -> None:
         with self._unwatched:
@@ -417,7 +427,7 @@ class Synchronous(Strategy):
 
     @contextlib.contextmanager
     def transformers_train(self, trainer: Any) -> Iterator[None]:
-        follow = transformers_trainer.following(self._process, self._steps, self._passes, trainer)
+        follow = transformers_trainer.following(self._process, self._machine, self._passes, trainer)
         with contextlib.nullcontext() if self.is_plain else follow:
             yield
 
@@ -436,32 +446,31 @@ class Synchronous(Strategy):
         self._member.complete()
 
     def save_for_restart(self, error: BaseException) -> bool:
-        checkpoints, rows, step = self._member.checkpoints, self._passes.rows, self._steps.present
-        if self._steps.role is not Role.TRAINS:
+        checkpoints, rows = self._member.checkpoints, self._passes.rows
+        if not self._machine.trains:
             return False
         # An exception in a pass with moved rows counts as ours until it returns with equal parts.
-        failure = rows.describe_failure(error) if rows.is_active and step.forwarded else ""
+        failure = rows.describe_failure(error) if rows.is_active and self._passes.forwarded else ""
         if failure:
             self._marks.mark_failed_rows(failure)
-        if not step.can_be_repeated:
+        if not self._machine.can_save:
             return False
         if isinstance(error, MovedWorkError):
-            return checkpoints.save_to_start_again(f"the parts have to be equal, because {error}", str(error))
+            return checkpoints.save_to_restart_all(f"the parts have to be equal, because {error}", str(error))
         if failure and not self._run.can_start_all_again:  # this rank is restarted as after a death
             return False
         if is_out_of_memory(error) and (obstacle := rows.lacks_memory()) is not None:
             reason = f"rank {self._ranks.rank} has run out of memory with rows of others"
-            return checkpoints.save_to_start_again(reason, obstacle)
+            return checkpoints.save_to_restart_all(reason, obstacle)
         if is_out_of_memory(error) and any(model.restoration.has_backups for model in self._models):
-            return checkpoints.save_to_start_again(f"rank {self._ranks.rank} needs the memory of its gradients' backup")
-        return bool(failure) and checkpoints.save_to_start_again(failure, failure)
+            return checkpoints.save_to_restart_all(f"rank {self._ranks.rank} needs the memory of its gradients' backup")
+        return bool(failure) and checkpoints.save_to_restart_all(failure, failure)
 
     def save_after_error(self) -> None:
-        step = self._steps.present
-        if self._steps.role is Role.TRAINS and not step.is_updating:
-            self._member.checkpoints.save(is_at_step=not step.has_updated)
+        if self._machine.saves_after_error:
+            self._member.checkpoints.save()
 
     def close(self) -> None:
         self._store.wait_for_checkpoint()
         self._passes.close()
-        self._member.group.close()
+        self._group.close()

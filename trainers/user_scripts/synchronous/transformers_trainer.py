@@ -19,18 +19,18 @@ from gosgd.trainers.user_scripts.recovery.trainer_records import note_logs, save
 from gosgd.trainers.user_scripts.synchronous.balancing.division import Mode
 from gosgd.trainers.user_scripts.synchronous.balancing.whole_batches import WholeBatch
 from gosgd.trainers.user_scripts.synchronous.passes import Passes
-from gosgd.trainers.user_scripts.synchronous.step.steps import Steps
+from gosgd.trainers.user_scripts.synchronous.restart.state_machine import StateMachine
 
 _KNOWN_STEPS = ("transformers.trainer", "trl.trainer.sft_trainer")
 
 
 @contextlib.contextmanager
-def following(process: ScriptProcess, steps: Steps, passes: Passes, trainer: Any) -> Iterator[None]:
+def following(process: ScriptProcess, machine: StateMachine, passes: Passes, trainer: Any) -> Iterator[None]:
     """Count tokens among the ranks that train, move whole batches, and keep a restarted script from saving again."""
     handler = trainer.callback_handler
 
     def count_items(original: Any, *arguments: Any, **options: Any) -> Any:
-        if not steps.is_followed:
+        if not machine.is_followed:
             return original(*arguments, **options)
         with patched("accelerate", trainer.accelerator, gather=_sum_over_ranks):  # the Trainer sums the result
             return original(*arguments, **options)
@@ -52,7 +52,7 @@ def following(process: ScriptProcess, steps: Steps, passes: Passes, trainer: Any
         "on_train_begin": functools.partial(begin, handler.on_train_begin),
     }
     with (
-        _MovingBatches(steps, passes, trainer).installed() if _has_known_step(trainer) else contextlib.nullcontext(),
+        _MovingBatches(machine, passes, trainer).installed() if _has_known_step(trainer) else contextlib.nullcontext(),
         patched("transformers", trainer, **of_trainer),
         patched("transformers", handler, **of_handler),
     ):
@@ -76,8 +76,8 @@ def _has_known_step(trainer: Any) -> bool:
 class _MovingBatches:
     """Lets the Trainer leave some batches of a step to other ranks, or compute theirs after its first one."""
 
-    def __init__(self, steps: Steps, passes: Passes, trainer: Any) -> None:
-        self._steps = steps
+    def __init__(self, machine: StateMachine, passes: Passes, trainer: Any) -> None:
+        self._machine = machine
         self._passes = passes
         self._batches = passes.whole_batches
         self._trainer = trainer
@@ -136,7 +136,7 @@ class _MovingBatches:
 
     def _finalize(self, original: Any, *arguments: Any, **options: Any) -> Any:
         """The Trainer takes this rank's losses since the last log for those of all."""
-        if self._steps.is_member and self._batches.mode is Mode.BATCHES:
+        if self._machine.is_member and self._batches.mode is Mode.BATCHES:
             losses = self._trainer._tr_loss
             losses.fill_(statistics.fmean(self._batches.values_of_members(losses.item())))
         return original(*arguments, **options)

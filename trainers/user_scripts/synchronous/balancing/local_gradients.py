@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
+from enum import Enum
 from typing import NamedTuple
 
 import torch
@@ -12,6 +13,13 @@ from torch import Tensor
 from gosgd.trainers.user_scripts.synchronous.step.models import DDPModel
 
 _TENSORS, _ELEMENTS = 4, 16
+
+
+class EarlyChange(Enum):
+    """What a script has changed between a backward pass and its all-reduce. The values are words for the user."""
+
+    WEIGHTS = "its weights before DDP has summed the gradients"
+    GRADIENTS = "its gradients before DDP has summed them"
 
 
 class _Sample(NamedTuple):
@@ -54,8 +62,8 @@ class LocalGradients:
         for model in models:
             self._unsummed.pop(model, None)
 
-    def check(self) -> tuple[str, list[DDPModel]]:
-        """Return what the script has done with such gradients or an empty text, and the models that have lost them."""
+    def check(self) -> tuple[EarlyChange | None, list[DDPModel]]:
+        """Return what the script has changed since that pass, and the models whose gradients it has discarded."""
         discarded = []
         for model, (gradients, weights) in list(self._unsummed.items()):
             has_new_weights, present = weights.differs(_weights(model)), _gradients(model)
@@ -63,11 +71,11 @@ class LocalGradients:
                 continue
             del self._unsummed[model]
             if has_new_weights:
-                return "the script changes its weights before DDP has summed the gradients", []
+                return EarlyChange.WEIGHTS, []
             if any(one.any() for one in present if one.layout == torch.strided):
-                return "the script changes its gradients before DDP has summed them", []
+                return EarlyChange.GRADIENTS, []
             discarded.append(model)
-        return "", discarded
+        return None, discarded
 
 
 def _weights(model: DDPModel) -> list[Tensor]:

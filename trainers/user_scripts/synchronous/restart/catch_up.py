@@ -1,7 +1,7 @@
-"""A process that repeats the script until it reaches the members. recovery_server.py is their side.
+"""The requests of a process that replays the script until it reaches the members. recovery_server.py answers them.
 
-The process never passes the members. If they wait for it, it makes their present step and takes its seat at their sum.
-Otherwise it applies when it is near, and they admit it at the beginning of their next step. Until then it asks them for
+The process never passes the members. If they wait for it, it computes their present step and joins their all-reduce.
+Otherwise it applies when it is near, and they admit it at the start of their next step. Until then it asks them for
 their state wherever the script needs real weights.
 """
 
@@ -9,20 +9,22 @@ from __future__ import annotations
 
 import pickle
 from collections.abc import Callable
-from typing import Any
+from typing import NamedTuple
 
 from gosgd.gossip.queue.joining_and_leaving import JobOverError
 from gosgd.trainers.user_scripts import deviations
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.ranks.status import END, START, Position, Status
+from gosgd.trainers.user_scripts.synchronous.restart.positions import FIRST_POSITION
 from gosgd.trainers.user_scripts.synchronous.restart.snapshots import (
     COMPLETE,
+    Membership,
     Snapshot,
     Snapshots,
     admission_record,
     answer_record,
     due_record,
-    seat_record,
+    invitation_record,
     weights_record,
 )
 
@@ -33,15 +35,25 @@ class NoMemberLeftError(RuntimeError):
     """No process has the state of the training."""
 
 
+class PeerAnswer(NamedTuple):
+    """The state that a member has sent for a step.
+
+    Attributes:
+        admits: whether the receiver is a member from now on.
+    """
+
+    snapshot: Snapshot
+    admits: bool
+
+
 class CatchUp:
-    """A process that is not a member.
+    """Asks the members for their state and waits for it, in a process that is not one of them.
 
     Args:
         read_checkpoint: returns the state in the run directory, if there is one.
 
     Attributes:
         is_near: whether the members may admit it within a few steps, so that it has to load real batches.
-        is_admitted: whether the last state of `begin_step` makes it a member.
         has_newer_state: whether its last state is of a later place in the script, for lack of the right one.
     """
 
@@ -52,15 +64,15 @@ class CatchUp:
         self._read_checkpoint = read_checkpoint
         self._has_whole_state = False
         self._used_at = NEVER
-        self.is_near = self.is_admitted = False
+        self.is_near = False
         self.has_newer_state = False
 
     def _members(self) -> list[Status | None]:
         """Return the status of each process that has the state of the training, or has yet to begin with it."""
         ranks, found = self._ranks, []
         for rank, status in ranks.others().items():
-            is_founder = rank < ranks.size and (status is None or max(status.position, status.earlier) == START)
-            if (is_founder and not ranks.is_lost(rank, status)) or (
+            is_starting = rank < ranks.size and (status is None or max(status.position, status.earlier) == START)
+            if (is_starting and not ranks.is_lost(rank, status)) or (
                 status is not None and status.in_exchange and ranks.may_return(rank, status)
             ):
                 found.append(status)
@@ -69,7 +81,7 @@ class CatchUp:
     def position_of_weights(self, fingerprint: str) -> Position:
         """Return where the members have had the weights with which this script begins, or their first position."""
         record = self._board.get(weights_record(fingerprint))
-        position: Position = Position(1, 0, 0) if record is None else pickle.loads(record)
+        position: Position = FIRST_POSITION.for_status() if record is None else pickle.loads(record)
         return position
 
     def has_members(self) -> bool:
@@ -88,23 +100,24 @@ class CatchUp:
         return NEVER if record is None else pickle.loads(record)
 
     def _check_job(self) -> None:
-        """Call this if no member is left."""
+        """With no member left, raise an error unless this is rank 0 and the training is complete."""
         if self.end == NEVER:
             raise NoMemberLeftError
         if self._ranks.rank:  # scripts save on rank 0
             raise JobOverError("the other ranks have completed the script")
 
-    def begin_step(self, may_apply: bool, lead: int) -> Snapshot | None:
+    def wait_at_step_start(self, may_apply: bool, lead: int) -> PeerAnswer | None:
         """Wait until the members are past this step, and return None, or until they send a state for it.
 
         Args:
-            lead: the distance of positions from which on it is near.
+            may_apply: whether DDP is past its first iterations, so that this process could be admitted.
+            lead: the distance from the members, in positions, within which `is_near` is set.
         """
         ranks, own = self._ranks, self._ranks.own
         admission = admission_record(ranks.rank, own, own.position)
         answer = answer_record(ranks.rank, own, own.position, at_once=False)
         ranks.behind_until, own.in_step, self._used_at = NEVER, False, NEVER
-        found: list[Snapshot | None] = []
+        found: list[PeerAnswer] = []
 
         def is_decided() -> bool:
             members = self._members()  # first, because a member moves on only after it has admitted
@@ -112,8 +125,7 @@ class CatchUp:
             name = admission if self._board.has(due_record(admission)) else answer if own.needs is not None else None
             if name is not None and (snapshot := self._snapshots.read(name)) is not None:
                 self._board.remove(name)
-                found.append(snapshot)
-                self.is_admitted = name == admission
+                found.append(PeerAnswer(snapshot, admits=name == admission))
                 return True
             if not members:
                 self._check_job()
@@ -129,15 +141,16 @@ class CatchUp:
 
         ranks.wait(is_decided)
         own.needs = None
-        if found and found[0] is not None:
-            self._has_whole_state, self.has_newer_state = True, False
-            ranks.behind_until = found[0].position
-        return found[0] if found else None
+        if not found:
+            return None
+        self._has_whole_state, self.has_newer_state = True, False
+        ranks.behind_until = found[0].snapshot.position
+        return found[0]
 
-    def await_seat(self) -> Any:
-        """Return what the members offer if they wait for this process in its sum, or None once they are past it."""
+    def wait_for_invitation(self) -> Membership | None:
+        """Wait until the members invite this process to its next all-reduce. Return None once they are past that."""
         position = self._ranks.own.position
-        name = seat_record(position)
+        name = invitation_record(position)
 
         def are_past() -> bool:
             members = [status for status in self._members() if status is not None]
@@ -161,15 +174,15 @@ class CatchUp:
         if self._used_at == own.position:
             return []
         self._used_at = own.position
-        is_repetition = own.position < own.earlier
+        has_been_here = own.position < own.earlier
         found, kept = [], self._snapshots.kept(own.position)
-        if (kept is None or "optimizers" not in kept.state) and not (is_repetition and self._has_whole_state):
+        if (kept is None or "optimizers" not in kept.state) and not (has_been_here and self._has_whole_state):
             found.append(self._ask())
             self._has_whole_state = True
             kept = self._snapshots.kept(own.position)
         found += [] if kept is None else [kept]
         self.has_newer_state = not found or not _is_of(found[-1], own.position)
-        if kept is None and is_repetition and warns and self._board.put(f"warned-of-weights-{ranks.rank}"):
+        if kept is None and has_been_here and warns and self._board.put(f"warned-of-weights-{ranks.rank}"):
             deviations.warn(
                 f"the restarted rank {ranks.rank} repeats early evaluations with newer weights, because the old ones"
                 " were too large to keep or are lost with their host; its best result so far may differ from that of"
@@ -205,5 +218,4 @@ class CatchUp:
 def _is_of(snapshot: Snapshot, position: Position) -> bool:
     """Return whether a snapshot has the weights of a position. Its sender may have accumulated batches since."""
     membership = snapshot.membership
-    is_in_its_step = membership is not None and membership.is_at_start and membership.began_at == position
-    return snapshot.position == position or is_in_its_step
+    return snapshot.position == position or (membership is not None and membership.is_at(position))

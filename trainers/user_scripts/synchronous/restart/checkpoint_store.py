@@ -30,6 +30,7 @@ from gosgd.trainers.user_scripts.health.losses import check_finite
 from gosgd.trainers.user_scripts.journal.store import Archive
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.ranks.status import Position
+from gosgd.trainers.user_scripts.synchronous.restart.positions import LoopPosition, SavedAt, SavePoint
 from gosgd.trainers.user_scripts.synchronous.restart.snapshots import Snapshot
 
 _log = logging.getLogger("gosgd")
@@ -39,24 +40,25 @@ class Saved(NamedTuple):
     """Content of the checkpoint.
 
     Attributes:
-        steps: the updates that it contains.
-        is_at_step: whether it is of the beginning of a step. Otherwise the script may not have stepped its schedulers.
+        state: from `ScriptState.read`.
         obstacle: why all ranks start again with equal parts, or an empty text.
         short_of_memory: see `Plan`.
-        reached: the `Position.step` of each rank that was dead or behind.
+        reached: the `LoopPosition.number` of each rank that was dead or behind.
         journals: see `Archive`; None if one has failed, and in the runs of gosgd 0.4.0.
-        operation: the journal's name of the collective operation in which the script was waiting, if any.
     """
 
-    snapshot: Snapshot
+    at: SavedAt
+    state: dict[str, Any]
     ranks: int
-    steps: int
-    is_at_step: bool
     obstacle: str
     short_of_memory: list[int]
     reached: dict[int, int]
     journals: dict[str, Any] | None = None
-    operation: str | None = None
+
+    @property
+    def snapshot(self) -> Snapshot:
+        """The state with its position."""
+        return Snapshot(self.at.position.for_status(), self.state)
 
 
 class CheckpointStore:
@@ -81,22 +83,22 @@ class CheckpointStore:
 
     # ---- the checkpoint
 
-    def is_checkpoint_due(self, is_writer: Callable[[], bool]) -> bool:
-        """Return whether another period is over, and this process is free to write the checkpoint."""
+    def begin_period(self) -> bool:
+        """Return True once in each period of `--checkpoint-every`, but not while a checkpoint is being written."""
         every_s = self._run.run.checkpoint_every_s
         if self._writer is not None and self._writer.is_alive():
             return False
         periods = int((time.time() - self._began_at) / every_s) if every_s else 0
         is_new, self._periods = periods > self._periods, periods
-        return is_new and is_writer()
+        return is_new
 
     def shares_directory(self, host: str) -> bool:
         """Return whether a host writes its checkpoint to the same file as this one."""
         return host == self._ranks.own.host or os.access(self._marks.spill_of(host), os.F_OK)
 
-    def claims_checkpoint(self, position: Position) -> bool:
+    def claims_checkpoint(self, position: LoopPosition) -> bool:
         """Return whether this process is the first with its run directory to ask for the checkpoint of a position."""
-        name = f"saves-{position}"
+        name = f"saves-{position.number}"
         if not self._job.directory.claim(name):
             return False
         hosts = {self._ranks.own.host, *(status.host for status in self._ranks.others().values() if status)}
@@ -116,19 +118,19 @@ class CheckpointStore:
         self.wait_for_checkpoint()
         try:
             saved = read()
-            check_finite(saved.snapshot.state["weights"].values())
-            tensors = [one for one in tree_leaves(saved.snapshot.state) if isinstance(one, Tensor)]
+            check_finite(saved.state["weights"].values())
+            tensors = [one for one in tree_leaves(saved.state) if isinstance(one, Tensor)]
             in_background = in_background and 2 * sum(one.nbytes for one in tensors) < free_memory()
             file = self._file_of(saved, copies=in_background)
         except Exception as error:  # the script needs no checkpoint of ours
-            return self._note_unwritten(error)
+            return self._warn_unwritten(error)
 
         def write() -> bool:
             try:
                 self.archive.write_segments(saved.journals or {})
                 file.write(self._checkpoint.path)
             except Exception as error:
-                return self._note_unwritten(error)
+                return self._warn_unwritten(error)
             self._save_evaluated(evaluated)
             return True
 
@@ -138,25 +140,25 @@ class CheckpointStore:
         self._writer.start()
         return True
 
-    def _note_unwritten(self, error: Exception) -> bool:
+    def _warn_unwritten(self, error: Exception) -> bool:
         _log.warning("the checkpoint of step %d is not written: %s", self._deviations.present_step(), error)
         return False
 
     def wait_for_checkpoint(self) -> None:
-        """Wait until one that is being written in the background is complete."""
+        """Wait until a checkpoint that is being written in the background is complete."""
         if self._writer is not None:
             self._writer.join()
             self._writer = None
 
     def _file_of(self, saved: Saved, copies: bool = False) -> TensorFile:
-        state = dict(saved.snapshot.state)
+        state = dict(saved.state)
         weights = state["weights"]
         trained = {name: one for name, one in weights.items() if one.requires_grad and one.is_floating_point()}
         state["weights"] = {name: one for name, one in weights.items() if name not in trained}
         state["trained"] = {name: one.shape for name, one in trained.items()}
         vector = _joined(list(trained.values()))
         about = file_format.About(
-            step=saved.steps,
+            step=saved.at.updates,
             worker=self._ranks.rank,
             workers=self._ranks.size,
             incarnation=self._ranks.own.generation,
@@ -166,17 +168,17 @@ class CheckpointStore:
             fingerprint=0,
             dimension=vector.shape[0],
             packages=packages(),
-            job_step=saved.steps,
+            job_step=saved.at.updates,
         )
         script = {
-            "position": saved.snapshot.position.step,
+            "position": saved.at.position.number,
             "state": state,
-            "is_at_step": saved.is_at_step,
+            "is_at_step": saved.at.point is SavePoint.STEP_START,
             "equal_parts": saved.obstacle,
             "short_of_memory": saved.short_of_memory,
             "reached": saved.reached,
             "journals": saved.journals,
-            "operation": saved.operation,
+            "operation": saved.at.collective,
             "deviations": self._deviations.entries(),
         }
         content = {"vector": vector, "began_at": self._checkpoint.run_began_at, "script": script}
@@ -203,19 +205,13 @@ class CheckpointStore:
         shapes = state.pop("trained")
         parts = content["vector"].split([shape.numel() for shape in shapes.values()])
         state["weights"] |= {name: part.view(shape) for (name, shape), part in zip(shapes.items(), parts, strict=False)}
-        snapshot = Snapshot(Position(1, 0, script["position"]), state)
+        collective = script.get("operation")
+        between_steps = SavePoint.AFTER_UPDATE if collective is None else SavePoint.IN_COLLECTIVE
+        point = SavePoint.STEP_START if script["is_at_step"] else between_steps
+        at = SavedAt(LoopPosition.from_number(script["position"]), about.step, point, collective)
         # gosgd 0.4.0 has other entries here, about batches that it cut in the loader.
         division = script.get("equal_parts", ""), script.get("short_of_memory", [])
-        return Saved(
-            snapshot,
-            about.workers,
-            about.step,
-            script["is_at_step"],
-            *division,
-            script["reached"],
-            script.get("journals"),
-            script.get("operation"),
-        )
+        return Saved(at, state, about.workers, *division, script["reached"], script.get("journals"))
 
     def check_ranks(self, saved: Saved) -> None:
         """Raise a `UserError` unless this job can continue from a checkpoint."""
@@ -243,7 +239,7 @@ class CheckpointStore:
     # ---- the weights of earlier evaluations, with which a resumed script repeats its decisions
 
     def _save_evaluated(self, kept: Sequence[Snapshot]) -> None:
-        """Let the run directory have these snapshots, and no others."""
+        """Write these snapshots to the run directory, and remove all others."""
         paths = {self._path_of_evaluated(snapshot.position): snapshot for snapshot in kept}
         try:
             for path in set(self._evaluated.glob("*.safetensors")) - paths.keys():
@@ -251,7 +247,8 @@ class CheckpointStore:
             for path, snapshot in paths.items():
                 if not path.exists():
                     self._evaluated.mkdir(mode=0o700, exist_ok=True)
-                    self._file_of(Saved(snapshot, self._ranks.size, 0, False, "", [], {})).write(path)
+                    at = SavedAt(LoopPosition.from_number(snapshot.position.step), 0, SavePoint.AFTER_UPDATE)
+                    self._file_of(Saved(at, snapshot.state, self._ranks.size, "", [], {})).write(path)
         except (OSError, UserError) as error:
             _log.warning("the weights of earlier evaluations are not written: %s", error)
 
@@ -261,7 +258,7 @@ class CheckpointStore:
         return None if saved is None else saved.snapshot
 
     def forget_evaluated(self) -> None:
-        """Remove them, because the script is complete or begins anew."""
+        """Remove the weights of all evaluations, because the script is complete or begins anew."""
         self.wait_for_checkpoint()
         shutil.rmtree(self._evaluated, ignore_errors=True)
 

@@ -4,198 +4,204 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from gosgd.configs.support.errors import UserError
-from gosgd.trainers.user_scripts.journal.frames import OPEN, Key
+from gosgd.trainers.user_scripts.journal.frames import OPEN
 from gosgd.trainers.user_scripts.journal.journal import tick_of_step
-from gosgd.trainers.user_scripts.ranks.ranks import Ranks
-from gosgd.trainers.user_scripts.ranks.status import END, Position
-from gosgd.trainers.user_scripts.synchronous.balancing.division import Division, Mode
-from gosgd.trainers.user_scripts.synchronous.restart.checkpoint_store import CheckpointStore, Saved
+from gosgd.trainers.user_scripts.ranks.status import END
+from gosgd.trainers.user_scripts.synchronous.balancing.division import Mode
+from gosgd.trainers.user_scripts.synchronous.restart.checkpoint_store import Saved
+from gosgd.trainers.user_scripts.synchronous.restart.context import RankContext
+from gosgd.trainers.user_scripts.synchronous.restart.positions import LoopPosition, SavedAt, SavePoint
 from gosgd.trainers.user_scripts.synchronous.restart.recovery_server import RecoveryServer
-from gosgd.trainers.user_scripts.synchronous.restart.replay import Replay
-from gosgd.trainers.user_scripts.synchronous.restart.snapshots import Snapshot
-from gosgd.trainers.user_scripts.synchronous.run_records import RunRecords
-from gosgd.trainers.user_scripts.synchronous.step.models import Models
-from gosgd.trainers.user_scripts.synchronous.step.step_group import StepGroup
-from gosgd.trainers.user_scripts.synchronous.step.steps import Role, Steps
+from gosgd.trainers.user_scripts.synchronous.restart.state_machine import Load, Resume
 
 _log = logging.getLogger("gosgd")
 
 _RESTORED = "restored-journals"
 _JOURNALS_S, _PAUSE_S = 10.0, 0.002
-"""How long a checkpoint waits for the last cut of the other ranks. Without it a resume computes a little more."""
+"""How long a checkpoint waits for the journals of the other ranks. Without them a resume computes a little more."""
 
 
 class Checkpoints:
     """The checkpoint of the run, for one process.
 
     Attributes:
-        saved: its content, until the script has repeated its steps and has loaded it.
-        resumed_at: the steps in it, if the job has begun with one.
-        is_in_place: whether it has been loaded in the operation in which it was saved, and needs no further load.
-        had_ended: whether the script has run to its end after that step, in the job that this one resumes.
+        resumed_at: the optimizer steps in it, if there was one when this process began.
         script_resumes: whether the script has loaded a checkpoint of its own instead.
     """
 
-    def __init__(
-        self,
-        ranks: Ranks,
-        run: RunRecords,
-        store: CheckpointStore,
-        steps: Steps,
-        models: Models,
-        division: Division,
-        server: RecoveryServer,
-        replay: Replay,
-    ) -> None:
-        self._replay = replay
-        self._ranks = ranks
-        self._run = run
-        self._store = store
-        self._steps = steps
-        self._models = models
-        self._division = division
+    def __init__(self, context: RankContext, server: RecoveryServer) -> None:
+        self._machine = context.machine
+        self._ranks = context.ranks
+        self._group = context.group
+        self._models = context.models
+        self._replay = context.replay
+        self._journal = context.replay.journal
+        self._store = context.store
+        self._run = context.run
+        self._logs = context.logs
+        self._division = context.division
         self._server = server
-        self.saved: Saved | None = None
+        self._saved: Saved | None = None
         self.resumed_at: int | None = None
-        self.is_in_place = self.had_ended = self.script_resumes = False
-        replay.operations.on_begin = self._load_in_operation
+        self.script_resumes = False
+        context.replay.operations.on_begin = lambda key: self.restore(self._machine.on_collective(key.name))
 
     # ---- resuming
 
     def read(self) -> None:
-        """Read the checkpoint, if there is one, and keep what an earlier job has learned about the division."""
-        self.saved = saved = self._store.read()
-        if saved is not None:
-            self.resumed_at = saved.steps
-            self._division.plan.short_of_memory = set(saved.short_of_memory)
-            if saved.obstacle and self._run.may_be_new_start:  # otherwise the user may have corrected the script
-                self._division.request_equal_split(saved.obstacle)
-                self._division.plan.mode = Mode.EQUAL
+        """Read the checkpoint, if there is one, and apply what an earlier job has learned about moving rows."""
+        saved = self._store.read()
+        if saved is None:
+            return
+        self._saved = None if self._machine.starts_late else saved
+        self.resumed_at = saved.at.updates
+        self._division.plan.short_of_memory = set(saved.short_of_memory)
+        if saved.obstacle and self._run.may_be_new_start:  # otherwise the user may have corrected the script
+            self._division.request_equal_split(saved.obstacle)
+            self._division.plan.mode = Mode.EQUAL
 
-    def resume(self, group: StepGroup, has_members: Callable[[], bool]) -> None:
-        """Agree on the checkpoint to continue from. Hosts with a run directory of their own may have older ones."""
-        saved, self.saved = self.saved, None
-        own = 0 if saved is None else saved.snapshot.position.step
-        ranks, journal = self._ranks, self._replay.journal
-        found = group.gather((ranks.rank, own, self._store.has_own_checkpoint))
-        newest = max((step for _, step, _ in found), default=0)
+    def agree_on_resume(self, has_members: Callable[[], bool]) -> None:
+        """Find the newest checkpoint of all initial ranks, and begin to resume from it if there is one.
+
+        A host with a run directory of its own may have an older one. Its ranks leave the group, and catch up like
+        restarted ones.
+        """
+        ranks = self._ranks
+        saved, self._saved = self._saved, None
+        own = 0 if saved is None else saved.at.position.number
+        found = self._group.gather((ranks.rank, own, self._store.has_own_checkpoint))
+        newest = max((position for _, position, _ in found), default=0)
         self.script_resumes = bool(newest) and any(has_own for _, _, has_own in found)
         if not newest or self.script_resumes:
             self._store.forget_evaluated()
-            return
-        if saved is None or own < newest:
-            group.leave()
+        elif saved is None or own < newest:
+            self._group.leave()
             ranks.wait(lambda: ranks.board.has(_RESTORED) or not has_members())
-            journal.begin_to_repeat()
-            return
-        self._store.check_ranks(saved)
-        resuming = [rank for rank, step, _ in found if step == newest]
+            self._journal.begin_to_repeat()
+        else:
+            self._store.check_ranks(saved)
+            self._restore_journals(saved, [rank for rank, position, _ in found if position == newest])
+            self._begin_resume(saved)
+
+    def _restore_journals(self, saved: Saved, resuming: list[int]) -> None:
+        """Put the checkpoint's journals on the board, and begin to replay this rank's as far as all of them reach."""
+        ranks = self._ranks
         if saved.journals is not None:
             others = set(range(ranks.size)) - set(resuming) if ranks.rank == min(resuming) else ()
             for rank in (ranks.rank, *others):
                 self._store.archive.restore(saved.journals, Path(self._store.path), rank)
         if ranks.rank == min(resuming):
             ranks.board.put(_RESTORED)
-        # A rank may have died before it wrote its last cut. All have to make the operations after it again.
-        end = journal.end_of(ranks.rank)
-        ends = group.gather(END if ranks.rank in saved.reached or end == OPEN else end)
-        journal.begin_to_repeat(horizon=min(tick_of_step(newest), *ends))
-        self._steps.role, self.saved = Role.RESUMES, saved
-        self._models.state.write({"weights": saved.snapshot.state["weights"]}, with_schedules=False)
-        inexact = "" if saved.journals else "; what it adds up from their losses is not exact"
-        self._run.log(
-            f"the script repeats {saved.steps:,} steps without their work, and continues from {self._store.path}"
-            + inexact
+        # A rank may have died before it wrote its last entries. All have to make the operations after them again.
+        end = self._journal.end_of(ranks.rank)
+        ends = self._group.gather(END if ranks.rank in saved.reached or end == OPEN else end)
+        self._journal.begin_to_repeat(horizon=min(tick_of_step(saved.at.position.number), *ends))
+
+    def _begin_resume(self, saved: Saved) -> None:
+        rank = self._ranks.rank
+        reached = LoopPosition.from_number(saved.reached[rank]) if rank in saved.reached else None
+        self._machine.on_resume(Resume(saved.at, reached, had_ended=self._logs.ended_at == saved.at.position.number))
+        self._saved = saved
+        self._models.state.write({"weights": saved.state["weights"]}, with_schedules=False)
+        line = (
+            f"the script repeats {saved.at.updates:,} steps without their work, and continues from {self._store.path}"
         )
+        self._run.log(line if saved.journals else f"{line}; what it adds up from their losses is not exact")
 
     @property
-    def distance(self) -> int:
-        """The positions that the script still has to repeat."""
-        return 0 if self.saved is None else self.saved.snapshot.position.step - self._ranks.own.position.step
+    def has_journals(self) -> bool:
+        """Whether this process resumes from a checkpoint that has the journals of its ranks."""
+        return self._saved is not None and bool(self._saved.journals)
 
-    @property
-    def is_ahead(self) -> bool:
-        """Whether the script has not reached the checkpoint."""
-        return self._steps.role is Role.RESUMES and not self._steps.present.is_last_repeated
-
-    @property
-    def repeats_earlier_job(self) -> bool:
-        """Whether this rank has done all that the script does here, in the job that this one resumes."""
-        ranks = self._ranks
-        reached = self.saved.reached.get(ranks.rank, END) if self.saved is not None else END
-        return (self.is_ahead and ranks.own.position.step < reached) or (self.had_ended and self.saved is not None)
-
-    def load(self, with_schedules: bool) -> None:
-        """Give the script the state in the checkpoint.
+    def restore(self, load: Load | None) -> None:
+        """Copy the checkpoint into the script's models and optimizers, if the state machine has returned a load.
 
         Raises:
             UserError: it is that of another model.
         """
-        assert self.saved is not None
-        if other := self._models.state.difference(self.saved.snapshot.state):
+        if load is None:
+            return
+        assert self._saved is not None
+        if other := self._models.state.difference(self._saved.state):
             raise UserError(f"got a model with {other}, expected the one in {self._store.path}; start a new run")
-        self._replay.load(self.saved.snapshot.state, with_schedules)
-        self.is_in_place = False
+        self._replay.load(self._saved.state, with_schedules=load is Load.CHECKPOINT_WITH_SCHEDULES)
 
-    def _load_in_operation(self, key: Key) -> None:
-        """Load the checkpoint if it was saved in the operation with this key.
-
-        A script also changes its state after the optimizer's step, as when it updates a moving average. A load at an
-        earlier line would count such a change twice, and one at a later line would lose it.
-        """
-        if self.saved is not None and key == (self.saved.snapshot.position.step, self.saved.operation):
-            self.load(with_schedules=False)
-            self.is_in_place = True
+    def release(self) -> None:
+        """Free the checkpoint that `read` has mapped into memory."""
+        self._saved = None
 
     # ---- saving
 
-    def save(self, is_at_step: bool, is_final: bool = False, in_background: bool = False) -> bool:
-        """Write the checkpoint, unless another process does. Return whether that has worked."""
-        self.complete_journal()
-        return not self._store.claims_checkpoint(self._position) or self._write(is_at_step, is_final, "", in_background)
+    def is_writer(self, among: Iterable[int]) -> bool:
+        """Return whether this is the lowest living rank with its run directory. Scripts keep some state on rank 0."""
+        ranks = self._ranks
+        for rank in among:
+            status = ranks.status(rank) if rank < ranks.rank else None
+            if status is not None and self._store.shares_directory(status.host):
+                has_died = not ranks.may_return(rank, status) and not self._run.has_stopped
+                if not has_died:
+                    return False
+        return True
 
-    def complete_journal(self) -> None:
-        """Write all entries so far, for the checkpoint of any rank."""
-        self._replay.journal.publish()
-        self._replay.journal.write(waits=True)
+    def save(self, in_background: bool = False) -> bool:
+        """Write the checkpoint, unless another process does. Return False if the writing has failed."""
+        self.flush_journal()
+        at = self._place()
+        return not self._store.claims_checkpoint(at.position) or self._write(at, in_background=in_background)
 
-    def save_to_start_again(self, reason: str, obstacle: str = "") -> bool:
+    def save_final(self) -> None:
+        """Write the checkpoint at the end of the script, and remove the weights of earlier evaluations.
+
+        These stay if rank 0 is missing, because a resume may then have to write the script's files.
+        """
+        self.flush_journal()
+        at, has_rank_0 = self._place(has_script_ended=True), 0 in self._group.members
+        if self._store.claims_checkpoint(at.position):
+            self._write(at, with_evaluated=not has_rank_0)
+        if has_rank_0:
+            self._store.forget_evaluated()
+
+    def save_to_restart_all(self, reason: str, obstacle: str = "") -> bool:
         """Write the checkpoint from which all ranks start again, with equal parts if there is an `obstacle`."""
-        _log.warning("%s; all ranks start again from step %d", reason, self._steps.count)
-        self.complete_journal()
-        return self._write(not self._steps.present.has_updated, is_final=False, obstacle=obstacle, in_background=False)
+        _log.warning("%s; all ranks start again from step %d", reason, self._machine.updates)
+        self.flush_journal()
+        return self._write(self._place(), obstacle=obstacle)
 
-    @property
-    def _position(self) -> Position:
-        """Before the update of a step, the state is that of the step's beginning."""
-        step = self._steps.present
-        return self._ranks.own.position if step.has_updated else step.began_at
+    def flush_journal(self) -> None:
+        """Put all entries of this rank's journal on the board, where the writer of a checkpoint collects them."""
+        self._journal.publish()
+        self._journal.write(waits=True)
 
-    def _write(self, is_at_step: bool, is_final: bool, obstacle: str, in_background: bool) -> bool:
-        position, server = self._position, self._server
-        missing, awaited = server.steps_of_missing(), self._replay.operations.awaited
-        operation = awaited.name if awaited and awaited.position == position.step and not is_at_step else None
-        if is_at_step:
-            self._await_cut([rank for rank in range(self._ranks.size) if rank not in missing], position)
+    def _place(self, has_script_ended: bool = False) -> SavedAt:
+        awaited = self._replay.operations.awaited
+        collective = awaited.name if awaited and awaited.position == self._machine.position.number else None
+        return self._machine.place_of_checkpoint(collective, has_script_ended)
+
+    def _write(self, at: SavedAt, obstacle: str = "", with_evaluated: bool = True, in_background: bool = False) -> bool:
+        server, size = self._server, self._ranks.size
+        reached = server.positions_of_missing_ranks()
+        if at.point is SavePoint.STEP_START:
+            self._wait_for_journals([rank for rank in range(size) if rank not in reached], at.position)
 
         def read() -> Saved:
-            snapshot = Snapshot(position, self._models.state.read(is_whole=True))
-            facts = obstacle, sorted(self._division.plan.short_of_memory), missing, self._store.archive.collect()
-            return Saved(snapshot, self._ranks.size, self._steps.count, is_at_step, *facts, operation)
+            state = self._models.state.read(is_whole=True)
+            short_of_memory = sorted(self._division.plan.short_of_memory)
+            return Saved(at, state, size, obstacle, short_of_memory, reached, self._store.archive.collect())
 
         with self._replay.unwatched:
-            if operation is not None:
-                server.warn_of_changed_weights(self._steps.count, "a resume")
-            return self._store.save(read, [] if is_final else server.all_kept(), in_background)
+            if at.point is SavePoint.IN_COLLECTIVE:
+                server.warn_of_changed_weights("a resume")
+            return self._store.save(read, server.all_kept() if with_evaluated else [], in_background)
 
-    def _await_cut(self, members: list[int], position: Position) -> None:
+    def _wait_for_journals(self, members: list[int], position: LoopPosition) -> None:
+        """Give the other members some time to write their journals up to the step that starts at a position."""
         ranks, deadline = self._ranks, time.monotonic() + _JOURNALS_S
         for rank in members:
-            while self._replay.journal.will_reach(rank, tick_of_step(position.step)) and time.monotonic() < deadline:
+            while self._journal.will_reach(rank, tick_of_step(position.number)) and time.monotonic() < deadline:
                 if not ranks.responds(rank, status := ranks.status(rank)) or (status and not status.in_exchange):
                     break
                 time.sleep(_PAUSE_S)

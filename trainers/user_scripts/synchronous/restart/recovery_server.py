@@ -1,112 +1,128 @@
-"""The members' side of a return: they send their state, and admit the process. catch_up.py is the other."""
+"""The members' side of a restart: they send their state, and admit the process. catch_up.py is the other."""
 
 from __future__ import annotations
 
 import pickle
-from collections.abc import Callable
-from typing import Any
 
 from gosgd.trainers.user_scripts import deviations
-from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.ranks.status import Position, Status
 from gosgd.trainers.user_scripts.recovery.script_state import fingerprint
+from gosgd.trainers.user_scripts.synchronous.restart.context import RankContext
+from gosgd.trainers.user_scripts.synchronous.restart.positions import LoopPosition
 from gosgd.trainers.user_scripts.synchronous.restart.snapshots import (
     COMPLETE,
+    Membership,
     Snapshot,
     Snapshots,
     admission_record,
     answer_record,
     due_record,
-    seat_record,
+    invitation_record,
     weights_record,
 )
-from gosgd.trainers.user_scripts.synchronous.step.models import Models
-from gosgd.trainers.user_scripts.synchronous.step.step_group import StepGroup
+from gosgd.trainers.user_scripts.synchronous.restart.state_machine import Applicant
 
 _ALWAYS_KEPT_BYTES = 2**28
 """A larger model is kept at an evaluation only while a rank is missing, because the others wait for the disk."""
 
 
 class RecoveryServer:
-    """What a member does for processes that are not members.
+    """Sends this member's state to processes that are not members, admits them, and keeps weights for them.
 
-    Args:
-        membership: returns what such a process needs beside the state of the script.
+    Attributes:
+        applicant: a process that has asked for admission at the last poll.
+        is_admitting: whether this member waits until a new one has been sent its state.
     """
 
-    def __init__(self, ranks: Ranks, group: StepGroup, models: Models, membership: Callable[[], Any]) -> None:
-        self._models = models
-        self._membership = membership
-        self.is_admitting = False
-        self._ranks = ranks
-        self._group = group
-        self._snapshots = Snapshots(ranks.board)
-        self.applicant: tuple[int, int] | None = None
-        self._asking: list[tuple[int, Status]] = []
+    def __init__(self, context: RankContext) -> None:
+        self._machine = context.machine
+        self._ranks = context.ranks
+        self._group = context.group
+        self._models = context.models
+        self._division = context.division
+        self._snapshots = Snapshots(context.ranks.board)
         self._first_use: tuple[Position, str] | None = None
+        self.applicant: Applicant | None = None
+        self.is_admitting = False
 
-    def look(self) -> None:
-        """Read what the other processes want. If the job has gone on elsewhere, stop being a member."""
+    def poll(self, is_blocked: bool) -> None:
+        """Read the status of all other processes, and send the state to those whose request is due.
+
+        Args:
+            is_blocked: whether this member waits, perhaps for one of them.
+        """
+        for rank, status in self._read_requests():
+            assert status.needs is not None
+            wanted = LoopPosition.from_number(status.needs.step)
+            is_due = self._machine.should_send_state(wanted, status.needs_at_once, is_blocked)
+            if is_due and self._is_on_nearest_host(rank, status):
+                name = answer_record(rank, status, status.needs, status.needs_at_once)
+                if self._ranks.board.put(due_record(name)):
+                    self._send(name)
+
+    def _read_requests(self) -> list[tuple[int, Status]]:
+        """Set `applicant`, and return the processes that need state. Leave the group if another one is ahead."""
         ranks, group = self._ranks, self._group
         group.serve()
-        self.applicant, self._asking = None, []
+        self.applicant = None
+        asking = []
+        one_pass_later = LoopPosition(self._machine.position.passes + 1, self._machine.position.phase)
         for rank, status in ranks.others().items():
             if status is None:
                 continue
             if rank in group.members and group.members[rank].generation in (None, status.generation):
                 if status.needs is not None and status.needs_at_once:  # it is admitted, and has not arrived yet
-                    self._asking.append((rank, status))
+                    asking.append((rank, status))
                 continue
             if not ranks.responds(rank, status):
                 continue
-            if status.in_exchange and status.met.step > ranks.own.position.step + 2 and not group.is_waiting:
+            is_ahead = LoopPosition.from_number(status.met.step) > one_pass_later
+            if status.in_exchange and is_ahead and not group.is_waiting:
                 group.leave()  # a network has been split, and the other side is further
             if status.wants is not None:
-                self.applicant = self.applicant or (rank, status.generation)
+                self.applicant = self.applicant or Applicant(rank, status.generation)
             if status.needs is not None:
-                self._asking.append((rank, status))
-
-    def answer(self, is_waiting: bool) -> None:
-        """Send the state to those that have asked for it.
-
-        Args:
-            is_waiting: whether this member cannot go on, perhaps because of them.
-        """
-        ranks = self._ranks
-        for rank, status in self._asking:
-            assert status.needs is not None
-            is_due = status.needs <= ranks.own.position if status.needs_at_once else status.needs <= ranks.own.met
-            if is_due and (is_waiting or status.needs_at_once) and self._is_on_nearest_host(rank, status):
-                name = answer_record(rank, status, status.needs, status.needs_at_once)
-                if ranks.board.put(due_record(name)):
-                    self._send(name)
-        self._asking = []
+                asking.append((rank, status))
+        return asking
 
     def _senders(self, rank: int, process: Status) -> list[tuple[int, Status]]:
         """Return the members that could send a process the state: first those of its host, and then the lowest."""
         ranks, found = self._ranks, []
         for member, seat in self._group.members.items():
             status = ranks.own if member == ranks.rank else ranks.status(member)
-            is_seated = status is not None and seat.generation in (None, status.generation) and status.in_exchange
-            if status is not None and member != rank and is_seated and ranks.responds(member, status):
+            is_member = status is not None and seat.generation in (None, status.generation) and status.in_exchange
+            if status is not None and member != rank and is_member and ranks.responds(member, status):
                 found.append((member, status))
         return sorted(found, key=lambda one: (one[1].host != process.host, one[0]))
 
     def _is_on_nearest_host(self, rank: int, process: Status) -> bool:
         return all(status.host == self._ranks.own.host for _, status in self._senders(rank, process)[:1])
 
+    def _membership(self) -> Membership:
+        machine, group = self._machine, self._group
+        return Membership(
+            updates=machine.updates,
+            used={one.number for one in self._models if one.syncs},
+            seats=group.members,
+            standing=group.standing,
+            plan=self._division.plan,
+            step_start=machine.step_start.for_status(),
+            is_of_step_start=not machine.updates_in_step,
+        )
+
     def _send(self, name: str) -> None:
         state, membership = self._models.state.read(is_whole=True), self._membership()
-        if not membership.is_at_start:
-            self.warn_of_changed_weights(membership.steps, "a restarted rank")
+        if not membership.is_of_step_start:
+            self.warn_of_changed_weights("a restarted rank")
         self._snapshots.write(name, Snapshot(self._ranks.own.position, state, membership))
 
-    def warn_of_changed_weights(self, steps: int, receiver: str) -> None:
+    def warn_of_changed_weights(self, receiver: str) -> None:
         """Warn if the script has changed its weights for an evaluation, and the trained ones are not kept."""
         position, weights = self._first_use or (None, "")
         if position != self._ranks.own.position:
             return
         if not self._snapshots.has_kept(position) and weights != self._fingerprint():
+            steps = self._machine.updates
             deviations.warn(
                 f"the script has changed its weights since the update of step {steps}; {receiver} takes them for the"
                 " trained ones, and is not exact"
@@ -115,14 +131,15 @@ class RecoveryServer:
     def _fingerprint(self) -> str:
         return fingerprint(model.module for model in self._models)
 
-    def offer_seat(self) -> None:
-        """Let restarted processes take part in the sum of gradients in which this member waits."""
-        name = seat_record(self._ranks.own.position)
+    def invite_to_all_reduce(self) -> None:
+        """Publish what a restarted process needs to join the all-reduce in which this member waits."""
+        name = invitation_record(self._ranks.own.position)
         if not self._ranks.board.has(name):
             self._ranks.board.put(name, pickle.dumps(self._membership()))
 
-    def admit(self, rank: int, generation: int) -> None:
+    def admit(self, applicant: Applicant) -> None:
         """Make a process a member. The first of `_senders` sends it the state."""
+        rank, generation = applicant
         ranks, process = self._ranks, self._ranks.status(rank)
         self._group.admit(rank, generation)
         self.applicant = None
@@ -141,33 +158,33 @@ class RecoveryServer:
             self._send(name)
             ranks.board.put(f"sent-{name}")
 
-    def keep(self, is_needed: bool) -> None:
-        """Keep the model for a rank that misses this evaluation, or if the journal cannot stand for it."""
+    def keep_weights(self, is_needed: bool) -> None:
+        """Put the weights of this evaluation on the board, if a rank is missing or if a replay would need them."""
         ranks, position, state = self._ranks, self._ranks.own.position, self._models.state
-        self.note_weights()
-        lacks_founder = not self._group.has_all_founders
-        if not lacks_founder and (not is_needed or state.weight_bytes() > _ALWAYS_KEPT_BYTES):
+        self.publish_fingerprint()
+        lacks_rank = not self._group.has_all_initial_ranks
+        if not lacks_rank and (not is_needed or state.weight_bytes() > _ALWAYS_KEPT_BYTES):
             return
         if ranks.board.put(f"keeps-{position}-{ranks.own.host}") and not self._snapshots.has_kept(position):
-            self._snapshots.keep(Snapshot(position, state.read(is_whole=lacks_founder)), is_news=lacks_founder)
+            self._snapshots.keep(Snapshot(position, state.read(is_whole=lacks_rank)), is_news=lacks_rank)
 
-    def note_weights(self) -> None:
-        """Let a restarted script find this position if it loads these weights, in whatever format it has saved them."""
+    def publish_fingerprint(self) -> None:
+        """Publish this position under a hash of the weights, for a restarted script that loads them from its file."""
         position, weights = self._ranks.own.position, self._fingerprint()
         self._ranks.board.put(weights_record(weights), pickle.dumps(position))
         if self._first_use is None or self._first_use[0] != position:
             self._first_use = position, weights
 
-    def steps_of_missing(self) -> dict[int, int]:
+    def positions_of_missing_ranks(self) -> dict[int, int]:
         """Return how far the ranks have come that are not members. They have not written the files of later steps."""
         missing = (rank for rank in range(self._ranks.size) if rank not in self._group.members)
         statuses = {rank: self._ranks.status(rank) for rank in missing}
         return {rank: max(one.position, one.earlier).step if one else 0 for rank, one in statuses.items()}
 
     def all_kept(self) -> list[Snapshot]:
-        """Return what `keep` has kept on this host."""
+        """Return what `keep_weights` has kept on this host."""
         return self._snapshots.all_kept()
 
-    def complete(self) -> None:
+    def publish_end(self) -> None:
         """Tell a process that returns later where the training has ended."""
         self._ranks.board.put(COMPLETE, pickle.dumps(self._ranks.own.position))

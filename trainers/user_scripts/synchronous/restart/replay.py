@@ -21,9 +21,9 @@ from gosgd.trainers.user_scripts.journal.recorder import Recorder
 from gosgd.trainers.user_scripts.journal.stand_ins import Origin, is_hollow, is_plain
 from gosgd.trainers.user_scripts.journal.values import Values
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
+from gosgd.trainers.user_scripts.synchronous.restart.state_machine import StateMachine
 from gosgd.trainers.user_scripts.synchronous.step.buffers import OwnState
 from gosgd.trainers.user_scripts.synchronous.step.models import DDPModel, Models
-from gosgd.trainers.user_scripts.synchronous.step.steps import Steps
 
 _PROGRESS_S = 5.0
 _GRAPHS, _STEP = "graphs", "step"
@@ -41,14 +41,19 @@ class Replay:
     """
 
     def __init__(
-        self, ranks: Ranks, steps: Steps, models: Models, say: Callable[..., None], members_are_near: Callable[[], bool]
+        self,
+        ranks: Ranks,
+        machine: StateMachine,
+        models: Models,
+        say: Callable[..., None],
+        members_are_near: Callable[[], bool],
     ) -> None:
         self._ranks = ranks
-        self._steps = steps
+        self._machine = machine
         self._models = models
         self._say = say
         self._members_are_near = members_are_near
-        self.recorder = recorder = Recorder(ranks, steps, say)
+        self.recorder = recorder = Recorder(ranks, machine, say)
         self.journal = recorder.journal
         self.unwatched = recorder.unwatched
         self._stand_ins = recorder.stand_ins
@@ -67,7 +72,7 @@ class Replay:
         self.unwatched.install(Values(self.recorder))
         self.recorder.has_stale_weights = False
         self._hollow.clear()
-        if self._steps.is_behind:
+        if self._machine.is_behind:
             self.note_stale_weights()
 
     def is_near(self) -> bool:
@@ -92,8 +97,8 @@ class Replay:
         journal = self.journal
         if sums or journal.repeats:  # a skipped pass does not show whether it would have summed
             with self.recorder.safeguard:
-                self._cut(tick_of_sum(journal.position), is_own=not self._steps.is_behind)
-        elif self._steps.is_behind:
+                self._cut(tick_of_sum(journal.position), is_own=not self._machine.is_behind)
+        elif self._machine.is_behind:
             for model in self._models:
                 model.buffers.own = None
 
@@ -104,9 +109,9 @@ class Replay:
             key, buffers = Key(journal.position, f"buffers {model.number} {tick}"), model.buffers
             if journal.repeats:
                 self._restore_own_state(model, key, is_sum=tick % 2 == 1)
-            elif self._steps.trains or (is_own and buffers.own is not None):
+            elif self._machine.trains or (is_own and buffers.own is not None):
                 state = buffers.read()
-                buffers.own = None if self._steps.trains else state
+                buffers.own = None if self._machine.trains else state
                 if state.buffers or state.numbers:
                     journal.hold(key, state.entry(journal))
             else:
@@ -145,7 +150,7 @@ class Replay:
         """Take note that the script needs a graph for more than its backward pass."""
         if not self.journal.repeats and self.journal.key(_GRAPHS).name.endswith(".1"):
             with self.recorder.safeguard:
-                self.journal.add(Key(self._steps.present.began_at.step, _GRAPHS), Entry(None))
+                self.journal.add(Key(self._machine.step_start.number, _GRAPHS), Entry(None))
 
     def note_stale_weights(self) -> None:
         """Take note that the job has had other weights here than this process has."""
@@ -169,7 +174,7 @@ class Replay:
     def real_backward(self) -> Iterator[None]:
         """Take note of a backward pass that is made. In a replay only DDP needs it, to order its buckets."""
         self.make_gradients_writable()
-        self.recorder.is_discarded = self._steps.is_behind and self.journal.repeats
+        self.recorder.is_discarded = self._machine.is_behind and self.journal.repeats
         try:
             yield
         finally:
@@ -202,7 +207,7 @@ class Replay:
         self._progress_at = self._progress_at or now
         if now - self._progress_at >= _PROGRESS_S:
             self._progress_at, part = now, self.journal.position / max(1, goal(), self.journal.position)
-            self._say(f"rank {self._ranks.rank} has repeated {self._steps.count:,} steps, {part:.0%} of the way")
+            self._say(f"rank {self._ranks.rank} has repeated {self._machine.updates:,} steps, {part:.0%} of the way")
 
     # ---- the state of the job
 
@@ -229,7 +234,7 @@ class Replay:
         if self._ranks.is_guest:
             return ""
         if self.journal.end == OPEN:
-            if self._steps.count:
+            if self._machine.updates:
                 deviations.record(
                     f"rank {self._ranks.rank} has no journal, and so lacks its earlier losses and random generators"
                 )

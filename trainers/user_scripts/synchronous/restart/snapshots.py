@@ -4,14 +4,40 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
+from gosgd.gossip.synchronous.commits import Standing
 from gosgd.gossip.weights.state_tree import from_tree, to_tree
 from gosgd.trainers.user_scripts.ranks.board import Board, only_for
 from gosgd.trainers.user_scripts.ranks.history import History
 from gosgd.trainers.user_scripts.ranks.status import Position, Status
 from gosgd.trainers.user_scripts.ranks.tensor_records import decode, encode
+from gosgd.trainers.user_scripts.synchronous.balancing.division import Plan
+from gosgd.trainers.user_scripts.synchronous.step.step_group import Seat
 
 COMPLETE = "training-complete"
 """The record with the position at which the members have completed the script."""
+
+
+class Membership(NamedTuple):
+    """What a process needs beside the state of the script to continue as the members do.
+
+    Attributes:
+        updates: the optimizer steps in that state.
+        used: the numbers of the models that have been trained.
+        step_start: the position at which the members have begun their present step.
+        is_of_step_start: whether that step has had no update yet.
+    """
+
+    updates: int
+    used: set[int]
+    seats: dict[int, Seat]
+    standing: Standing
+    plan: Plan
+    step_start: Position
+    is_of_step_start: bool
+
+    def is_at(self, position: Position) -> bool:
+        """Return whether the state is the one with which a step begins at a position."""
+        return self.is_of_step_start and self.step_start == position
 
 
 class Snapshot(NamedTuple):
@@ -24,11 +50,11 @@ class Snapshot(NamedTuple):
 
     position: Position
     state: dict[str, Any]
-    membership: Any = None
+    membership: Membership | None = None
 
 
 class Snapshots:
-    """A snapshot is *kept* where the script evaluates, or is *sent* to one process, which removes it."""
+    """Stores snapshots: those *kept* at an evaluation, and those *sent* to one process, which removes them."""
 
     def __init__(self, board: Board) -> None:
         self._board = board
@@ -81,9 +107,9 @@ def due_record(snapshot: str) -> str:
     return f"due-{snapshot}"
 
 
-def seat_record(position: Position) -> str:
-    """Return the name of the record with which a restarted process takes part in the sum at a position."""
-    return f"seat-at-{position}"
+def invitation_record(position: Position) -> str:
+    """Return the name of the record with which a restarted process joins the all-reduce at a position."""
+    return f"invitation-at-{position}"
 
 
 def weights_record(fingerprint: str) -> str:

@@ -40,22 +40,19 @@ _CONNECTED = "founders-connected"
 
 
 class Listener(Protocol):
-    """The member that a group belongs to."""
+    """Is told of missing ranks. Each method may end the operation with an error."""
 
-    def report(self) -> bytes:
-        """Return what this member tells the others with each commit. Its length is the same in all of them."""
+    def on_member_lost(self, rank: int) -> None:
+        """Is called when a new group lacks a process that was a member."""
 
-    def note_loss(self, rank: int) -> None:
-        """Take note that the process of a rank is no longer a member."""
-
-    def note_lost_gradient(self, missing: Sequence[int]) -> None:
-        """Take note that a sum is repeated with zeros for this member's gradient, after the loss of some ranks."""
+    def on_gradient_lost(self, missing: Sequence[int]) -> None:
+        """Is called before an all-reduce is repeated with zeros for this member's gradient, and without some ranks."""
 
     def may_wait_for(self, rank: int, has_gradient: bool) -> bool:
-        """Return whether a rank that is being restarted can take part in the present sum of gradients."""
+        """Return whether a rank that is being restarted can take part in the present all-reduce of gradients."""
 
-    def note_minority(self, unreachable: Sequence[int]) -> None:
-        """Take note that this member waits, because some ranks may be training on the other side of a split network."""
+    def on_minority(self, unreachable: Sequence[int]) -> None:
+        """Is called while this member waits for ranks that may be training on the other side of a split network."""
 
 
 class Seat(NamedTuple):
@@ -151,10 +148,9 @@ class StepGroup:
         awaits_restart: whether it waits there for a rank that is being restarted.
     """
 
-    def __init__(self, ranks: Ranks, listener: Listener) -> None:
+    def __init__(self, ranks: Ranks) -> None:
         self._ranks = ranks
         self._board = ranks.board
-        self._listener = listener
         self.device = CPU
         self.timeout_s = math.inf
         self.options: Any = None
@@ -172,13 +168,22 @@ class StepGroup:
         self.reports: dict[int, bytes] = {}
         self.is_waiting = self.awaits_restart = False
 
+    def attach(self, listener: Listener, report: Callable[[], bytes]) -> None:
+        """Set the callbacks, before the first operation.
+
+        Args:
+            report: returns what this member tells the others with a commit. Its length is the same in all of them.
+        """
+        self._listener = listener
+        self._report = report
+
     @property
     def standing(self) -> Standing:
         """How far this member is. Its `sums` are all commits so far."""
         return self._commits.standing._replace(pending=None)
 
     @property
-    def has_all_founders(self) -> bool:
+    def has_all_initial_ranks(self) -> bool:
         """Whether each rank with which the job has begun is a member."""
         return all(rank in self.members for rank in range(self._ranks.size))
 
@@ -271,7 +276,7 @@ class StepGroup:
                 values.append(list(work.call.results) if work.running is None else work.running[1])
             self._sums = _Sums(team.ranks, values)
             self._commits.sum_arrived()
-            messages = team.group.gather_bytes(bytes([self._sees_return()]) + self._listener.report())
+            messages = team.group.gather_bytes(bytes([self._sees_return()]) + self._report())
         except GroupBrokenError as error:
             team.give_up(str(error))
             self._leave_team()
@@ -296,7 +301,7 @@ class StepGroup:
 
     # ---- changes of the members
 
-    def connect_founders(self) -> None:
+    def connect_initial_ranks(self) -> None:
         """Connect the GPUs of all ranks where DDP does, so that an error of NCCL appears before any work is done.
 
         The first operation takes over this team, unless a rank has been restarted meanwhile.
@@ -377,7 +382,7 @@ class StepGroup:
                     raise LostRankError(
                         f"the all-reduce of the gradients has waited for rank {missing[0]} until its timeout"
                     )
-                self._listener.note_minority(missing)
+                self._listener.on_minority(missing)
                 return False
         return True
 
@@ -446,14 +451,14 @@ class StepGroup:
             seats[rank] = Seat(entry.generation, now if seat is None or is_new else seat.since)
         lost = [rank for rank, seat in self.members.items() if not _stays(seat, seats.get(rank))]
         if not self._restore_inputs():
-            self._listener.note_lost_gradient(lost)
+            self._listener.on_gradient_lost(lost)
         if self.awaits_restart:  # a rank that has taken its seat too late has to catch up again
             for rank in set(range(self._ranks.size)) - seats.keys():
                 self._board.put(_drop_record(rank, now))
         for rank in lost:
             if rank not in seats:
                 self._board.put(_drop_record(rank, self.members[rank].since))
-            self._listener.note_loss(rank)
+            self._listener.on_member_lost(rank)
         self._earlier_members.append(self.members)
         self.members, self._team, self.awaits_restart = seats, team, False
         self._commits.enter_group(team.name)
