@@ -52,8 +52,8 @@ class Process:
     def queued(self):
         return sum(len(sender._queue or ()) for sender in self.link._senders.values())
 
-    def close(self, timeout_s):
-        self.link.close(timeout_s)
+    def close(self, timeout_s, dead_ranks=()):
+        self.link.close(timeout_s, dead_ranks)
 
     def memory_until(self, path):
         return peak_rise(lambda: until(path.exists))
@@ -136,6 +136,59 @@ def test_changes_reach_all_other_hosts_in_their_order(job):
     for board in (job.b, job.c):
         assert in_order(board) == ["first", *names, "state", "last"]
         assert [board.get(name) for name in [*names, "state"]] == [name.encode() for name in [*names, "new"]]
+
+
+RECENT, SEGMENT = "journal-0-recent-0", "journal-0-segment-0"
+
+
+@pytest.fixture
+def with_journal(job):
+    """Three connected hosts, of which the first has written a journal."""
+    processes = author, _, _ = job.start(0, job.a), job.start(1, job.b), job.start(2, job.c)
+    deliver(author, "connected", job.b, job.c)
+    deliver(processes[2], "connected-too", job.a, job.b)
+    author.ask("change", ("replace", RECENT, b"old"), ("put", SEGMENT, bytes(LARGE)))
+    deliver(author, "written", job.b, job.c)
+    return processes
+
+
+def test_a_journal_goes_to_one_host_from_which_others_fetch_its_newest_version(job, with_journal):
+    author, backup, third = with_journal
+    assert job.b.get(RECENT) == b"old" and not job.c.has(RECENT) and not job.c.has(SEGMENT)
+    third.ask("change", ("fetch", "journal-0-"))
+    author.ask("change", ("replace", RECENT, b"new"))
+    deliver(author, "last", job.b, job.c)
+    author.kill()
+    backup.ask("change", ("fetch", "journal-0-"))
+    assert (job.b.get(RECENT), job.c.get(RECENT)) == (b"new", b"old")
+    third.ask("change", ("fetch", "journal-0-"))
+    assert job.c.get(RECENT) == b"new" and job.c.size(SEGMENT) == LARGE
+
+
+@pytest.mark.slow
+def test_the_next_host_gets_a_journal_whose_backup_host_is_lost(job, with_journal):
+    with_journal[1].kill()
+    until(lambda: job.c.has(RECENT) and job.c.has(SEGMENT))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_dead", [False, True])
+def test_a_process_that_ends_leaves_its_journal_and_those_of_dead_ranks_on_all_hosts(job, with_journal, is_dead):
+    author, backup, _ = with_journal
+    if is_dead:
+        author.kill()
+        backup.ask("close", 60, [0])
+    else:
+        author.ask("close", 60)
+    assert job.c.get(RECENT) == b"old" and job.c.has(SEGMENT)
+
+
+def test_a_copy_from_a_host_whose_clock_is_ahead_does_not_undo_a_later_write(tmp_path):
+    board, tomorrow = Board(tmp_path / "board"), time.time_ns() + 86_400 * 10**9
+    board.store_copy(RECENT, 3, [b"old"], tomorrow)
+    board.replace(RECENT, b"new")
+    board.store_copy(RECENT, 3, [b"old"], tomorrow)
+    assert board.get(RECENT) == b"new"
 
 
 @pytest.mark.slow

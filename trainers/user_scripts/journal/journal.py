@@ -17,6 +17,7 @@ from torch import Tensor
 
 from gosgd.trainers.user_scripts.journal.frames import OPEN, Entry, Frame, Key, bytes_of
 from gosgd.trainers.user_scripts.journal.store import Store
+from gosgd.trainers.user_scripts.ranks.journal_names import ALL_JOURNALS, journal_prefix
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.ranks.status import END, START
 from gosgd.trainers.user_scripts.safeguard import Safeguard
@@ -77,6 +78,11 @@ class _Reader:
         self._next: Frame | None = None
         self._entries: dict[Key, Entry] = {}
         self.tick = OPEN
+
+    @property
+    def is_ahead(self) -> bool:
+        """Whether the last `find` has stopped at a frame of a later position, and not at the end of the journal."""
+        return self._next is not None
 
     def find(self, key: Key) -> Entry | None:
         if self._next is not None and self._next.first > key.position:
@@ -142,6 +148,7 @@ class Journal:
 
     def begin_to_repeat(self, horizon: int = END) -> None:
         """Read what the earlier processes of this rank have recorded, up to a tick."""
+        self._ranks.board.fetch(journal_prefix(self._ranks.rank))
         self.end, self.horizon = min(self._store.end(), horizon), horizon
         self.repeats = self.end != OPEN
         self._reader = _Reader(self._store)
@@ -196,6 +203,7 @@ class Journal:
 
     def find_held(self, rank: int, key: Key) -> Entry | None:
         """Return a held entry of any rank."""
+        self._ranks.board.fetch(journal_prefix(rank))
         store = Store(self._ranks.board, rank)
         frames = sorted(one for one in (*store.passing(), *store.held()) if one.first <= key.position <= one.last)
         found = (entry for frame in frames for at, entry in frame.entries() if at == key)
@@ -210,10 +218,19 @@ class Journal:
         ranks, deadline = self._ranks, time.monotonic() + _PEER_S
         found: list[tuple[int, Entry]] = []
 
-        def is_decided() -> bool:
+        def search() -> bool:
             for rank, reader in self._readers():
                 if (entry := reader.find(key)) is not None:
                     found.append((rank, entry))
+                    return True
+            return False
+
+        def is_decided() -> bool:
+            if search():
+                return True
+            if not any(reader.is_ahead for reader in self._peers.values()):
+                ranks.board.fetch(ALL_JOURNALS)
+                if search():
                     return True
             behind = [rank for rank, reader in self._peers.items() if reader.tick <= self.tick]
             is_coming = waits and len(behind) == len(self._peers) and time.monotonic() < deadline
@@ -354,4 +371,6 @@ class Journal:
     def will_reach(self, rank: int, tick: int) -> bool:
         """Return whether the journal of a rank works, and has not been written up to a tick yet."""
         store = Store(self._ranks.board, rank)
+        if store.end() < tick:
+            self._ranks.board.fetch(ALL_JOURNALS)
         return not store.has_failed() and store.end() < tick

@@ -1,4 +1,4 @@
-"""The journals of all ranks as records on the board, which appear whole and reach all hosts.
+"""The journals of all ranks as records on the board. Those of other hosts have to be fetched before a read.
 
 Each frame first goes to a ring of *recent* records, together with entries that only the last steps need. The *tail*
 collects older frames in compressed blocks, and becomes a *segment* when it is large enough to lie on the disk.
@@ -21,12 +21,12 @@ from gosgd.configs.support.errors import UserError
 from gosgd.configs.support.format_versions import JOURNAL, KEY
 from gosgd.trainers.user_scripts.journal.frames import OPEN, Frame, bytes_of, decode, from_blocks, to_block
 from gosgd.trainers.user_scripts.ranks.board import LARGE_BYTES, Board
+from gosgd.trainers.user_scripts.ranks.journal_names import ALL_JOURNALS, FAILED, SEGMENT, journal_prefix
 
 _RECENT_FRAMES = 96
 """A step has two. They must cover the batches that loaders have read ahead."""
 _BLOCK_FRAMES = 64
 _HELD_FRAMES = 6
-_PREFIX, _SEGMENT, _FAILED = "journal-", "-segment-", "-failed"
 
 
 class Store:
@@ -38,7 +38,7 @@ class Store:
 
     def __init__(self, board: Board, rank: int) -> None:
         self._board = board
-        self._name = f"{_PREFIX}{rank}"
+        self._prefix = journal_prefix(rank)
         self._segments = self._held = self.segment_bytes = 0
         self._tail = b""
         self._block: list[bytes] = []
@@ -46,7 +46,7 @@ class Store:
     # ---- reading
 
     def _read(self, name: str) -> bytes:
-        return bytes(self._board.get(f"{self._name}-{name}") or b"")
+        return bytes(self._board.get(f"{self._prefix}{name}") or b"")
 
     def _recent(self, number: int) -> list[Frame]:
         """Return the passing entries of a cut, and then its frame unless that has gone straight to a segment."""
@@ -57,7 +57,7 @@ class Store:
         number = segments = 0
         while True:
             before = number
-            if segment := self._read(f"segment-{segments}"):
+            if segment := self._read(f"{SEGMENT}{segments}"):
                 found, segments = from_blocks(segment), segments + 1
             elif (recent := self._recent(number)[1:]) and recent[0].number == number:
                 found = iter(recent)
@@ -86,19 +86,19 @@ class Store:
 
     def has_failed(self) -> bool:
         """Return whether a process of the rank has called `mark_failed`."""
-        return self._board.has(self._name + _FAILED)
+        return self._board.has(self._prefix + FAILED)
 
     # ---- writing
 
     def mark_failed(self) -> None:
         """Keep restarts and checkpoints from using this journal, which lacks entries from here on."""
-        self._board.put(self._name + _FAILED)
+        self._board.put(self._prefix + FAILED)
 
     def continue_writing(self) -> int:
         """Take over from the earlier processes of the rank, and return the number of the next frame."""
-        self._segments = next(n for n in itertools.count() if not self._board.has(f"{self._name}-segment-{n}"))
-        self.segment_bytes = sum(self._board.size(f"{self._name}-segment-{n}") for n in range(self._segments))
-        last_segment = self._read(f"segment-{self._segments - 1}")
+        self._segments = next(n for n in itertools.count() if not self._board.has(f"{self._prefix}{SEGMENT}{n}"))
+        self.segment_bytes = sum(self._board.size(f"{self._prefix}{SEGMENT}{n}") for n in range(self._segments))
+        last_segment = self._read(f"{SEGMENT}{self._segments - 1}")
         number = max((frame.number + 1 for frame in from_blocks(last_segment)), default=0)
         tail = self._read("tail")
         if (in_tail := max((frame.number + 1 for frame in from_blocks(tail)), default=0)) > number:
@@ -114,7 +114,7 @@ class Store:
         """Add the three kinds of entries of a cut. It counts once its recent record is there."""
         board, encoded = self._board, frame.encode()
         if held is not None:
-            board.replace(f"{self._name}-held-{self._held % _HELD_FRAMES}", held.encode())
+            board.replace(f"{self._prefix}held-{self._held % _HELD_FRAMES}", held.encode())
             self._held += 1
         self._block.append(encoded)
         is_large = len(encoded) > LARGE_BYTES
@@ -122,12 +122,12 @@ class Store:
             self._tail += to_block(b"".join(self._block))
             self._block = []
             if len(self._tail) > LARGE_BYTES:
-                board.put(f"{self._name}-segment-{self._segments}", self._tail)
+                board.put(f"{self._prefix}{SEGMENT}{self._segments}", self._tail)
                 self.segment_bytes += len(self._tail)
                 self._segments, self._tail = self._segments + 1, b""
-            board.replace(f"{self._name}-tail", self._tail)
+            board.replace(f"{self._prefix}tail", self._tail)
         recent = passing.encode() + (b"" if is_large else encoded)
-        board.replace(f"{self._name}-recent-{frame.number % _RECENT_FRAMES}", recent)
+        board.replace(f"{self._prefix}recent-{frame.number % _RECENT_FRAMES}", recent)
 
 
 # ---- the copy in the run directory
@@ -144,14 +144,16 @@ class Archive:
     def collect(self) -> dict[str, Any] | None:
         """Return the entry of a checkpoint, or None if a journal has failed. Call `write_segments` before saving."""
         board = self._board
-        if any(name.startswith(_PREFIX) and name.endswith(_FAILED) for name in board.names()):
+        if any(name.startswith(ALL_JOURNALS) and name.endswith(FAILED) for name in board.names()):
             return None
+        board.fetch(ALL_JOURNALS)
         changing = {
-            name: board.get(name) for name in board.names() if name.startswith(_PREFIX) and _SEGMENT not in name
+            name: board.get(name) for name in board.names() if name.startswith(ALL_JOURNALS) and SEGMENT not in name
         }
         records = {name: torch.frombuffer(data, dtype=torch.uint8) for name, data in changing.items() if data}
-        for name in board.names():  # only now, because a tail may have become a segment meanwhile
-            if name.startswith(_PREFIX) and _SEGMENT in name and name not in self._files:
+        board.fetch(ALL_JOURNALS)  # a tail may have become a segment meanwhile
+        for name in board.names():
+            if name.startswith(ALL_JOURNALS) and SEGMENT in name and name not in self._files:
                 self._files[name] = _name_of(self._content_of(name))
         return {KEY: JOURNAL.version, "records": records, "segments": dict(self._files)}
 
@@ -178,7 +180,7 @@ class Archive:
         """
         JOURNAL.check_object(checkpoint, journals)
         self._files |= journals["segments"]
-        prefix = f"{_PREFIX}{rank}-"
+        prefix = journal_prefix(rank)
         for name, file in journals["segments"].items():
             if name.startswith(prefix) and not self._board.has(name):
                 path = self._folder / Path(file).name
@@ -192,7 +194,7 @@ class Archive:
         records: Mapping[str, Tensor] = journals["records"]
         for name, record in records.items():
             if name.startswith(prefix):
-                self._board.put(name, bytes_of(record))
+                self._board.replace(name, bytes_of(record))
 
 
 def _name_of(segment: bytes) -> str:

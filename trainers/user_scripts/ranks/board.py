@@ -24,6 +24,7 @@ from pathlib import Path
 
 from gosgd.configs.support.errors import UserError
 from gosgd.gossip.membership.job_directory import no_room
+from gosgd.trainers.user_scripts.ranks.journal_names import is_versioned
 
 Data = bytes | bytearray | memoryview
 
@@ -60,6 +61,7 @@ class Board:
 
     Attributes:
         on_change: is called after each change by this object, so that other hosts can be told.
+        fetch: copies the newest records with a prefix from all hosts in reach. Only journals need this.
     """
 
     def __init__(self, folder: Path, spill: Path | None = None) -> None:
@@ -67,6 +69,7 @@ class Board:
         self.folder = folder
         self.spill = spill and spill.absolute()
         self.on_change: Callable[[str, Change], None] = lambda name, change: None
+        self.fetch: Callable[[str], None] = lambda prefix: None
         self._prefix = f"{folder}/"
 
     def put(self, name: str, data: Data = b"") -> bool:
@@ -130,8 +133,18 @@ class Board:
 
     def replace(self, name: str, *parts: Data) -> None:
         """Write a record that changes. Only one process at a time may write it."""
-        os.replace(self._draft(parts, sum(map(len, parts))), self._prefix + name)
+        # The predecessor of this process may have had a host whose clock is ahead.
+        version = max(time.time_ns(), (self.time_of(name) or 0) + 1) if is_versioned(name) else None
+        os.replace(self._draft(parts, sum(map(len, parts)), version), self._prefix + name)
         self.on_change(name, Change.REPLACED)
+
+    def store_copy(self, name: str, size: int, parts: Iterable[Data], version: int) -> None:
+        """Write another host's copy of a record that `is_versioned`, unless this board has a newer one."""
+        draft = self._draft(parts, size, version)
+        if (self.time_of(name) or 0) < version:
+            os.replace(draft, self._prefix + name)
+        else:
+            os.unlink(draft)
 
     def remove(self, name: str) -> None:
         """Remove a record if it exists."""
@@ -187,7 +200,7 @@ class Board:
         except FileNotFoundError:
             return None
 
-    def _draft(self, parts: Iterable[Data], size: int) -> str:
+    def _draft(self, parts: Iterable[Data], size: int, time_ns: int | None = None) -> str:
         path = f"{self._prefix}.{threading.get_native_id()}"
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
         try:
@@ -200,7 +213,7 @@ class Board:
             raise
         finally:
             os.close(descriptor)
-        _set_time(path)
+        _set_time(path, time_ns)
         return path
 
 
@@ -215,5 +228,5 @@ def _read_beginning(descriptor: int, size: int) -> Iterator[bytes]:
         yield os.pread(descriptor, min(LARGE_BYTES, size - start), start)
 
 
-def _set_time(path: str) -> None:
-    os.utime(path, ns=(time.time_ns(),) * 2)  # the kernel's own times are too coarse to order records
+def _set_time(path: str, time_ns: int | None = None) -> None:
+    os.utime(path, ns=(time_ns or time.time_ns(),) * 2)  # the kernel's own times are too coarse to order records

@@ -6,14 +6,15 @@ acknowledged: a new connection begins with all that the receiver may lack, in th
 
 Only the state of a record is copied. One that is removed before it has been sent never arrives, and if two hosts put
 the same name, each keeps its own content. A removed name should not be used again, because removals are repeated.
+
+Journals are most of the traffic, so a process sends its journal to one *backup host* only. A process that needs the
+journals of other hosts fetches them. One that ends sends its journal to all hosts, which may still write a checkpoint.
 """
 
 from __future__ import annotations
 
 import contextlib
-import io
 import logging
-import os
 import socket
 import threading
 import time
@@ -28,19 +29,18 @@ from gosgd.gossip.store.rendezvous import Hosts, listening_address
 from gosgd.gossip.store.signed_records import sign
 from gosgd.gossip.transports.remote.registrar import clone_store
 from gosgd.trainers.user_scripts.ranks.board import Board, Change, is_for
+from gosgd.trainers.user_scripts.ranks.journal_names import is_journal_data, is_versioned, journal_prefix
+from gosgd.trainers.user_scripts.ranks.record_writer import TICK_S, RecordWriter
 from gosgd.trainers.user_scripts.ranks.signed_channel import SILENCE_S, SignedChannel
 
 _log = logging.getLogger("gosgd")
 _HEARTBEAT = "beat-"
-_PIECE_BYTES = 1 << 16
-_TICK_S = 0.5
-"""Interval of the signs of life in both directions of a connection, and of attempts to connect."""
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.05, 1.0
-_NAMES_PER_OFFER = 1000
 _BACKLOG = 10_000
 """Number of removals that a process remembers, and of changes that may pile up behind a slow connection."""
 _HANDSHAKES = 64
-_LOST = (EOFError, ConnectionError, TimeoutError, BlockingIOError)
+_ENDED = (EOFError, ConnectionError)
+_LOST = (*_ENDED, TimeoutError, BlockingIOError)
 _REFUSED = (AuthenticationError, AssertionError, ValueError, UserError)  # multiprocessing asserts on a bad challenge
 
 
@@ -75,6 +75,9 @@ class BoardLink:
         self._removed: OrderedDict[str, _Entry] = OrderedDict()
         self._arriving: set[str] = set()
         self._departures = 0
+        self._backup: _Sender | None = None
+        self._offered_journals: tuple[str, ...] = (journal_prefix(rank),)
+        self._has_searched = threading.Event()
         self._channels: set[SignedChannel] = set()
         self._threads: list[threading.Thread] = []
         self._handshakes = threading.BoundedSemaphore(_HANDSHAKES)
@@ -85,17 +88,25 @@ class BoardLink:
         self._listener = socket.create_server((ip, 0), family=family, backlog=128)
         self._me = _Address(rank, host, ip, self._listener.getsockname()[1])
         hosts.put(f"board/{rank}", self._me)
-        board.on_change = self._changed
+        board.on_change, board.fetch = self._changed, self._fetch
         self._start(self._accept)
         self._finder = self._start(self._find)
 
-    def close(self, timeout_s: float) -> None:
-        """Send the remaining changes within the time limit, and end all threads and sockets."""
+    def close(self, timeout_s: float, dead_ranks: Iterable[int] = ()) -> None:
+        """Send the remaining changes within the time limit, and end all threads and sockets.
+
+        Args:
+            dead_ranks: their journals go to all hosts too, because this host may have the only copy.
+        """
         deadline = time.monotonic() + timeout_s
-        self._board.on_change = lambda name, change: None
-        self._closing.set()
-        for sender in list(self._senders.values()):
-            sender.wake.set()
+        self._board.on_change, self._board.fetch = lambda name, change: None, lambda prefix: None
+        with self._lock:
+            self._offered_journals += tuple(map(journal_prefix, dead_ranks))
+            self._closing.set()
+            for sender in self._record_senders():
+                sender.request_comparison()
+            for sender in self._senders.values():
+                sender.wake.set()
         self._finder.join(timeout_s)
         for sender in list(self._senders.values()):
             sender.thread.join(max(0.0, deadline - time.monotonic()))
@@ -105,7 +116,7 @@ class BoardLink:
                 channel.shut_down()
         with contextlib.suppress(OSError):
             self._listener.shutdown(socket.SHUT_RDWR)
-        deadline = time.monotonic() + _TICK_S  # a thread that waits for the store or for a connection ends later
+        deadline = time.monotonic() + TICK_S  # a thread that waits for the store or for a connection ends later
         for thread in self._threads:
             thread.join(max(0.0, deadline - time.monotonic()))
         self._listener.close()
@@ -116,6 +127,23 @@ class BoardLink:
         deadline = time.monotonic() + timeout_s
         for sender in senders:
             sender.keeps_up = sender.is_idle.wait(max(0.0, deadline - time.monotonic()))
+
+    def _fetch(self, prefix: str) -> None:
+        self._has_searched.wait(SILENCE_S)
+        for sender in self._record_senders():
+            sender.fetch(prefix)
+
+    def _record_senders(self) -> list[_Sender]:
+        """Return the sender of records to each other host, in the order of a ring that begins after this host."""
+        with self._lock:
+            hosts = sorted({host for host, _ in self._senders}, key=lambda host: (host < self._me.host, host))
+            return [self._senders[host, False] for host in hosts]
+
+    def _choose_backup(self) -> None:
+        """Make the next connected host the backup host. The caller holds the lock."""
+        before, self._backup = self._backup, next((one for one in self._record_senders() if one.is_connected), None)
+        if self._backup is not None and self._backup is not before:
+            self._backup.request_comparison()
 
     def _changed(self, name: str, change: Change) -> None:
         time_ns = time.time_ns() if change is Change.REMOVED else self._board.time_of(name)
@@ -150,28 +178,31 @@ class BoardLink:
             try:
                 for rank in range(self._capacity):
                     with contextlib.suppress(TimeoutError):  # the record has a wrong signature
-                        address = hosts.get(f"board/{rank}", _TICK_S) if hosts.has(f"board/{rank}") else None
+                        address = hosts.get(f"board/{rank}", TICK_S) if hosts.has(f"board/{rank}") else None
                         if address is not None and address != published.get(rank):
                             published[rank] = address
                             self._meet(_Address(*address))
             except RuntimeError:  # the store is lost, which the exchange reports; the known addresses remain valid
                 return
+            finally:
+                self._has_searched.set()
             self._closing.wait(pause)
             pause = min(1.2 * pause, _LONGEST_PAUSE_S)
 
     def _meet(self, address: _Address) -> None:
         with self._lock:
             self._addresses[address.rank] = address
-            for heartbeats in (False, True):
-                if address.host != self._me.host and (address.host, heartbeats) not in self._senders:
+            for heartbeats in (False, True) if address.host != self._me.host else ():
+                if (address.host, heartbeats) not in self._senders:
                     self._senders[address.host, heartbeats] = _Sender(self, address.host, heartbeats)
+                self._senders[address.host, heartbeats].is_silent = False
 
     def _accept(self) -> None:
         while not self._closed.is_set():
             try:
                 connected, _ = self._listener.accept()
             except OSError:  # the link is closed, or the process has too many open files
-                self._closed.wait(_TICK_S)
+                self._closed.wait(TICK_S)
                 continue
             if self._handshakes.acquire(blocking=False):
                 self._start(self._serve, connected)
@@ -220,16 +251,19 @@ class BoardLink:
 
 
 class _Sender:
-    """Sends either the heartbeats or all other records to one process of a host."""
+    """Sends either the heartbeats or all other records to one process of a host.
+
+    Attributes:
+        is_silent: whether the last connection to the host has timed out, so that a fetch would only lose time.
+    """
 
     def __init__(self, link: BoardLink, host: str, heartbeats: bool) -> None:
         self._link, self._board, self._host, self._heartbeats = link, link._board, host, heartbeats
         self._queue: OrderedDict[str, _Entry] | None = None  # None if the changes must be found by a comparison
         self._longest_queue = _BACKLOG
-        self._heard_at = self._ticked_at = 0.0
-        self._departures = self._compared_departures = 0
+        self._needs_comparison = False
         self.wake, self.is_idle = threading.Event(), threading.Event()
-        self.keeps_up = False
+        self.keeps_up = self.is_connected = self.is_silent = False
         self.thread = link._start(self._run)
 
     def add(self, name: str, entry: _Entry) -> None:
@@ -242,8 +276,39 @@ class _Sender:
             self.is_idle.clear()
             self.wake.set()
 
+    def request_comparison(self) -> None:
+        """Make the thread ask again which records the host lacks. The caller holds the link's lock."""
+        self._needs_comparison = True
+        self.is_idle.clear()
+        self.wake.set()
+
+    def fetch(self, prefix: str) -> None:
+        """Copy the host's newer records with a prefix to this board, in the calling thread."""
+        for address in self._candidates():
+            if self.is_silent:
+                return
+            try:
+                with self._connect(address) as channel:
+                    channel.write({"do": "fetch", "prefix": prefix})
+                    _Receiver(self._link, channel).run()
+                return
+            except (EOFError, OSError, *_REFUSED) as error:
+                _log.debug("worker %d: cannot fetch from worker %d: %r", self._link._me.rank, address.rank, error)
+                if not isinstance(error, _ENDED):  # its other processes would time out too; its backup host remains
+                    return
+
     def _carries(self, name: str) -> bool:
+        if is_journal_data(name):
+            link = self._link
+            gets_journals = link._backup is self or (link._closing.is_set() and not self._heartbeats)
+            return gets_journals and name.startswith(link._offered_journals)
         return name.startswith(_HEARTBEAT) == self._heartbeats and is_for(self._host, name)
+
+    @contextlib.contextmanager
+    def _connect(self, address: _Address) -> Iterator[SignedChannel]:
+        with self._link._channel(socket.create_connection((address.ip, address.port), SILENCE_S)) as channel:
+            channel.greet(self._link._key(self._host))
+            yield channel
 
     def _run(self) -> None:
         link = self._link
@@ -251,18 +316,19 @@ class _Sender:
             host_has_ended = link._closing.is_set()
             for address in self._candidates():
                 try:
-                    with link._channel(socket.create_connection((address.ip, address.port), SILENCE_S)) as channel:
-                        channel.greet(link._key(self._host))
-                        self._send_until_closing(channel)
+                    with self._connect(address) as channel:
+                        self._send_until_closing(RecordWriter(self._board, channel))
                     return
                 except (EOFError, OSError, *_REFUSED) as error:
                     host_has_ended &= isinstance(error, ConnectionRefusedError)
+                    self.is_silent = not isinstance(error, _ENDED)
                     _log.debug("worker %d: cannot send records to worker %d: %r", link._me.rank, address.rank, error)
                 with link._lock:
-                    self._queue = None
+                    self._queue, self.is_connected = None, False
+                    link._choose_backup()
             if host_has_ended:
                 return
-            self.wake.wait(_TICK_S)
+            self.wake.wait(TICK_S)
             self.wake.clear()
 
     def _candidates(self) -> Iterator[_Address]:
@@ -279,91 +345,51 @@ class _Sender:
             tried.add(min(untried))
             yield min(untried)
 
-    def _send_until_closing(self, channel: SignedChannel) -> None:
-        self._ask(channel, {"do": "hello", "address": self._link._me})
+    def _send_until_closing(self, writer: RecordWriter) -> None:
+        link = self._link
+        writer.ask({"do": "hello", "address": link._me})
+        with link._lock:
+            self.is_connected, self.is_silent = True, False
+            link._choose_backup()
+        compared_departures = writer.departures
         while True:
             self.wake.clear()
-            self._tick(channel)
-            closing = self._link._closing.is_set()
-            with self._link._lock:
-                outdated = self._queue is None or self._departures != self._compared_departures
+            writer.keep_alive()
+            with link._lock:
+                closing = link._closing.is_set()
+                outdated = self._queue is None or self._needs_comparison or writer.departures != compared_departures
+                self._needs_comparison, compared_departures = False, writer.departures
                 first = self._queue.popitem(last=False) if self._queue and not outdated else None
                 if first is None and not outdated:
                     self.keeps_up = True
                     self.is_idle.set()
             if outdated:
-                self._compare(channel)
+                self._compare(writer)
             elif first is not None:
-                self._send(channel, *first)
+                name, entry = first
+                writer.send(name, entry.change, entry.time_ns)
             elif closing:
-                self._ask(channel, {"do": "end"})
+                writer.ask({"do": "end"})
                 return
             else:
-                self.wake.wait(_TICK_S)
+                self.wake.wait(TICK_S)
 
-    def _compare(self, channel: SignedChannel) -> None:
+    def _compare(self, writer: RecordWriter) -> None:
         """Add all that the receiver lacks to the queue."""
         link = self._link
-        self._compared_departures = self._departures
         with link._lock:
             if self._queue is None:
                 remembered = (link._replaced | link._removed).items()
                 self._queue = OrderedDict(item for item in remembered if self._carries(item[0]))
                 self._longest_queue = len(self._queue) + _BACKLOG
-        names = [name for name in self._board.names() if self._carries(name)]
-        missing = {}
-        for start in range(0, len(names), _NAMES_PER_OFFER):
-            # Read the times first: a record that changes meanwhile may depend on records that are not offered.
-            times = {name: self._board.time_of(name) for name in names[start : start + _NAMES_PER_OFFER]}
-            for name in self._ask(channel, {"do": "offer", "names": list(times)}):
-                if (time_ns := times[name]) is not None:
-                    missing[name] = _Entry(time_ns, Change.PUT)
+        missing = writer.offer([name for name in self._board.names() if self._carries(name)])
         with link._lock:
             if self._queue is not None:
-                for name, entry in missing.items():
+                for name, time_ns in missing.items():
+                    entry = _Entry(time_ns, Change.PUT)
                     self._queue[name] = max(entry, self._queue.get(name, entry))
                 self._queue = OrderedDict(sorted(self._queue.items(), key=lambda item: item[1]))
                 self._longest_queue = len(self._queue) + _BACKLOG
-
-    def _send(self, channel: SignedChannel, name: str, entry: _Entry) -> None:
-        if entry.change is Change.REMOVED:
-            if not self._board.has(name):
-                channel.write({"do": "remove", "name": name})
-            return
-        with contextlib.suppress(FileNotFoundError), io.FileIO(f"{self._board.folder}/{name}") as file:
-            status = os.fstat(file.fileno())
-            if status.st_mtime_ns != entry.time_ns:  # newer content must not overtake the changes that preceded it
-                return
-            large = status.st_size > _PIECE_BYTES
-            message = {"do": "write", "name": name, "change": entry.change, "bytes": status.st_size, "ask": large}
-            if not large:
-                channel.write(message, file.readall())
-            elif self._ask(channel, message):
-                while piece := file.read(_PIECE_BYTES):
-                    self._tick(channel)
-                    channel.write({"do": "piece"}, piece)
-
-    def _ask(self, channel: SignedChannel, message: dict[str, Any]) -> Any:
-        channel.write(message)
-        while "answer" not in (reply := self._hear(channel)):
-            pass
-        return reply["answer"]
-
-    def _tick(self, channel: SignedChannel) -> None:
-        """Exchange signs of life. Writing alone succeeds for a long time if the receiver is stopped."""
-        if time.monotonic() - self._ticked_at < _TICK_S:
-            return
-        self._ticked_at = time.monotonic()
-        while channel.poll():
-            self._hear(channel)
-        if self._ticked_at - self._heard_at > SILENCE_S:
-            raise TimeoutError("the receiver does not answer")
-        channel.write({"do": "tick"})
-
-    def _hear(self, channel: SignedChannel) -> dict[str, Any]:
-        reply, _ = channel.read()
-        self._heard_at, self._departures = time.monotonic(), reply["departures"]
-        return reply
 
 
 class _Receiver:
@@ -385,8 +411,11 @@ class _Receiver:
                         link._meet(_Address(*message["address"]))  # this is sooner than the store, and outlives it
                         self._reply(answer=True)
                     case "offer":
-                        unknown = [name for name in message["names"] if not self._board.has(_checked(name))]
+                        unknown = [name for name, at in message["times"].items() if self._lacks(_checked(name), at)]
                         self._reply(answer=[name for name in unknown if name not in link._removed])
+                    case "fetch":
+                        self._send_back(message["prefix"])
+                        return
                     case "write":
                         self._write(_checked(message["name"]), Change(message["change"]), message, data)
                     case "remove":
@@ -402,18 +431,33 @@ class _Receiver:
                 link._departures += 1
             raise
 
+    def _lacks(self, name: str, time_ns: int) -> bool:
+        own_ns = self._board.time_of(name)
+        return own_ns is None or (is_versioned(name) and own_ns < time_ns)
+
+    def _send_back(self, prefix: str) -> None:
+        """Answer a fetch, for which the two ends of the connection swap their roles."""
+        writer = RecordWriter(self._board, self._channel)
+        missing = writer.offer([name for name in self._board.names() if name.startswith(prefix)])
+        for name in sorted(missing, key=missing.__getitem__):
+            writer.send(name, Change.PUT)
+        writer.ask({"do": "end"})
+
     def _write(self, name: str, change: Change, message: dict[str, Any], data: bytes) -> None:
         if not message["ask"]:
-            self._store(name, change, len(data), [data])
+            self._store(name, change, message, [data])
             return
         with self._only_receiver_of(name):
-            wanted = change is Change.REPLACED or not self._board.has(name)
+            wanted = change is Change.REPLACED or self._lacks(name, message["time"])
             self._reply(answer=wanted)
             if wanted:
-                self._store(name, change, message["bytes"], self._pieces(message["bytes"]))
+                self._store(name, change, message, self._pieces(message["bytes"]))
 
-    def _store(self, name: str, change: Change, size: int, pieces: Iterable[bytes]) -> None:
-        if change is Change.PUT:
+    def _store(self, name: str, change: Change, message: dict[str, Any], pieces: Iterable[bytes]) -> None:
+        size = message["bytes"]
+        if is_versioned(name):
+            self._board.store_copy(name, size, pieces, message["time"])
+        elif change is Change.PUT:
             self._board.put_parts(name, size, pieces)
         else:
             self._board.replace(name, *pieces)
@@ -424,7 +468,7 @@ class _Receiver:
         link = self._link
         while True:
             with link._lock:
-                if link._lock.wait_for(lambda: name not in link._arriving, _TICK_S):
+                if link._lock.wait_for(lambda: name not in link._arriving, TICK_S):
                     link._arriving.add(name)
                     break
             self._reply()
@@ -443,7 +487,7 @@ class _Receiver:
 
     def _read(self) -> tuple[dict[str, Any], bytes]:
         received = self._channel.read()
-        if time.monotonic() - self._replied_at >= _TICK_S:
+        if time.monotonic() - self._replied_at >= TICK_S:
             self._reply()
         return received
 

@@ -17,6 +17,7 @@ from gosgd.gossip.membership.liveness_locks import try_lock, unlock
 from gosgd.gossip.store.rendezvous import listening_address
 from gosgd.trainers.user_scripts.ranks.board import BOARD_FOLDER, Board
 from gosgd.trainers.user_scripts.ranks.board_link import BoardLink
+from gosgd.trainers.user_scripts.ranks.journal_names import journal_prefix
 from gosgd.trainers.user_scripts.ranks.running_ranks import RunningRanks
 from gosgd.trainers.user_scripts.ranks.signs_of_life import RankProcess, SignsOnBoard
 from gosgd.trainers.user_scripts.ranks.status import START, Position, Status
@@ -107,6 +108,7 @@ class Ranks:
             if hosts.generation_count(job.rank):  # the rank has been on another host
                 deadline = time.monotonic() + STOPPED_S
                 self.wait(lambda: self.status(rank) is not None or time.monotonic() > deadline)
+                self.board.fetch(journal_prefix(rank))
         if self.is_guest:
             self.board.put(_HAS_GUESTS)
         self.own = self._first_status()
@@ -128,7 +130,8 @@ class Ranks:
         self.announce()
         self._detector.close()
         if self._link is not None:
-            self._link.close(_FLUSH_S)
+            unfinished = {rank: status for rank, status in self.others().items() if status and not status.ended}
+            self._link.close(_FLUSH_S, [rank for rank, one in unfinished.items() if not self.responds(rank, one)])
         unlock(self._signs.lock_of(self.rank, self.own.generation))
 
     # ---- this process
