@@ -1,5 +1,6 @@
 """`gosgd run` under torchrun and on hosts that join."""
 
+import json
 import subprocess
 from pathlib import Path
 
@@ -212,9 +213,9 @@ def test_hosts_of_a_script_under_torchrun_need_no_shared_folder(job, host, addre
 OWN_LOOP = str(Path(__file__).parents[1] / "scripts/balanced/train.py")
 
 
-def result_of_torchrun(folder, *traits):
+def result_of_torchrun(folder, *traits, ranks=2):
     folder.mkdir()
-    words = ["--standalone", "--nproc-per-node=2", OWN_LOOP, *traits]
+    words = ["--standalone", f"--nproc-per-node={ranks}", OWN_LOOP, *traits]
     with Command(folder, words, environment() | {"NOTES": "."}, torchrun) as process:
         assert process.wait() == 0, process.output(1)
     return torch.load(folder / "result-0.pt")
@@ -298,3 +299,29 @@ def test_of_a_split_network_only_the_side_with_rank_0_trains_on(host):
             one.ends()
     results = [torch.load(one.folder / f"result-{node}.pt")["model"] for node, one in enumerate(hosts)]
     torch.testing.assert_close(*results, rtol=0, atol=0)
+
+
+@pytest.mark.slow
+@pytest.mark.nightly
+@needs_nixl
+def test_three_hosts_with_run_directories_of_their_own_resume_with_the_losses_of_all_ranks(tmp_path, host, address):
+    """Each journal has one backup host. So one host's checkpoint, which alone remains, must fetch the third."""
+    hosts, port = [host(f"node-{node}") for node in range(3)], address.split(":")[1]
+    nodes = ["--nnodes=3", "--nproc-per-node=1", "--master-addr=127.0.0.1", f"--master-port={port}", "--resume=auto"]
+
+    def train(*traits):
+        for node, one in enumerate(hosts):
+            one.start("run", *nodes, f"--node-rank={node}", "--steps=equal", OWN_LOOP, "logs", *traits, NOTES=".")
+        return [one.command.wait() for one in hosts]
+
+    train("die=1:6", "stop=0:15,1:15,2:15")
+    assert not list(tmp_path.glob("*/losses-*.json"))
+    for one in hosts[1:]:
+        (one.folder / "runs/train/checkpoints/consensus.safetensors").unlink()
+    assert train() == [0, 0, 0], [one.errors() for one in hosts]
+    result_of_torchrun(tmp_path / "ddp", "logs", ranks=3)
+    for node, one in enumerate(hosts):
+        found, expected = (
+            json.loads((at / f"losses-{node}.json").read_text()) for at in (one.folder, tmp_path / "ddp")
+        )
+        assert found == pytest.approx(expected, rel=1e-9), one.errors()
