@@ -45,8 +45,8 @@ def in_main_thread() -> ScriptProcess | None:
 
 def current_strategy() -> Strategy:
     """Return the strategy in the thread that trains, and elsewhere one that leaves everything to torch."""
-    process = in_main_thread()
-    return _AS_IN_TORCH if process is None else process.strategy
+    # Every call of a module gets here, so this does without a call of `in_main_thread`.
+    return _current.strategy if _current is not None and threading.get_ident() == _current.thread else _AS_IN_TORCH
 
 
 def _forget_process() -> None:

@@ -16,9 +16,13 @@ from torch import Tensor, nn
 from gosgd.trainers.user_scripts.batch_contents import tensors_in
 
 _CONSTANTS = (type, FunctionType, BuiltinFunctionType, nn.Module, torch.Generator)
+_ARRAYS = (Tensor, np.ndarray)
+_BUILT_IN = frozenset((str, bool, type(None), dict, list, tuple))
 
 
-class _Pickler(pickle.Pickler):
+class _NamingPickler(pickle.Pickler):
+    """Stores an object as the result of `name`, unless that is None."""
+
     def __init__(self, file: io.BytesIO, name: Callable[[Any], Any]) -> None:
         super().__init__(file, pickle.HIGHEST_PROTOCOL)
         self._name = name
@@ -46,16 +50,18 @@ class Tree:
         skeleton: is the same for objects that differ only in their leaves.
     """
 
-    def __init__(self, value: Any, is_leaf: Callable[[Any], bool] = lambda value: False) -> None:
+    def __init__(self, value: Any, is_leaf: Callable[[Any], bool] | None = None) -> None:
         self.leaves: list[Any] = []
         self._constants: list[Any] = []
         indices: dict[int, int] = {}
 
         def name(one: Any) -> int | None:
+            if is_leaf is None and type(one) in _BUILT_IN:  # most of the hundreds of objects in a model's output
+                return None
             if type(one) in (int, float):
                 self.leaves.append(one)
                 return len(self.leaves) - 1
-            if isinstance(one, Tensor | np.ndarray) or is_leaf(one):
+            if isinstance(one, _ARRAYS) or (is_leaf is not None and is_leaf(one)):
                 if id(one) not in indices:  # labels are often the inputs themselves
                     indices[id(one)] = len(self.leaves)
                     self.leaves.append(one)
@@ -65,7 +71,7 @@ class Tree:
                 return -len(self._constants)
             return None
 
-        pickler = _Pickler(file := io.BytesIO(), name)
+        pickler = _NamingPickler(file := io.BytesIO(), name)
         pickler.fast = True  # its memo would make the text depend on which equal strings are one object
         pickler.dump(value)
         self.skeleton = file.getvalue()
@@ -113,7 +119,7 @@ class Parcel(NamedTuple):
             return names.get(id(one))
 
         alive: list[Tensor] = []  # otherwise another object could get the id of a temporary one
-        _Pickler(file := io.BytesIO(), name).dump(value)
+        _NamingPickler(file := io.BytesIO(), name).dump(value)
         return cls(file.getvalue(), tensors)
 
     def open(self, device: torch.device) -> Any:

@@ -41,14 +41,20 @@ def is_hollow(tensor: Tensor) -> bool:
 
 
 class StandIns:
-    """Knows the memory whose values are not those that the script has had. It is false if there is none."""
+    """Marks the storages whose values are not those that the script had originally. It is false if none is marked.
+
+    Attributes:
+        may_exist: False only if none is marked. It is quicker to read than the truth value, which updates it.
+    """
 
     def __init__(self) -> None:
         self._origins: weakref.WeakKeyDictionary[Any, Origin] = weakref.WeakKeyDictionary()
         self._zeros: dict[Any, Tensor] = {}
+        self.may_exist = False
 
     def __bool__(self) -> bool:
-        return bool(self._origins)
+        self.may_exist = self.may_exist and bool(self._origins)
+        return self.may_exist
 
     def new(
         self, shape: Sequence[int], dtype: torch.dtype, device: torch.device, origin: Origin, has_graph: bool = False
@@ -61,6 +67,7 @@ class StandIns:
         if tensor.numel() <= SMALL:
             tensor = tensor.clone(memory_format=torch.contiguous_format)
         self._origins[tensor.untyped_storage()] = origin
+        self.may_exist = True
         return tensor
 
     def forget(self) -> None:
@@ -81,6 +88,7 @@ class StandIns:
             if is_plain(tensor):
                 storage = tensor.untyped_storage()
                 self._origins[storage] = max(origin, self._origins.get(storage, origin))
+                self.may_exist = True
 
     def clear(self, tensors: Iterable[Any]) -> None:
         """Take note that the memory of some tensors has the right values, or has been reported."""

@@ -87,13 +87,18 @@ class Values(TorchFunctionMode):
         self._stand_ins = recorder.stand_ins
         self._loop = recorder.loop
         self._kinds: dict[Function, tuple[_Kind, str]] = {}
+        self._unrecorded: set[Function] = set()
         self._drawn_at: dict[str, int] = {}
 
     def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        options = kwargs or {}
-        if not self._unwatched.is_watching:
-            return function(*args, **options)
-        kind, name = self._kinds.get(function) or self._kinds.setdefault(function, _classify(function))
+        # A loop over the parameters, as for a moving average, makes hundreds of unrecorded calls in each step.
+        is_unrecorded = function in self._unrecorded or (function == _DATA and self._loop.is_in_step)
+        if (is_unrecorded and not self._stand_ins.may_exist) or not self._unwatched.is_watching:
+            return function(*args, **kwargs) if kwargs else function(*args)
+        return self._watch(function, args, kwargs or {})
+
+    def _watch(self, function: Function, args: Any, options: Any) -> Any:
+        kind, name = self._kinds.get(function) or self._learn(function)
         loop = self._loop
         if kind is _Kind.IGNORES or not loop.is_followed:
             return function(*args, **options)
@@ -110,13 +115,18 @@ class Values(TorchFunctionMode):
                 self._recorder.on_use(True)
         if self._stand_ins or kind is _Kind.DIFFERENTIATES:
             return self._compute(function, kind, name, args, options)
-        # All tensors have their true values. A loop over the parameters makes hundreds of such calls in each step.
-        result = function(*args, **options)
+        result = function(*args, **options)  # all tensors have their true values
         if kind in _IN_PLACE or name == "data":
             return result
         with self._safeguard:
             return self._follow(result, kind, name, _operands(args, options), Origin.NOTHING, None)
         return result
+
+    def _learn(self, function: Function) -> tuple[_Kind, str]:
+        kind, name = self._kinds[function] = _classify(function)
+        if kind in (_Kind.IGNORES, _Kind.WRITES):
+            self._unrecorded.add(function)
+        return kind, name
 
     def _key(self, name: str) -> Key | None:
         """Return the key of the present call, or None if there is nothing to record."""
@@ -183,7 +193,7 @@ class Values(TorchFunctionMode):
                 return arguments[0]
             result = self._without_values(function, arguments, options, operands[0].device, origin)
         if kind in _IN_PLACE:
-            self._note_write(kind, name, arguments, operands, origin)
+            self._note_write(kind, name, arguments and (*arguments, *options.values()), operands, origin)
             return result
         with self._safeguard:
             return self._follow(result, kind, name, operands, origin, key)
@@ -197,7 +207,7 @@ class Values(TorchFunctionMode):
             return self._follow_answer(name, result, origin)
         if kind is _Kind.SELECTS and type(result) is Tensor and _has_selected(name, operands):
             result = self._follow_shape(name, result, origin)
-        results = result if isinstance(result, tuple | list) else (result,)
+        results = result if isinstance(result, (tuple, list)) else (result,)
         if _is_worth_recording(name, results, operands, origin) and (key := key or self._key(name)) is not None:
             self._follow_results(key, results, origin)
         elif origin:
@@ -234,6 +244,11 @@ class Values(TorchFunctionMode):
         is_replaced = kind is _Kind.REPLACES and not self._stand_ins.origin(operands[1:])
         if is_replaced and (name != "__setitem__" or arguments[1] is ... or arguments[1] == slice(None)):
             self._stand_ins.note_overwritten(arguments[0])
+        elif origin and name.startswith("_foreach_"):  # each tensor depends only on those with the same index
+            for index, target in enumerate(arguments[0]):
+                sources = [one[index] if type(one) in (list, tuple) else one for one in arguments]
+                if own_origin := self._stand_ins.origin(sources):
+                    self._stand_ins.mark([target], own_origin)
         elif origin:
             self._stand_ins.mark(_operands(arguments[:1], {}), origin)
 
@@ -276,7 +291,7 @@ def _copies_weights(kind: _Kind, arguments: Any) -> bool:
 
 def _operands(arguments: Any, options: Any) -> list[Tensor]:
     operands = []
-    for argument in (*arguments, *options.values()):
+    for argument in (*arguments, *options.values()) if options else arguments:
         if isinstance(argument, Tensor):
             operands.append(argument)
         elif type(argument) in (list, tuple):
