@@ -1,5 +1,27 @@
 """GoSGD: workers push their weights with a part of their mass, normally half, to peers (thesis alg. 3 and 4).
 
+Each of the M workers has weights w and a mass lambda, and never waits for another one:
+
+    lambda = 1 / M                                            queue.mass:share_out
+    repeat:                                                   methods.vector_gossip:VectorGossip.step
+        w = w - lr * gradient(w)                              (the training loop, before it calls `step`)
+        with probability rho:                                 queue.push_policy:RandomPushes.after_step
+            choose a peer r                                   queue.peer_selection:chooser
+            lambda = lambda / 2                               queue.push_policy:PushPolicy.push
+            send (w, lambda) to r                             queue.protocol:MessageQueue.push
+        for each received (w', lambda'):                      queue.protocol:MessageQueue.poll
+            a = lambda' / (lambda + lambda')                  queue.mass:merge_weight
+            w = (1 - a) * w + a * w'                          queue.copying:WeightCopier.merge
+            lambda = lambda + lambda'                         queue.protocol:MessageQueue._accept
+    send (w, lambda) to a peer, unless this is the last one   queue.joining_and_leaving:leave
+
+The right column names the code in `gosgd.gossip` that carries out each line. Messages conserve sum lambda w, so the
+last worker ends with the mean of all weights by mass. That is the thesis's rule, `peers="uniform"`. gosgd adds:
+
+    pushes in proportion to lambda, with the default peers    queue.push_policy:ProportionalPushes
+    a factor on lr for the mass that misses updates           queue.compensation:Compensation
+    large models in blocks, each with its own lambda          queue.push_policy:PushPolicy.push_next
+
 A message from s to r is K = I + a (e_r e_s^T - e_r e_r^T) with a = lambda_s / (lambda_s + 2 lambda_r) and the masses
 before the push. Equation (2.11) of the thesis differs, but does not conserve sum lambda w.
 """
