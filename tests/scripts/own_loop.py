@@ -19,6 +19,7 @@ OF_GOSGD_ALONE = (
     "memory",
     "processes",
     "fail",
+    "fill",
     "graph",
 )
 

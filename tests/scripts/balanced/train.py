@@ -6,6 +6,7 @@ die=RANK:STEP   that rank is killed once, before its forward pass; `late` kills 
                 and `in=forward` or `in=backward` inside its model
 stuck           the restarted rank does not get to its training; with `stuck=stops` it stops the job
 fail=KIND:A,B   gosgd's methods A and B, such as journal.store.Store.write, raise that kind of error from step 5 on
+fill=STEP       rank 0 fills the shared memory before this step
 wait=STEP       from this step on the steps are slow until the job has all its ranks again
 """
 
@@ -15,6 +16,7 @@ import errno
 import json
 import os
 import pkgutil
+import shutil
 import signal
 import sys
 import time
@@ -129,6 +131,13 @@ def wait_for_others(step):
         time.sleep(0.05)
 
 
+def fill_shared_memory(step):
+    if (rank, str(step)) == (0, traits.get("fill")):
+        folder = os.environ["GOSGD_SHM_DIR"]
+        with contextlib.suppress(OSError), Path(folder, "filler").open("wb", 0) as file:
+            file.write(bytes(shutil.disk_usage(folder).free))
+
+
 def break_method(path, kind):
     def fail_later(*arguments, **options):
         if globals().get("step", 0) >= 5:
@@ -194,6 +203,7 @@ with model.join() if "join" in traits else contextlib.nullcontext():
                     torch.cuda.CUDAGraph.capture_begin(object())
             stop_behind_rank_0(step)
             wait_for_others(step)
+            fill_shared_memory(step)
             updates = (step + 1) % ACCUMULATION == 0
             with contextlib.ExitStack() as contexts:
                 for one in (model, second) if not (updates or "always_sync" in traits) else ():

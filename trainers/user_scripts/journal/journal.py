@@ -357,7 +357,9 @@ class Journal:
             self._unwritten.popleft()
             if self._ranks.is_guest:  # it is never restarted
                 continue
-            number = self._store.continue_writing() if self._number is None else self._number
+            if (number := self._number) is None:
+                number = self._store.continue_writing()
+                self._ranks.board.make_room = lambda: self.give_up("the shared memory is full")
             is_large = bool(cut.held) and _size_of(cut.held.values()) > _PASSING_BYTES
             held = Frame.of(number, cut.tick, cut.held.items()) if is_large else None
             passing = Frame.of(number, cut.tick, cut.passing if is_large else (*cut.passing, *cut.held.items()))

@@ -21,7 +21,7 @@ from gosgd.configs.support.errors import UserError
 from gosgd.configs.support.format_versions import JOURNAL, KEY
 from gosgd.trainers.user_scripts.journal.frames import OPEN, Frame, bytes_of, decode, from_blocks, to_block
 from gosgd.trainers.user_scripts.ranks.board import LARGE_BYTES, Board
-from gosgd.trainers.user_scripts.ranks.journal_names import ALL_JOURNALS, FAILED, SEGMENT, journal_prefix
+from gosgd.trainers.user_scripts.ranks.journal_names import ALL_JOURNALS, FAILED, SEGMENT, is_versioned, journal_prefix
 
 _RECENT_FRAMES = 96
 """A step has two. They must cover the batches that loaders have read ahead."""
@@ -91,8 +91,11 @@ class Store:
     # ---- writing
 
     def mark_failed(self) -> None:
-        """Keep restarts and checkpoints from using this journal, which lacks entries from here on."""
+        """Keep restarts and checkpoints from using this journal, and free its memory for the other records."""
         self._board.put(self._prefix + FAILED)
+        for name in self._board.names():
+            if name.startswith(self._prefix) and is_versioned(name):
+                self._board.remove(name)
 
     def continue_writing(self) -> int:
         """Take over from the earlier processes of the rank, and return the number of the next frame."""
@@ -113,6 +116,7 @@ class Store:
     def write(self, frame: Frame, passing: Frame, held: Frame | None) -> None:
         """Add the three kinds of entries of a cut. It counts once its recent record is there."""
         board, encoded = self._board, frame.encode()
+        board.check_room(len(passing.data) + (0 if held is None else len(held.data)))
         if held is not None:
             board.replace(f"{self._prefix}held-{self._held % _HELD_FRAMES}", held.encode())
             self._held += 1

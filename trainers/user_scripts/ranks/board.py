@@ -62,6 +62,7 @@ class Board:
     Attributes:
         on_change: is called after each change by this object, so that other hosts can be told.
         fetch: copies the newest records with a prefix from all hosts in reach. Only journals need this.
+        make_room: removes optional records, after a write has found the shared memory full.
     """
 
     def __init__(self, folder: Path, spill: Path | None = None) -> None:
@@ -70,6 +71,7 @@ class Board:
         self.spill = spill and spill.absolute()
         self.on_change: Callable[[str, Change], None] = lambda name, change: None
         self.fetch: Callable[[str], None] = lambda prefix: None
+        self.make_room: Callable[[], None] = lambda: None
         self._prefix = f"{folder}/"
 
     def put(self, name: str, data: Data = b"") -> bool:
@@ -124,6 +126,11 @@ class Board:
                 if shutil.disk_usage(self.spill).free > min(8 * size, shutil.disk_usage(self.folder).free):
                     return io.FileIO(f"{self.spill}/{secrets.token_hex(8)}", "x+")
         return None
+
+    def check_room(self, size: int) -> None:
+        """Raise a `UserError` if an optional record would take the shared memory that essential ones need."""
+        if shutil.disk_usage(self._prefix).free < size + _RESERVED_BYTES:
+            raise UserError(no_room(self.folder, size + _RESERVED_BYTES))
 
     def _draft_with_reserve(self, parts: Iterable[Data], size: int) -> str:
         if shutil.disk_usage(self.folder).free < size + _RESERVED_BYTES:
@@ -204,8 +211,15 @@ class Board:
         path = f"{self._prefix}.{threading.get_native_id()}"
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
         try:
+            written = 0
             for part in parts:
-                _write_all(descriptor, part)
+                try:
+                    _write_all(descriptor, part)
+                except OSError:
+                    self.make_room()
+                    os.lseek(descriptor, written, os.SEEK_SET)
+                    _write_all(descriptor, part)
+                written += memoryview(part).nbytes
         except BaseException as error:
             os.unlink(path)
             if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
