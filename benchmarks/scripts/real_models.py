@@ -9,6 +9,7 @@ import contextlib
 import itertools
 import json
 import os
+import re
 import statistics
 import subprocess
 import sys
@@ -27,20 +28,23 @@ class Case(NamedTuple):
     model: str
     steps: int
     rows: int
+    turns: int = 1
     busy_loops: int = 0
     options: tuple[str, ...] = ()
 
 
 CASES = {
-    "equal-llama": Case("narrow-llama", 200, 4),
-    "equal-vit": Case("narrow-vit", 200, 4),
+    "equal-llama": Case("narrow-llama", 200, 4, turns=3),
+    "equal-vit": Case("narrow-vit", 200, 4, turns=3),
     "slow-llama": Case("llama", 400, 32, busy_loops=2),
     "slow-vit": Case("vit", 400, 32, busy_loops=2),
-    "slow-resnet": Case("resnet", 60, 32, busy_loops=2),
+    "slow-resnet": Case("resnet", 60, 32, turns=2, busy_loops=2),
     "memory-128k": Case("narrow-128k", 2, 8, options=("--exchange=split=[3,1]",)),
     "memory-distilgpt2": Case("distilgpt2", 2, 4, options=("--exchange=split=[3,1]",)),
 }
 _FIGURES = ("job_s", "step_ms", "step_cpu_ms", "peak_mib_0", "peak_mib_1")
+_HEADER = ("case", "gosgd run over", "job", "step", "its CPU time", "peak of rank 0", "of rank 1", "estimated job")
+_ESTIMATE = re.compile(r"timed steps took ([\d.]+) s; torchrun would need about ([\d.]+) s")
 
 
 @contextlib.contextmanager
@@ -64,7 +68,9 @@ def run_job(case: Case, launcher: str) -> dict[str, Any]:
     with tempfile.TemporaryDirectory() as folder, busy_loops(case.busy_loops):
         output = launchers.run(command, script, Path(folder))
         first, second = (json.loads(Path(folder, f"{rank}.json").read_text()) for rank in (0, 1))
+    estimate = _ESTIMATE.search(output)
     return {
+        "estimated_ratio": estimate and float(estimate[1]) / float(estimate[2]),
         "job_s": first["wall_s"][-1] - first["wall_s"][0],
         "step_ms": _median_step_ms(first["wall_s"]),
         "step_cpu_ms": _median_step_ms(first["cpu_s"]),
@@ -82,20 +88,25 @@ def main(arguments: list[str] | None = None) -> None:
     """Run the benchmark."""
     command = command_line.parser("scripts.real_models", __doc__)
     command.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
-    command.add_argument("--turns", type=command_line.COUNT, default=3, help="runs of each launcher")
+    command.add_argument(
+        "--turns", type=command_line.COUNT, help="runs of each launcher, in place of those of each case"
+    )
     command.add_argument("--steps", type=command_line.COUNT, help="in place of those of each case")
     given, machine = command_line.begin(command, arguments, cases=["equal-vit"], turns=1, steps=3)
     results, rows = {}, []
     for name in given.cases:
-        case = CASES[name]._replace(steps=given.steps or CASES[name].steps)
+        case = CASES[name]._replace(steps=given.steps or CASES[name].steps, turns=given.turns or CASES[name].turns)
         rivals = ["torchrun", "by hand"] if case.busy_loops else ["torchrun"]
         orders = itertools.cycle([[*rivals, "gosgd"], ["gosgd", *rivals]])
-        results[name] = turns = [{one: run_job(case, one) for one in next(orders)} for _ in range(given.turns)]
+        results[name] = turns = [{one: run_job(case, one) for one in next(orders)} for _ in range(case.turns)]
+        estimates = [ratio for turn in turns if (ratio := turn["gosgd"]["estimated_ratio"])]
         for rival in rivals:
             ratios = ([turn["gosgd"][figure] / turn[rival][figure] for turn in turns] for figure in _FIGURES)
-            rows.append((name, rival, *(report.spread(one).text(2) for one in ratios)))
-    print(report.table(("case", "gosgd run over", "job", "step", "its CPU time", "peak of rank 0", "of rank 1"), rows))
-    report.finish(given, machine, {"cases": results})
+            estimate = report.spread(estimates).text(2) if estimates and rival == "torchrun" else ""
+            rows.append((name, rival, *(report.spread(one).text(2) for one in ratios), estimate))
+            report.progress(" | ".join(rows[-1]))
+        report.finish(given, machine, {"cases": results})  # an interrupted benchmark keeps its complete cases
+    print(report.table(_HEADER, rows))
 
 
 if __name__ == "__main__":
