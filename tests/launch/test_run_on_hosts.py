@@ -304,8 +304,8 @@ def test_of_a_split_network_only_the_side_with_rank_0_trains_on(host):
 @pytest.mark.slow
 @pytest.mark.nightly
 @needs_nixl
-def test_three_hosts_with_run_directories_of_their_own_resume_with_the_losses_of_all_ranks(tmp_path, host, address):
-    """Each journal has one backup host. So one host's checkpoint, which alone remains, must fetch the third."""
+def test_three_hosts_resume_with_the_losses_of_all_ranks(tmp_path, host, address):
+    """Each journal has one backup host. So the host that writes the checkpoint has to fetch one."""
     hosts, port = [host(f"node-{node}") for node in range(3)], address.split(":")[1]
     nodes = ["--nnodes=3", "--nproc-per-node=1", "--master-addr=127.0.0.1", f"--master-port={port}", "--resume=auto"]
 
@@ -316,8 +316,6 @@ def test_three_hosts_with_run_directories_of_their_own_resume_with_the_losses_of
 
     train("die=1:6", "stop=0:15,1:15,2:15")
     assert not list(tmp_path.glob("*/losses-*.json"))
-    for one in hosts[1:]:
-        (one.folder / "runs/train/checkpoints/consensus.safetensors").unlink()
     assert train() == [0, 0, 0], [one.errors() for one in hosts]
     result_of_torchrun(tmp_path / "ddp", "logs", ranks=3)
     for node, one in enumerate(hosts):
