@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import logging
 import sys
 from collections.abc import Callable, Iterator
 from importlib.abc import MetaPathFinder
@@ -12,6 +13,9 @@ from typing import Any, cast
 
 from gosgd.configs.support.errors import UserError
 from gosgd.configs.support.installed_packages import installed_version
+from gosgd.configs.support.replaced_attributes import NOT_IN_ALL_VERSIONS, is_listed
+
+_log = logging.getLogger("gosgd")
 
 
 def patch(package: str, target: object, /, **attributes: Any) -> None:
@@ -33,8 +37,15 @@ def patch(package: str, target: object, /, **attributes: Any) -> None:
                 f"got {package} {installed_version(package)}, whose {type(target).__name__} has no attribute {name!r},"
                 " expected a version that has it; install the one that constraints.txt of gosgd names"
             )
+        assert is_listed(target, name), f"add {name} of {target!r} to replaced_attributes.py"
     for name, value in attributes.items():
         setattr(target, name, value)
+
+
+def warn_if_missing(package: str, target: object, name: str) -> None:
+    """Tell the user the consequence if the installed library lacks an attribute of `NOT_IN_ALL_VERSIONS`."""
+    if not hasattr(target, name):
+        _log.warning("%s %s has no %s, so %s", package, installed_version(package), name, NOT_IN_ALL_VERSIONS[name])
 
 
 def wrap(package: str, target: object, name: str) -> Callable[[Callable[..., Any]], None]:

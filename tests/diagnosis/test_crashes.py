@@ -3,6 +3,7 @@
 import os
 import signal
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -13,6 +14,7 @@ from troubled_jobs import launched, line, troubled
 
 from gosgd.configs.support import usable_memory
 from gosgd.configs.support.patches import wrap
+from gosgd.configs.support.replaced_attributes import REPLACED
 from gosgd.launch.diagnosis.tracebacks import format_for_user
 from gosgd.trainers.user_scripts.health.losses import is_damaged
 
@@ -115,6 +117,7 @@ def test_a_wrapper_of_gosgd_is_hidden_also_in_the_cause_of_an_error():
         except RuntimeError as error:
             raise ValueError("of the user") from error
 
-    wrap("library", Library, "multiply")(lambda original: original())
+    with mock.patch.dict(REPLACED, {"library:Library": "multiply"}):
+        wrap("library", Library, "multiply")(lambda original: original())
     text = formatted(script)
     assert "torch.ones(2) @ torch.ones(3)" in text and "patches.py" not in text

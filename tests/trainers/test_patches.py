@@ -1,6 +1,7 @@
 """A patch of another library fails loudly if the library has renamed or removed the attribute."""
 
 import importlib
+import inspect
 import subprocess
 import sys
 import zipfile
@@ -11,7 +12,8 @@ from torch.optim import Optimizer
 
 from gosgd.configs import load
 from gosgd.configs.support.errors import UserError
-from gosgd.configs.support.patches import when_imported, wrap
+from gosgd.configs.support.patches import warn_if_missing, when_imported, wrap
+from gosgd.configs.support.replaced_attributes import NOT_IN_ALL_VERSIONS, REPLACED
 from gosgd.launch.programs.memory_check import _optimizer_state
 from gosgd.trainers.config import Run
 
@@ -46,10 +48,41 @@ def test_a_function_that_a_library_lacks_is_not_wrapped():
         wrap("torch", torch.optim, "renamed")(print)
 
 
+@pytest.mark.parametrize(("target", "name"), [(torch.optim, "SGD"), (torch.utils.data.DataLoader, "__init__")])
+def test_an_attribute_that_is_not_listed_is_not_replaced(target, name):
+    before = getattr(target, name)
+    with pytest.raises(AssertionError, match=f"add {name} of"):
+        wrap("torch", target, name)(print)
+    assert getattr(target, name) is before
+
+
+def test_the_lack_of_an_attribute_that_old_versions_do_not_have_is_reported(caplog):
+    warn_if_missing("transformers", object(), "_run_epoch")
+    assert "has no _run_epoch, so with local steps" in caplog.text
+
+
+def print_missing_attributes(owners):
+    for owner in owners:
+        module, _, kind = owner.partition(":")
+        target = importlib.import_module(module)
+        target = getattr(target, kind) if kind else target
+        for name in set(REPLACED[owner].split()) - NOT_IN_ALL_VERSIONS.keys():
+            if not hasattr(target, name) and f"self.{name}" not in inspect.getsource(target):
+                print("missing:", owner, name)
+    return 0
+
+
+@pytest.mark.slow
+def test_the_installed_libraries_have_all_listed_attributes(tmp_path, with_libraries):
+    owners = [owner for owner in REPLACED if importlib.util.find_spec(owner.replace(":", ".").partition(".")[0])]
+    assert "missing:" not in with_libraries(tmp_path, print_missing_attributes, owners)
+
+
 def test_a_module_is_adapted_at_the_end_of_its_import(tmp_path, monkeypatch):
     (tmp_path / "library_of_a_test.py").write_text("def double(x):\n    return 2 * x\n")
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setattr(sys, "meta_path", [*sys.meta_path])
+    monkeypatch.setitem(REPLACED, "library_of_a_test", "double")
     when_imported("library_of_a_test", lambda module: wrap("it", module, "double")(lambda double, x: double(x) + 1))
     assert importlib.import_module("library_of_a_test").double(2) == 5
     del sys.modules["library_of_a_test"]

@@ -18,6 +18,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from gosgd.configs.support.errors import UserError
+from gosgd.configs.support.patches import warn_if_missing
 from gosgd.trainers.user_scripts.call_places import stack
 from gosgd.trainers.user_scripts.collectives.call import Call
 from gosgd.trainers.user_scripts.collectives.operations import Situation
@@ -265,6 +266,8 @@ class LocalSteps(Strategy):
 
     @contextlib.contextmanager
     def transformers_train(self, trainer: Any) -> Iterator[None]:
+        if self.replaces_ddp and self.trainings.choices.steps != "equal":
+            warn_if_missing("transformers", trainer, "_run_epoch")
         yield
         self.trainings.end()
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import csv
 import functools
-import itertools
 import math
 import os
 import re
@@ -34,8 +33,10 @@ def patch_loggers(logs: LogFiles) -> None:
     """Prepare each library, when the script imports it."""
     for name in ("tensorboard.summary.writer.event_file_writer", "tensorboardX.event_file_writer"):
         when_imported(name, functools.partial(_patch_tensorboard, logs))
-    for package, module in itertools.product(_LIGHTNING, ("csv_logs", "tensorboard")):
-        when_imported(f"{package}.loggers.{module}", functools.partial(_patch_lightning, logs))
+    for package in _LIGHTNING:
+        when_imported(f"{package}.loggers.tensorboard", lambda module: _keep_version(logs, module.TensorBoardLogger))
+    for package in ("lightning.fabric", "lightning_fabric"):  # the Trainer's CSV logger inherits from Fabric's
+        when_imported(f"{package}.loggers.csv_logs", functools.partial(_patch_csv_logger, logs))
     for package in ("lightning.pytorch", "pytorch_lightning"):
         when_imported(f"{package}.callbacks.model_checkpoint", functools.partial(_patch_checkpoint_names, logs))
     when_imported("wandb", functools.partial(_patch_wandb, logs))
@@ -99,17 +100,12 @@ def _records(path: Path) -> Iterator[bytes]:
 # ---- Lightning
 
 
-def _patch_lightning(logs: LogFiles, module: Any) -> None:
-    own = {name: kind for name, kind in vars(module).items() if getattr(kind, "__module__", "") == module.__name__}
-    for kind in own.values():
-        if "_get_next_version" in vars(kind):
+def _keep_version(logs: LogFiles, kind: Any) -> None:
+    """Let a class of loggers use the folder `version_N` of the first start."""
 
-            @wrap("lightning", kind, "_get_next_version")
-            def next_version(original: Function, logger: Any) -> Any:
-                return logs.remember("version", lambda: original(logger))[0] if logs.is_followed else original(logger)
-
-    if "_ExperimentWriter" in own:
-        _patch_csv_writer(logs, own["_ExperimentWriter"])
+    @wrap("lightning", kind, "_get_next_version")
+    def next_version(original: Function, logger: Any) -> Any:
+        return logs.remember("version", lambda: original(logger))[0] if logs.is_followed else original(logger)
 
 
 def _patch_checkpoint_names(logs: LogFiles, module: Any) -> None:
@@ -123,7 +119,10 @@ def _patch_checkpoint_names(logs: LogFiles, module: Any) -> None:
         return original(callback, filepath, trainer)
 
 
-def _patch_csv_writer(logs: LogFiles, kind: Any) -> None:
+def _patch_csv_logger(logs: LogFiles, module: Any) -> None:
+    _keep_version(logs, module.CSVLogger)
+    kind = module._ExperimentWriter
+
     @wrap("lightning", kind, "_check_log_dir_exists")
     def keep_rows(original: Function, writer: Any) -> None:
         """Lightning would remove the file. It also reads and rewrites it when it gets a new column."""

@@ -61,7 +61,7 @@ def _patch_trainer(kind: Any) -> None:
         callbacks = [one for one in trainer.callback_handler.callbacks if hasattr(one, "wait_for_consensus")]
         return callbacks[0].train(trainer, run) if callbacks else run()
 
-    if not hasattr(kind, "_run_epoch"):  # in transformers 4 the loop is one function, which gets equal steps
+    if not hasattr(kind, "_run_epoch"):  # in transformers 4 the loop is one function, of which local steps warn
         return
 
     @wrap("transformers", kind, "_run_epoch")
