@@ -1,7 +1,10 @@
 """The experiment that decides whether rows may move, in one process."""
 
+import random
+import threading
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -73,3 +76,20 @@ def test_no_row_moves_with_autocast_to_float16_around_or_inside_the_model():
     with pytest.raises(NotDivisibleError, match="overflows depend on the parts"):
         finding_for(torch.autocast("cpu", torch.float16)(torch.tanh))
     assert finding_for(torch.autocast("cpu", torch.bfloat16)(torch.tanh)).rules == [Rule(Kind.ROWS)]
+
+
+@pytest.mark.parametrize("draw", [random.random, np.random.rand, lambda: torch.rand(1), None])
+@pytest.mark.parametrize("is_experiment", [True, False])
+def test_numbers_that_a_thread_draws_from_the_seed_of_a_part_are_a_deviation(draw, is_experiment, caplog):
+    def let_thread_draw(logits):
+        thread = threading.Thread(target=draw)
+        thread.start()
+        thread.join()
+        return logits
+
+    call, inputs = call_of(let_thread_draw), ((torch.ones(2, 4),), {})
+    if is_experiment:
+        run_trial(call, Trial(inputs, 2, False))
+    else:
+        call.run_aside(inputs, seed=1)
+    assert ("has drawn random numbers" in caplog.text) == (draw is not None)

@@ -63,6 +63,15 @@ def seeded(seed: int, device: torch.device) -> Iterator[None]:
         restore()
 
 
+def comparable_states(device: torch.device) -> tuple[Any, Any]:
+    """Return values that change with each draw: one for Python and NumPy, and one for torch on the CPU and a device."""
+    of_numpy: Any = np.random.get_state()
+    of_torch = [torch.get_rng_state()]
+    if device.type != "cpu":
+        of_torch.append(torch.get_device_module(device).get_rng_state(device))
+    return (random.getstate(), of_numpy[1].tobytes(), of_numpy[2]), [one.numpy().tobytes() for one in of_torch]
+
+
 def state_of_all(device: torch.device) -> dict[str, Any]:
     """States of all generators in types that a checkpoint can hold.
 

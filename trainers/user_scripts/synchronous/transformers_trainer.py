@@ -12,11 +12,12 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from gosgd.configs.support.patches import patched
-from gosgd.trainers.torch_settings.rng_state import seeded
+from gosgd.configs.support.patches import patched, warn_if_missing
+from gosgd.trainers.user_scripts import deviations
 from gosgd.trainers.user_scripts.process import ScriptProcess
 from gosgd.trainers.user_scripts.recovery.trainer_records import note_logs, save_checkpoint
 from gosgd.trainers.user_scripts.synchronous.balancing.division import Mode
+from gosgd.trainers.user_scripts.synchronous.balancing.rows.computation import seeded_work
 from gosgd.trainers.user_scripts.synchronous.balancing.whole_batches import WholeBatch
 from gosgd.trainers.user_scripts.synchronous.passes import Passes
 from gosgd.trainers.user_scripts.synchronous.restart.state_machine import StateMachine
@@ -44,9 +45,10 @@ def following(process: ScriptProcess, machine: StateMachine, passes: Passes, tra
             return original(args, state, control, logs, **options)
         return note_logs(process, original, args, state, control, logs, **options)
 
-    of_trainer = {"_save_checkpoint": functools.partial(save_checkpoint, process, trainer, trainer._save_checkpoint)}
-    if hasattr(trainer, "_get_num_items_in_batch"):
-        of_trainer["_get_num_items_in_batch"] = functools.partial(count_items, trainer._get_num_items_in_batch)
+    of_trainer = {
+        "_save_checkpoint": functools.partial(save_checkpoint, process, trainer, trainer._save_checkpoint),
+        "_get_num_items_in_batch": functools.partial(count_items, trainer._get_num_items_in_batch),
+    }
     of_handler = {
         "on_log": functools.partial(log, handler.on_log),
         "on_train_begin": functools.partial(begin, handler.on_train_begin),
@@ -83,6 +85,7 @@ class _MovingBatches:
         self._trainer = trainer
         self._get_batches, self._compute = trainer.get_batch_samples, trainer.training_step
         self._tokens_before = 0
+        self._has_helped = False
         self._model = trainer.model
         self._redone_loss: Tensor | float = 0.0
 
@@ -122,7 +125,12 @@ class _MovingBatches:
         return loss
 
     def _compute_moved(self, batch: WholeBatch) -> Any:
-        with self._passes.further_batch(), seeded(batch.number, self._trainer.args.device):
+        if not self._has_helped:
+            self._has_helped = True
+            warn_if_missing("transformers", self._trainer, "_finalize_training")
+            if any(isinstance(one, nn.modules.batchnorm._BatchNorm) and one.training for one in self._model.modules()):
+                deviations.record("batches have moved in a model with batch normalization; --steps equal avoids that")
+        with self._passes.further_batch(), seeded_work(batch.number, self._trainer.args.device):
             return self._compute(self._model, dict(batch.inputs), self._trainer._prepare_input(batch.items))
 
     def _redo(self, batch: WholeBatch, factor: float) -> None:

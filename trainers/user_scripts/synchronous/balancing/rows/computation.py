@@ -11,7 +11,8 @@ from torch import Tensor, nn
 from torch._C._dynamo.eval_frame import set_eval_frame
 from torch.nn.modules.batchnorm import _BatchNorm
 
-from gosgd.trainers.torch_settings.rng_state import seeded
+from gosgd.trainers.torch_settings.rng_state import comparable_states, seeded
+from gosgd.trainers.user_scripts import deviations
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.batches import Inputs
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.compilations import compiling_parts
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.obstacle import NotDivisibleError
@@ -20,12 +21,32 @@ from gosgd.trainers.user_scripts.trees import Parcel, Tree
 
 Gradients = Sequence[Tensor | None]
 
+FOREIGN_DRAW = (
+    "the model or a thread has drawn random numbers while gosgd had seeded the generators for moved work;"
+    " --steps equal avoids that"
+)
+
+
+@contextlib.contextmanager
+def seeded_work(seed: int, device: torch.device) -> Iterator[None]:
+    """Seed the global generators in a block, and record a deviation if the block or another thread draws from them."""
+    with seeded(seed, device):
+        before = comparable_states(device)
+        yield
+        if comparable_states(device) != before:
+            deviations.record(FOREIGN_DRAW)
+
 
 class PartGuard:
-    """Knows whether a part of a batch is being computed, in which the script must not reach beyond the module."""
+    """Knows whether a part of a batch is being computed, in which the script must not reach beyond the module.
+
+    Attributes:
+        drawing_modules: the keys of those that have drawn random numbers in an experiment, which their owner reports.
+    """
 
     def __init__(self) -> None:
         self.is_in_part = False
+        self.drawing_modules: set[tuple[int, str]] = set()
         self._obstacle: NotDivisibleError | None = None
 
     @contextlib.contextmanager
@@ -107,9 +128,10 @@ class Computation:
     def run_aside(self, inputs: Inputs, seed: int, keeps_activations: bool = True) -> Tree:
         """Make a forward pass that has the same result whenever it is repeated with the same seed."""
         dropping = torch.autograd.graph.saved_tensors_hooks(lambda tensor: None, _is_dropped)
+        seeding = seeded if self.key in self.guard.drawing_modules else seeded_work
         with (
             self.aside(),
-            seeded(seed, self.device),
+            seeding(seed, self.device),
             torch.autocast(self.device.type, self.autocast, enabled=self.autocast is not None),
             contextlib.nullcontext() if keeps_activations else dropping,
         ):

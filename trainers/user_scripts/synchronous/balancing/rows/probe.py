@@ -9,23 +9,22 @@ from __future__ import annotations
 import contextlib
 import functools
 import gc
-import random
 import weakref
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor
 from torch.nn.modules.batchnorm import _BatchNorm
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from gosgd.configs.support.patches import patched
-from gosgd.trainers.torch_settings.rng_state import seeded
+from gosgd.trainers.torch_settings.rng_state import comparable_states, seeded
+from gosgd.trainers.user_scripts import deviations
 from gosgd.trainers.user_scripts.batch_contents import tensors_in
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.batches import Inputs
-from gosgd.trainers.user_scripts.synchronous.balancing.rows.computation import Computation
+from gosgd.trainers.user_scripts.synchronous.balancing.rows.computation import FOREIGN_DRAW, Computation
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.graphs import Graph
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.joining import Comparison
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.module_state import Contents, ModuleState, variables_of
@@ -96,10 +95,9 @@ def run_probe(
             _without_tf32(),
             _rows_apart(watch, with_autocast),
         ):
-            draws = _host_generators()
+            before = comparable_states(call.device)
             probe = _differentiate(call, inputs, select, row_dim, watch)
-            if draws != _host_generators():
-                probe.differences.add("random numbers")
+            _check_draws(call, probe, before)
         has_leak = watch.has_kept_results()
     finally:
         attribute, variable = state.undo_changes(), variables.take_back_tensors()
@@ -116,9 +114,16 @@ def _check_autocast(dtype: torch.dtype | None) -> None:
         raise NotDivisibleError("has autocast to float16, whose overflows depend on the parts", allows_batches=True)
 
 
-def _host_generators() -> tuple[Any, ...]:
-    of_numpy: Any = np.random.get_state()
-    return random.getstate(), of_numpy[1].tobytes(), of_numpy[2]
+def _check_draws(call: Computation, probe: Probe, before: tuple[Any, Any]) -> None:
+    """Record a deviation for draws that were not seen in the pass. They may be a thread's, and have had our seed."""
+    of_host, of_torch = comparable_states(call.device)
+    is_seen = bool(probe.differences & {"dropout", "random numbers"})
+    if is_seen:
+        call.guard.drawing_modules.add(call.key)
+    if of_host != before[0]:
+        probe.differences.add("random numbers")
+    if of_host != before[0] or (of_torch != before[1] and not is_seen):
+        deviations.record(FOREIGN_DRAW)
 
 
 def _differentiate(
