@@ -394,7 +394,9 @@ class StepGroup:
         if is_present:
             return Liveness.RESPONDS
         liveness = self._ranks.tested_liveness(rank, status)
-        return Liveness.FROZEN if liveness is Liveness.RESPONDS else liveness  # it will see what has been decided
+        # A member that responds keeps its vote: its heartbeat may be the first one after a split of the network.
+        has_left = liveness is Liveness.RESPONDS and not self._is_seated(rank, status)
+        return Liveness.FROZEN if has_left else liveness
 
     def _is_seated(self, rank: int, status: Status | None) -> bool:
         """Return whether the process with a status is a member that runs."""

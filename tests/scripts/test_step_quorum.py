@@ -1,0 +1,25 @@
+"""The majority that a rank needs to go on without another one."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from gosgd.gossip.membership.failure_detector import Liveness
+from gosgd.trainers.user_scripts.ranks.board import Board
+from gosgd.trainers.user_scripts.ranks.status import Status
+from gosgd.trainers.user_scripts.synchronous.step.step_group import Seat, StepGroup
+
+
+@pytest.mark.parametrize("liveness", Liveness)
+def test_rank_1_goes_on_alone_only_if_rank_0_cannot_be_training(tmp_path, liveness):
+    """When a split network is mended, a heartbeat may arrive just after the roll call has found its rank silent."""
+    ranks = SimpleNamespace(
+        board=Board(tmp_path / "board"),
+        status=lambda rank: Status(0, rank, f"host-{rank}"),
+        tested_liveness=lambda rank, status: liveness,
+        responds=lambda rank, status: liveness is Liveness.RESPONDS,
+    )
+    group = StepGroup(ranks)
+    group.attach(SimpleNamespace(on_minority=lambda missing: None), report=bytes)
+    group.members = {0: Seat(0), 1: Seat(0)}
+    assert group._has_quorum([1]) == (liveness in (Liveness.FROZEN, Liveness.ENDED))
