@@ -36,6 +36,8 @@ _AHEAD_POSITIONS = 2**11
 """No passing entry is further from the last step."""
 _PUBLISHED_FRAMES = 8
 """Between two cuts. More would push the last steps out of the recent records."""
+_POSITIONS_AFTER_CUT = 3
+"""A backward pass advances the position by at most 2, and its update by 1."""
 _INCOMPLETE = "incomplete"
 _PEER_S = 5.0
 """Time in which a peer that is at the same line computes a value."""
@@ -49,6 +51,14 @@ def tick_of_step(position: int) -> int:
 def tick_of_sum(position: int) -> int:
     """Return the tick of the backward pass that begins at a position."""
     return 2 * position + 1
+
+
+def _position_of(tick: int) -> int:
+    return tick // 2
+
+
+def _begins_step(tick: int) -> bool:
+    return tick == tick_of_step(_position_of(tick))
 
 
 def _size_of(entries: Iterable[Entry]) -> int:
@@ -153,7 +163,7 @@ class Journal:
         self.repeats = self.end != OPEN
         self._reader = _Reader(self._store)
         frames = (*self._store.passing(), *self._store.held())
-        steps = [frame.tick // 2 for frame in frames if frame.tick % 2 == 0 and frame.tick <= self.end]
+        steps = [_position_of(frame.tick) for frame in frames if _begins_step(frame.tick) and frame.tick <= self.end]
         self._last_step = max(steps, default=0)
         self._recent = {key: entry for frame in sorted(frames) for key, entry in frame.entries()}
         if self.repeats:
@@ -179,7 +189,7 @@ class Journal:
     @property
     def is_past_end(self) -> bool:
         """Whether the script is beyond the backward pass and the update that may follow the last recorded cut."""
-        return self.end == OPEN or self.position > self.end // 2 + 3
+        return self.end == OPEN or self.position > _position_of(self.end) + _POSITIONS_AFTER_CUT
 
     @property
     def to_last_step(self) -> int:
@@ -317,7 +327,7 @@ class Journal:
         if self.repeats:
             self.repeats = tick < self.end
             return
-        if tick % 2 == 0:
+        if _begins_step(tick):
             self._room = min(LARGE_BYTES, self._room + BYTES_PER_STEP)
         self._open.tick = tick
         self._unwritten.append(self._open)
