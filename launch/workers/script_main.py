@@ -38,6 +38,7 @@ from gosgd.trainers.user_scripts.config import HOST_MEMORY, Script, ScriptOption
 from gosgd.trainers.user_scripts.files.job_marks import Stopped
 from gosgd.trainers.user_scripts.patches.lightning import patch_lightning
 from gosgd.trainers.user_scripts.patches.transformers import patch_transformers
+from gosgd.trainers.user_scripts.signal_handlers import SignalHandlers
 from gosgd.trainers.user_scripts.synchronous.balancing.division import MovedWorkError
 from gosgd.trainers.user_scripts.synchronous.restart.catch_up import NoMemberLeftError
 from gosgd.trainers.user_scripts.terminal import NOTE
@@ -79,6 +80,7 @@ def _work(directory: RunDirectory, job: Job) -> int:
     reporter.start()
     _prepare_process(worker, run.run)
     worker.install()
+    SignalHandlers(worker.marks, run.run.grace_s).install_for_plain_script()
     patch_transformers()
     patch_lightning()
     code = _run_script(run.script, worker, reporter)
@@ -149,13 +151,8 @@ def _run_script(script: Script, worker: ScriptWorker, reporter: ScriptReporter) 
     """Run the script, report how it has failed, and return the exit code."""
     updates = _UpdatesWithoutExchange(script, worker)
     try:
-        try:
-            _execute(script)
-        except SystemExit as end:
-            if end.code or isinstance(end, Stopped) or _is_from_signal(end):
-                return exit_code(end)
-        finally:
-            worker.logs.release()
+        if (code := _run_until_exit(script, worker)) is not None:
+            return code
         updates.check_end()
         reporter.note_end()
         worker.complete()
@@ -180,6 +177,21 @@ def _run_script(script: Script, worker: ScriptWorker, reporter: ScriptReporter) 
             traceback.print_exception(error)
         return FAILED
     return DONE
+
+
+def _run_until_exit(script: Script, worker: ScriptWorker) -> int | None:
+    """Run the script, and return its exit code, or None if it has run to its end."""
+    code = None
+    try:
+        _execute(script)
+    except SystemExit as end:
+        if end.code or isinstance(end, Stopped) or _is_from_signal(end):
+            code = exit_code(end)
+    finally:
+        code_of_interruption = worker.restore_strategy()
+        worker.logs.release()
+    # A script that has caught Ctrl-C is not complete, and Lightning's exit code 1 after it is no failure.
+    return code if code_of_interruption is None else code_of_interruption
 
 
 def _execute(script: Script) -> None:

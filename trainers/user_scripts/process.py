@@ -78,6 +78,7 @@ class ScriptProcess:
         self.own_checkpoint: Position | None = None
         self.has_captured_graph = False
         self.on_backward: Callable[[Any], None] = lambda roots: None
+        self._suspended: tuple[Strategy, int] | None = None
         ranks.while_waiting = lambda: self.strategy.while_waiting()
         _current = self
         os.register_at_fork(after_in_child=_forget_process)
@@ -92,6 +93,18 @@ class ScriptProcess:
     def repeats(self) -> bool:
         """Whether the job, or the one that it resumes, has done all that the script does here."""
         return self.ranks.repeats or self.strategy.repeats_earlier_job or self.strategy.repeats_journal
+
+    def suspend_strategy(self, exit_code: int) -> None:
+        """Leave the rest of an interrupted script to torch, because its worker is no longer in the job."""
+        self._suspended = self._suspended or (self.strategy, exit_code)
+        self.strategy = _AS_IN_TORCH
+
+    def restore_strategy(self) -> int | None:
+        """Undo `suspend_strategy` after the script has ended, and return its exit code, or None without such a call."""
+        if self._suspended is None:
+            return None
+        self.strategy, exit_code = self._suspended
+        return exit_code
 
     # ---- what a launcher adds
 

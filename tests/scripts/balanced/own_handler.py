@@ -18,6 +18,8 @@ for step in itertools.count():
     optimizer.zero_grad()
     model(torch.randn(8, 4)).square().mean().backward()
     optimizer.step()
+    if step == 2:
+        dist.barrier()  # with local steps, the other rank may not have begun
     if step == 3 and dist.get_rank() == 0:
         os.kill(int(os.environ["GOSGD_SUPERVISOR"]), number)
     while step == 3 and not received:

@@ -14,7 +14,6 @@ from typing import Any
 from torch import nn
 
 from gosgd.configs.support.errors import UserError
-from gosgd.configs.support.stop_signals import handle_stop_signals
 from gosgd.gossip.job import Job
 from gosgd.gossip.lifecycle.listener import Listener
 from gosgd.gossip.membership.job_directory import JobDirectory
@@ -33,6 +32,7 @@ from gosgd.trainers.user_scripts.local_steps.trainings import TRAINING_DIRECTORI
 from gosgd.trainers.user_scripts.local_steps.with_attach import AttachedTraining
 from gosgd.trainers.user_scripts.process import ScriptProcess
 from gosgd.trainers.user_scripts.ranks.status import END, Position
+from gosgd.trainers.user_scripts.signal_handlers import SignalHandlers, end_script
 
 _log = logging.getLogger("gosgd")
 
@@ -96,6 +96,7 @@ class LaunchedTrainings(Trainings, Listener):
         self._checkpoint = ConsensusCheckpoint(files.directory, files.checkpoint)
         self.exchange: Exchange | None = None
         self._private_jobs: list[JobDirectory] = []
+        self._handlers = SignalHandlers(files.marks, self._options.grace_s)
         self._interrupted = False
         self._started_at: float | None = None
         self._checkpoint_due = 0.0
@@ -201,7 +202,7 @@ class LaunchedTrainings(Trainings, Listener):
         exchange_step()
         if exchange.status.steps_made == 1:
             # Until now a signal has ended the process at once. Trainers have installed their handlers, too.
-            handle_stop_signals(self._interrupt)
+            self._handlers.install(self._interrupt)
             exchange.job.started_at()
         if self._is_to_stop:
             self._stop(exchange)
@@ -220,21 +221,28 @@ class LaunchedTrainings(Trainings, Listener):
         assert self.exchange is not None
         self._records.write_metrics()
         if last and self.exchange.job.directory not in self._private_jobs:
-            self._files.marks.keep_summary(self._records.summary(interrupted=False))
-            self.save(self.exchange)
+            self._files.marks.keep_summary(self._records.summary(interrupted=self._handlers.were_called))
+            if not self._handlers.were_called:  # a resume would take the unfinished epoch for complete
+                self.save(self.exchange)
 
     # ---- stopping
 
     def _interrupt(self, number: int, frame: FrameType | None) -> None:
-        if self.active is None or not self.ranks.own.has_weights:
+        if self.active is None:
+            self._handlers.call_script(number, frame)
+            self._handlers.end_unless_handled()
+            return
+        if not self.ranks.own.has_weights:  # the script would save weights that are not the job's
             raise Stopped(0)
         self._interrupted = True
         if self.save_at_stop is None and self.driver is not None and self.driver.saves_at_stop:
             self.save_at_stop = SaveAtStop(self.ranks, self._options.grace_s / 3)
+        self._handlers.call_script(number, frame)
 
     @property
     def _is_to_stop(self) -> bool:
-        return self._interrupted and (self.save_at_stop is None or self.save_at_stop.is_over)
+        is_due = self._interrupted and not self._handlers.script_has_time
+        return is_due and (self.save_at_stop is None or self.save_at_stop.is_over)
 
     def stop_if_interrupted(self) -> None:
         """Leave the job if a stop signal has come."""
@@ -249,7 +257,8 @@ class LaunchedTrainings(Trainings, Listener):
         assert self.newest is not None
         self._interrupted = False
         step_s = (time.monotonic() - self._started_at) / max(1, exchange.status.steps_made)
-        patience_s = min(self._options.grace_s / 2, max(_PATIENCE_S, _PATIENCE_STEPS * step_s))
+        left_s = self._options.grace_s / 2 if self._handlers.were_called else self._options.grace_s
+        patience_s = min(left_s / 2, max(_PATIENCE_S, _PATIENCE_STEPS * step_s))
         self._records.write_metrics()
         exchange.listener = Listener()
         exchange.publish()
@@ -270,7 +279,7 @@ class LaunchedTrainings(Trainings, Listener):
         if has_weights and exchange.job.elastic and _host_ends_without_consensus(exchange.job.directory):
             saved = self.save(exchange)  # the run can be resumed from this host, if the others are lost
         self.newest.close()
-        raise Stopped(0 if saved else 1)
+        end_script(self._files.marks, 0 if saved else 1)
 
     def save(self, exchange: Exchange) -> bool:
         """Write the checkpoint, and return whether that has worked."""

@@ -22,6 +22,7 @@ from gosgd.trainers.user_scripts.config import BALANCED
 from gosgd.trainers.user_scripts.files.job_marks import Stopped
 from gosgd.trainers.user_scripts.files.run_files import RunFiles
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
+from gosgd.trainers.user_scripts.signal_handlers import end_script
 from gosgd.trainers.user_scripts.synchronous.balancing.account import Account
 from gosgd.trainers.user_scripts.terminal import NOTE
 
@@ -123,7 +124,7 @@ class RunRecords:
         self._write_metrics()
         self._records.write_summary(self._summary(interrupted=True))
         self.leave(Finish.WITHDRAWN)
-        raise Stopped(0 if has_saved else 1)
+        end_script(self._marks, 0 if has_saved else 1)
 
     @property
     def can_start_all_again(self) -> bool:

@@ -31,6 +31,7 @@ from gosgd.trainers.user_scripts.process import ScriptProcess
 from gosgd.trainers.user_scripts.ranks.status import START
 from gosgd.trainers.user_scripts.recovery.log_files import LogFiles
 from gosgd.trainers.user_scripts.recovery.script_state import can_be_sent
+from gosgd.trainers.user_scripts.signal_handlers import SignalHandlers
 from gosgd.trainers.user_scripts.strategy import Forward, Function, Strategy
 from gosgd.trainers.user_scripts.synchronous import lightning_trainer, transformers_trainer
 from gosgd.trainers.user_scripts.synchronous.balancing.division import Division, MovedWorkError
@@ -43,7 +44,6 @@ from gosgd.trainers.user_scripts.synchronous.restart.member import Member
 from gosgd.trainers.user_scripts.synchronous.restart.replay import Replay
 from gosgd.trainers.user_scripts.synchronous.restart.state_machine import Role, StateMachine
 from gosgd.trainers.user_scripts.synchronous.run_records import RunRecords
-from gosgd.trainers.user_scripts.synchronous.signal_handlers import SignalHandlers
 from gosgd.trainers.user_scripts.synchronous.step.models import Models
 from gosgd.trainers.user_scripts.synchronous.step.step_group import StepGroup
 from gosgd.trainers.user_scripts.watched_pass import Batch, WatchedPass

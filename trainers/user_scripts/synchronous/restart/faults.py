@@ -11,12 +11,12 @@ from typing import NoReturn
 from gosgd.trainers.user_scripts import deviations
 from gosgd.trainers.user_scripts.collectives.roll_call import LostRankError
 from gosgd.trainers.user_scripts.files.job_marks import Stopped
+from gosgd.trainers.user_scripts.signal_handlers import SignalHandlers
 from gosgd.trainers.user_scripts.synchronous.restart.checkpoints import Checkpoints
 from gosgd.trainers.user_scripts.synchronous.restart.context import RankContext
 from gosgd.trainers.user_scripts.synchronous.restart.recovery_server import RecoveryServer
 from gosgd.trainers.user_scripts.synchronous.restart.snapshots import COMPLETE
 from gosgd.trainers.user_scripts.synchronous.restart.state_machine import Action, Role
-from gosgd.trainers.user_scripts.synchronous.signal_handlers import SignalHandlers
 
 _NO_BACKUP = "its GPU has no room for a backup of the gradient during the all-reduce"
 
@@ -54,8 +54,8 @@ class FaultHandler:
         if self._machine.on_stop_signal() is Action.EXIT:
             raise Stopped(0)
         self._handlers.call_script(number, frame)
-        if self._machine.role is Role.PLAIN and not self._handlers.were_called:
-            raise Stopped(0)
+        if self._machine.role is Role.PLAIN:
+            self._handlers.end_unless_handled()
 
     def stop(self, saves: bool = True) -> NoReturn:
         """Write the journal and, if this rank `saves`, the checkpoint. Then leave the group and end the script."""

@@ -9,6 +9,7 @@ from gosgd.trainers.user_scripts import deviations
 from gosgd.trainers.user_scripts.collectives.roll_call import LostRankError
 from gosgd.trainers.user_scripts.health.replicas import ReplicaWatch
 from gosgd.trainers.user_scripts.process import ScriptProcess
+from gosgd.trainers.user_scripts.signal_handlers import SignalHandlers
 from gosgd.trainers.user_scripts.synchronous.balancing.ledger import Ledger
 from gosgd.trainers.user_scripts.synchronous.restart.catch_up import NEVER, CatchUp
 from gosgd.trainers.user_scripts.synchronous.restart.checkpoints import Checkpoints
@@ -19,7 +20,6 @@ from gosgd.trainers.user_scripts.synchronous.restart.joining import Joining
 from gosgd.trainers.user_scripts.synchronous.restart.positions import LoopPosition
 from gosgd.trainers.user_scripts.synchronous.restart.recovery_server import RecoveryServer
 from gosgd.trainers.user_scripts.synchronous.restart.state_machine import Action, Applicant, Ending, Load, Role
-from gosgd.trainers.user_scripts.synchronous.signal_handlers import SignalHandlers
 from gosgd.trainers.user_scripts.synchronous.step.models import DDPModel
 from gosgd.trainers.user_scripts.synchronous.step.reports import Report
 

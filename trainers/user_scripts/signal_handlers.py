@@ -6,10 +6,11 @@ import signal
 import time
 from collections.abc import Callable
 from types import FrameType
-from typing import Any
+from typing import Any, NoReturn
 
 from gosgd.configs.support.stop_signals import STOP_SIGNALS
-from gosgd.trainers.user_scripts.files.job_marks import JobMarks
+from gosgd.trainers.user_scripts.files.job_marks import JobMarks, Stopped
+from gosgd.trainers.user_scripts.process import current_process
 
 Handler = Callable[[int, FrameType | None], Any]
 
@@ -17,8 +18,21 @@ _REPLACED = ("gosgd.", "lightning.", "pytorch_lightning.")
 """The handlers of these packages only end the training, which gosgd does with a checkpoint."""
 
 
+class Interrupted(Stopped, KeyboardInterrupt):
+    """Ends a script after Ctrl-C. The script may catch it as a `KeyboardInterrupt`, as under torchrun."""
+
+
+def end_script(marks: JobMarks, code: int) -> NoReturn:
+    """End a script whose worker has left the job. After Ctrl-C, its `except` blocks run without the strategy."""
+    process = current_process()
+    if process is None or marks.stop_signal() != signal.SIGINT or _is_taken(signal.SIGINT):
+        raise Stopped(code)
+    process.suspend_strategy(code)
+    raise Interrupted(code)
+
+
 class SignalHandlers:
-    """The handlers of one process.
+    """Installs gosgd's handler of stop signals in one process, and calls those of the script from it.
 
     Args:
         grace_s: the time after a signal at which the launcher kills the process.
@@ -36,11 +50,24 @@ class SignalHandlers:
 
     def install(self, stop: Handler) -> None:
         """Let `stop` handle SIGTERM, with which the launcher ends a job, and the signals that the script leaves."""
-        self._of_sigterm = _handlers_of_script(signal.SIGTERM)
+        # In a second training, the installed handler is gosgd's own.
+        self._of_sigterm = _handlers_of_script(signal.SIGTERM) or self._of_sigterm
         for number in STOP_SIGNALS:
-            is_taken = signal.getsignal(number) is signal.SIG_IGN or _handlers_of_script(number)
-            if number == signal.SIGTERM or not is_taken:
+            if number == signal.SIGTERM or not _is_taken(number):
                 signal.signal(number, stop)
+
+    def install_for_plain_script(self) -> None:
+        """Pass the launcher's signal on to a script that runs as under torchrun, where no training calls `install`."""
+        exit_at_once = signal.getsignal(signal.SIGTERM)
+        assert callable(exit_at_once)
+
+        def stop(number: int, frame: FrameType | None) -> None:
+            if current_process() is None or not self._marks.is_plain():
+                exit_at_once(number, frame)
+            self.call_script(number, frame)
+            self.end_unless_handled()
+
+        signal.signal(signal.SIGTERM, stop)
 
     def call_script(self, number: int, frame: FrameType | None) -> None:
         """Call the script's handlers of a signal. torchrun would have passed on the one that the launcher has got."""
@@ -55,10 +82,19 @@ class SignalHandlers:
         for handler in handlers:
             handler(number, frame)
 
+    def end_unless_handled(self) -> None:
+        """End a script for which gosgd has nothing to save, unless a handler of its own has been called."""
+        if not self.were_called:
+            end_script(self._marks, 0)
+
     @property
     def script_has_time(self) -> bool:
         """Whether the script may still make steps in order to save and end by itself."""
         return time.monotonic() < self._deadline
+
+
+def _is_taken(number: int) -> bool:
+    return signal.getsignal(number) is signal.SIG_IGN or bool(_handlers_of_script(number))
 
 
 def _handlers_of_script(number: int) -> list[Handler]:
