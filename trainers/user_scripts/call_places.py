@@ -1,4 +1,4 @@
-"""Places in a script from which it calls torch, by which its habits can be told from single events."""
+"""Identifies the script's lines that call torch, to tell calls in every step from occasional ones."""
 
 from __future__ import annotations
 

@@ -20,7 +20,7 @@ _log.setLevel(logging.INFO)
 
 
 def record(reason: str) -> None:
-    """Add an entry for the present step. The terminal shows it only at the end of the job."""
+    """Add an entry for the current step. The terminal shows it only at the end of the job."""
     _log.info("%s", reason)
 
 

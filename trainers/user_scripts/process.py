@@ -55,7 +55,7 @@ def _forget_process() -> None:
 
 
 class ScriptProcess:
-    """What both strategies need of a process. `gosgd run` has a subclass.
+    """The state of a script's process that both strategies use. `gosgd run` has a subclass.
 
     Args:
         job: that of the first training.
@@ -91,7 +91,7 @@ class ScriptProcess:
 
     @property
     def repeats(self) -> bool:
-        """Whether the job, or the one that it resumes, has done all that the script does here."""
+        """Whether the script is replaying work that this job, or the one that it resumes, has already done."""
         return self.ranks.repeats or self.strategy.repeats_earlier_job or self.strategy.repeats_journal
 
     def suspend_strategy(self, exit_code: int) -> None:
@@ -117,16 +117,16 @@ class ScriptProcess:
         """Let the models in DDP train with gossip, because the script asks for that."""
 
     def note_trainer_without_ddp(self) -> None:
-        """Take note that a trainer begins to train a model that is not in DDP."""
+        """Switch to local steps if a trainer with a single rank trains without DDP. Only `gosgd run` does so."""
 
     def note_own_processes(self, name: str) -> None:
-        """Take note that the script starts processes that train, with the function `name`."""
+        """Run as under torchrun, or refuse local steps, because the script starts processes with `name`."""
 
     def note_plain_operation(self) -> None:
-        """Take note that an operation has gone to a group that survives no death."""
+        """Tell the launcher that a death now ends the job, because an operation has used torch's own group."""
 
     def note(self, **figures: Any) -> None:
-        """Add figures to the next line of this worker's metrics."""
+        """Add metrics to the next line of this worker's metrics."""
 
     def note_plan(self, steps: int = 0, samples_per_step: int = 0) -> None:
         """Tell the launcher the steps of the job and the samples in a local step, as far as they are known."""
@@ -141,7 +141,7 @@ class ScriptProcess:
     # ---- loaders and checkpoints of the script
 
     def read_through(self, batches: Iterator[Any], is_own: bool) -> Iterator[Any]:
-        """Yield the batches of a library that reads ahead, and take note of when the loop gets them.
+        """Yield the batches of a library's loader that reads ahead, and report each when the loop gets it.
 
         Args:
             is_own: whether each batch is one of a `DataLoader` of this rank.
@@ -169,7 +169,7 @@ class ScriptProcess:
             self.ranks.board.put(_file_record(file), pickle.dumps(self.ranks.own.position))
 
     def after_load(self, file: os.stat_result) -> None:
-        """Take note that `torch.load` has read a file."""
+        """Set `own_checkpoint` if the script has loaded, before its training, a file that this job has saved."""
         if not self.strategy.is_training and (record := self.ranks.board.get(_file_record(file))):
             self.own_checkpoint = pickle.loads(record)
 

@@ -41,7 +41,7 @@ class _Unpickler(pickle.Unpickler):
 
 
 class Tree:
-    """An object as its leaves and the rest. Leaves are tensors, arrays and numbers.
+    """An object, flattened into its leaves and a pickled skeleton. Leaves are tensors, arrays and numbers.
 
     Args:
         is_leaf: names further leaves.
@@ -123,7 +123,7 @@ class Parcel(NamedTuple):
         return cls(file.getvalue(), tensors)
 
     def open(self, device: torch.device) -> Any:
-        """Return the object. What has been on the sender's device is on this one, and tensors are new leaves."""
+        """Rebuild the object. Tensors from the sender's GPU go to `device`, and all are new leaves of autograd."""
         opened: dict[int, Tensor] = {}
 
         def find(name: Any) -> Any:

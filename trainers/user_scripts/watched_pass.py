@@ -47,7 +47,7 @@ class WatchedPass(Iterator[Batch]):
         return True
 
     def abandon(self) -> None:
-        """Take note that the iterator has been dropped."""
+        """Mark this iteration as dropped by the script's loop."""
         self.is_abandoned = True
 
 

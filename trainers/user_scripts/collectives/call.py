@@ -59,7 +59,7 @@ class Call:
 
     @property
     def reduction(self) -> Any:
-        """How it combines values, or None if it does not."""
+        """The `ReduceOp` of a reduction, or None for any other operation."""
         return self.options.reduceOp.op if self.name in ("all_reduce", "reduce") else None
 
     def start(
@@ -91,7 +91,7 @@ class Call:
         return work
 
     def back_up(self, device: torch.device) -> Restore:
-        """Copy the inputs to a device."""
+        """Copy the inputs to a device, and return a function that copies them back."""
         backups = [tensor.detach().to(device, copy=True) for tensor in self.inputs]
         return lambda: _assign(self.inputs, backups)
 
@@ -101,7 +101,7 @@ class Call:
         return work
 
     def deliver(self, values: Sequence[Tensor]) -> None:
-        """Give the script its results."""
+        """Copy values into the script's output tensors, and call `on_delivery`."""
         if self.delivers:
             _assign(self.results, values)
         if (on_delivery := self.on_delivery) is not None:

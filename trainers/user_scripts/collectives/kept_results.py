@@ -23,11 +23,11 @@ _ON_DEVICE_BYTES = 2**14
 
 
 class Result(NamedTuple):
-    """What an operation has given.
+    """The result of one operation.
 
     Attributes:
         name: of its record.
-        about: the name of the operation, and what else a repetition must know.
+        about: the name of the operation, and what else a replay must know.
         values: None if they are not the same on all ranks, or are not kept.
     """
 
@@ -82,7 +82,7 @@ class KeptResults:
         self._written = {True: _Queue(*_IN_STEPS), False: _Queue(*_ELSEWHERE)}
 
     def hold(self, result: Result) -> None:
-        """Keep a result that every rank of its group has, until `publish`."""
+        """Keep a result in this process's memory, until `publish` writes it to the board."""
         if result.values is not None and _size(result) > _ON_DEVICE_BYTES:
             result = result._replace(values=[value.cpu() for value in result.values])
         self._reuse(self._held.add(result, _size(result)))
@@ -137,7 +137,7 @@ class KeptResults:
                 self._board.remove(dropped.name)
 
     def read(self, name: str) -> tuple[Any, list[Tensor] | None] | None:
-        """Return the last two fields of a result, or None if it is not on the board."""
+        """Return `about` and `values` of a result, or None if it is not on the board."""
         record = self._board.map(name)
         if record is None:
             return None

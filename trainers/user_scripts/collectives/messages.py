@@ -26,7 +26,7 @@ from gosgd.trainers.user_scripts.collectives.roll_call import Entry, LostRankErr
 
 
 class Message(ScriptWork):
-    """One end of a message, which begins when it is made.
+    """A `send` or `recv` of the script, which the constructor starts.
 
     It uses the team of the last collective operation if that has both ranks. After a restart of one of them, the two
     form a team of their own. A message that may have been delivered in part is not sent again.
@@ -52,7 +52,7 @@ class Message(ScriptWork):
             self._start()
 
     def _repeat(self) -> bool:
-        """Give the script what its predecessor has got, and return whether the message is over."""
+        """In a replay, deliver the earlier result of this call. Return whether no real transfer is needed."""
         ranks, call = self._ranks, self.call
         if not (ranks.own.generation or ranks.is_guest):
             return False

@@ -24,9 +24,9 @@ from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.ranks.status import END, Status
 
 _GRACE_S = 1.0
-"""A rank may have sent its part before it died. If it has not, gloo mostly reports the closed connection at once."""
+"""The wait for an operation after a rank's death, because that rank may have sent its part before."""
 _ATTEMPTS = 3
-"""An operation that fails this often among the same processes fails for a reason of its own."""
+"""The number of failures among the same living processes after which an operation ends the job."""
 _KEPT_RECORDS = 64
 """A rank removes its old records. The newest ones stay, because a slower rank may not have read them."""
 
@@ -50,7 +50,7 @@ class Entry(NamedTuple):
 
 
 class Team:
-    """Some processes and their real group.
+    """The ranks that a roll call has found, and their gloo or NCCL group.
 
     Args:
         name: is the same in all of them, and differs from that of every other team.
@@ -104,7 +104,7 @@ class Team:
         return status.ended or self._ranks.responds(rank, status)  # its last data may still be on the way
 
     def count_operation(self) -> None:
-        """Take note that an operation of the script has begun. The others see that with the next announcement."""
+        """Count an operation of the script in this rank's status, which the next announcement publishes."""
         self.operations += 1
         self._ranks.own.operations[self.name] = self.operations
 
@@ -125,7 +125,7 @@ class Team:
         return (self._ranks.board.get(f"{self.name}-broken") or b"").decode()
 
     def give_up(self, reason: str = "a rank has left the group") -> None:
-        """End the operations of all members."""
+        """Mark the team as broken on the board, so that all members abort their operations, and close it."""
         if not self.is_closed:
             self._ranks.board.put(f"{self.name}-broken", reason.encode())
         self.close()
@@ -162,7 +162,7 @@ class Team:
 
 
 class Invitation(NamedTuple):
-    """An operation for which a team is sought.
+    """The parameters of a roll call for one operation.
 
     Attributes:
         name: is the same in all processes.

@@ -18,7 +18,7 @@ class Stopped(SystemExit):
 
 
 class JobMarks:
-    """The marks of one host.
+    """Writes and reads these files on one host.
 
     Attributes:
         spill: folder in the run directory for records that do not fit into the shared memory.
@@ -62,7 +62,7 @@ class JobMarks:
         self._job.claim("one-launcher")
 
     def has_one_launcher(self) -> bool:
-        """Return whether `mark_one_launcher` has been called."""
+        """Return whether this host's supervisor has started all workers, and so can restart them together."""
         return (self._job.path / "one-launcher").exists()
 
     def ask_for_new_start(self, is_planned: bool) -> None:
@@ -74,7 +74,7 @@ class JobMarks:
         self._job.claim("new-start-planned" if is_planned else "new-start")
 
     def new_start(self) -> bool | None:
-        """Return the argument of `ask_for_new_start`, or None if that has not been called."""
+        """Return None unless a restart of all workers is requested, and then whether gosgd itself is the cause."""
         if (self._job.path / "new-start-planned").exists():
             return True
         return False if (self._job.path / "new-start").exists() else None
@@ -88,7 +88,7 @@ class JobMarks:
         return self._deaths.exists()
 
     def earlier_deaths(self) -> dict[int, int]:
-        """Return the argument of `keep_deaths`, or nothing in the first start."""
+        """Return how often each worker had died before all were restarted; empty in the first start."""
         return dict(json.loads(self._deaths.read_text())) if self._deaths.exists() else {}
 
     def mark_failed_rows(self, reason: str) -> None:
@@ -96,7 +96,7 @@ class JobMarks:
         write_text_in_job(self._failed_rows, reason)
 
     def failed_rows(self) -> str | None:
-        """Return the argument of `mark_failed_rows`, or None."""
+        """Return why a pass with moved rows has ended a worker of this host, or None."""
         return self._failed_rows.read_text() if self._failed_rows.exists() else None
 
     def keep_stop_signal(self, number: int) -> None:
@@ -105,7 +105,7 @@ class JobMarks:
             write_text_in_job(self._signal, str(int(number)))
 
     def stop_signal(self) -> int:
-        """Return the argument of `keep_stop_signal`, or 0."""
+        """Return the stop signal that the launcher has got, or 0."""
         return int(self._signal.read_text()) if self._signal.exists() else 0
 
     def mark_completed(self, rank: int) -> None:
@@ -121,7 +121,7 @@ class JobMarks:
         self._job.claim(f"failed-{rank}")
 
     def has_failed_after_training(self, rank: int) -> bool:
-        """Return whether `mark_failure_after_training` has been called."""
+        """Return whether a worker's script has raised an error outside its steps, which a restart would repeat."""
         return (self._job.path / f"failed-{rank}").exists()
 
     def keep_summary(self, summary: RunSummary) -> None:

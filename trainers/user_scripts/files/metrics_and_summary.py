@@ -17,7 +17,7 @@ from gosgd.trainers.user_scripts.deviations import Deviations
 
 
 class ScriptRecords:
-    """Writes the same files as a worker of `gosgd train`, as far as a script tells the figures."""
+    """Writes the same files as a worker of `gosgd train`, as far as a script tells the metrics."""
 
     def __init__(self, run: ScriptRun, directory: RunDirectory, rank: int, deviations: Deviations) -> None:
         self._deviations = deviations
@@ -34,7 +34,7 @@ class ScriptRecords:
         self._written_at = time.monotonic()
 
     def follow(self, exchange: Exchange) -> None:
-        """Write the figures of this exchange from now on."""
+        """Write the metrics of this exchange from now on."""
         self._exchange = exchange
         self._deviations.present_step = lambda: exchange.steps
         self._final_figures = {}
@@ -56,7 +56,7 @@ class ScriptRecords:
             self._directory.add_to_environment(**self._announced)
 
     def note(self, **figures: Any) -> None:
-        """Add figures to the next line of metrics. A tensor is read from its device only then."""
+        """Add metrics to the next line of metrics. A tensor is read from its device only then."""
         self._noted |= figures
 
     def write_metrics(self) -> None:
@@ -79,7 +79,7 @@ class ScriptRecords:
         self._written_at = now
 
     def note_evaluation(self, step: int, figures: Mapping[str, float], is_final: bool, writes: bool) -> None:
-        """Take note of an evaluation of the consensus model. All ranks have its figures, and one `writes` them."""
+        """Log an evaluation's metrics if this rank `writes` them, and keep final ones for the summary."""
         if is_final:
             self._final_figures |= figures
         if writes:
@@ -87,7 +87,7 @@ class ScriptRecords:
             self._file(self._directory.metrics, "consensus").write(step, line)
 
     def summary(self, interrupted: bool) -> RunSummary:
-        """Collect the figures of the job, while its shared memory exists."""
+        """Collect the metrics of the job, while its shared memory exists."""
         exchange = self._exchange
         assert exchange is not None
         method = exchange.Options.model_fields["method"].default

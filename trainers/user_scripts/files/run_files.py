@@ -27,7 +27,7 @@ class CheckpointFile:
         self._newest_loaded_at = 0.0
 
     def note_file_of_script(self, file: os.stat_result) -> None:
-        """Take note that the script has loaded a file, which may be a checkpoint of its own."""
+        """Remember the time of a file that the script has loaded, which may be a checkpoint of its own."""
         self._newest_loaded_at = max(self._newest_loaded_at, file.st_mtime)
 
     @property

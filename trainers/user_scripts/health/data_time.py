@@ -17,18 +17,18 @@ class DataTime:
         self._in_loader_s += seconds
 
     def end_computation(self) -> None:
-        """Take note of the end of a backward pass or of an update."""
+        """Start timing the gap between a backward pass or an update and the next forward pass."""
         self._idle_since = time.perf_counter()
 
     def begin_forward(self) -> None:
-        """Take note of a forward pass."""
+        """Add the time since `end_computation` to the time before forward passes."""
         if self._idle_since is not None:
             self._before_passes_s += time.perf_counter() - self._idle_since
             self._idle_since = None
 
     @property
     def seconds(self) -> float:
-        """The time since `restart`."""
+        """The time spent on data since `restart`."""
         return self._in_loader_s or self._before_passes_s
 
     def restart(self) -> None:

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 
 class Finding(NamedTuple):
-    """One observation.
+    """A warning about damaged weights, with the step and the rank at which it was noticed.
 
     Attributes:
         text: a warning, in which `{ranks}` stands for all ranks with a finding of this kind at this step.

@@ -31,7 +31,7 @@ def check_finite(weights: Iterable[Tensor]) -> None:
 
 
 class LossWatch:
-    """Looks at the losses of one rank.
+    """Watches one rank for a loss that is not finite and damages the weights.
 
     A `GradScaler` or the script may skip the update after such a loss, or repair its gradient. So the loss only makes
     this class look at the weights after the next update.
@@ -48,7 +48,7 @@ class LossWatch:
         self.finding: Finding | None = None
 
     def note_backward(self, roots: Any, step: int) -> None:
-        """Take note of the tensors from which a backward pass has begun."""
+        """Check whether the loss of a backward pass is finite. On a GPU, queue a copy and check it later."""
         loss = roots[0] if isinstance(roots, tuple | list) and roots else roots
         if self.finding is not None or type(loss) is not Tensor or loss.numel() != 1 or loss.is_complex():
             return
@@ -59,7 +59,7 @@ class LossWatch:
             self._read(waits=False)
 
     def note_update(self, optimizer: torch.optim.Optimizer) -> None:
-        """Take note of the end of an optimizer's step."""
+        """Check the weights after an optimizer's step, if a loss before it was not finite."""
         if self._suspect is None and not self._on_the_way:
             return
         if self._on_the_way and torch.cuda.is_current_stream_capturing():  # a capture allows no query of an event

@@ -27,7 +27,7 @@ _ELEMENTS = 8
 _TOLERANCE = 1e-4
 
 Models = Sequence[tuple[nn.Module, Sequence[Tensor]]]
-"""Modules, each with the parameters whose gradients DDP sums."""
+"""Modules, each with the parameters whose gradients DDP all-reduces."""
 
 
 class ReplicaWatch:
@@ -47,7 +47,7 @@ class ReplicaWatch:
         self.findings: list[Finding] = []
 
     def begin_step(self, step: int) -> None:
-        """Take note of a step whose weights are at rest, and are those of the job."""
+        """Compare the last sketch with those of other ranks, and make a new one if it is due at this step."""
         with self._safeguard:
             if self._tries:
                 self._tries -= 1
@@ -56,7 +56,7 @@ class ReplicaWatch:
                 self._sketch(step)
 
     def end_epoch(self, step: int) -> None:
-        """Take note of the end of a loader, after which the script may make no further step."""
+        """Make a sketch at the end of an epoch that is long enough, because no further step may follow."""
         if step - self._epoch_step >= _SHORTEST_EPOCH:
             self._epoch_step = step
             with self._safeguard:
@@ -115,7 +115,7 @@ def _named_weights(models: Models) -> dict[str, Tensor]:
 
 
 class _Sketch:
-    """Of each tensor on a device, the root mean square and some elements. These show a small change of all of them."""
+    """The root mean square and a few elements of each tensor on a device, by which ranks compare weights."""
 
     def __init__(self, named: dict[str, Tensor]) -> None:
         self._sizes = {name: one.numel() for name, one in named.items()}

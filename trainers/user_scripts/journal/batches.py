@@ -1,4 +1,4 @@
-"""Records the layouts of batches, so that a repetition need not load them."""
+"""Records the layouts of batches, so that a replay need not load them."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _DEPTH, _LONGEST_LIST = 4, 32
 
 
 class SkippingPass(WatchedPass):
-    """A pass that can leave batches out.
+    """An iteration over a loader that can skip the loading of batches in a replay.
 
     Args:
         loader: is None for a library's loader that has no `DataLoader` of this rank.
@@ -92,7 +92,7 @@ class Batches:
         is_far: returns whether the steps for which the loop now loads will have no effect.
 
     Attributes:
-        current: the pass of the present or last batch of the training.
+        current: the pass of the current or last batch of the training.
     """
 
     def __init__(self, recorder: Recorder, layouts: Layouts, is_far: Callable[[], bool]) -> None:
@@ -111,13 +111,16 @@ class Batches:
 
     @property
     def lead(self) -> int:
-        """The distance of positions over which the loop and its loader processes may hold their batches."""
+        """An upper bound on the positions by which the loop and its loader processes read ahead."""
         return 4 * (self._longest_queue + self._processes) + 8
 
     # ---- passes
 
     def begin_loading(self, frame: FrameType, position: int | None = None) -> None:
-        """Take note of a new pass, whose order and seeds come from the generators. `position` replaces the present."""
+        """Record or restore the generators before a loader draws its order and its seeds.
+
+        If `position` is given, the entry is that of this position.
+        """
         key = self._recorder.key_of_call(frame, "pass")
         self._recorder.follow_generators_for_good(key if position is None else key._replace(position=position))
 
@@ -134,13 +137,13 @@ class Batches:
         )
 
     def hand_over(self, loader_pass: SkippingPass, may_train: bool) -> None:
-        """Take note that a loop gets a batch, which is not one of an evaluation if it `may_train`."""
+        """Count a batch that the loop has got. If it `may_train`, its loader may be that of the training."""
         loader_pass.waiting = min(_LONGEST_QUEUE, loader_pass.waiting + 1)
         if may_train:
             self._handing = loader_pass
 
     def begin_batch(self) -> None:
-        """Take note of the first forward pass after a backward pass. Loaders and loops may have read ahead."""
+        """Count a batch as trained on, and update which loader is that of the training."""
         current, handing = self.current, self._handing
         is_over = current is None or not current.waiting or (current.is_abandoned and not current.is_exhausted)
         if is_over and handing is not None and handing.waiting:
@@ -152,7 +155,7 @@ class Batches:
     # ---- batches
 
     def order(self, loader_pass: SkippingPass, indices: Batch) -> Order:
-        """Return what a loader process gets for a batch."""
+        """Return the indices of a batch for a loader process, in a replay with the recorded generator states."""
         name = f"{loader_pass.place} {zlib.crc32(repr(indices).encode()):x}"
         return Order(indices, name, self._journal.find_ahead(name))
 
@@ -213,7 +216,7 @@ class Batches:
         return place in self._released
 
     def forget(self) -> None:
-        """Free all that only a repetition needs."""
+        """Free all that only a replay needs."""
         self._loaded.clear()
         self._last.clear()
 

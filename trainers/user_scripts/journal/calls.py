@@ -1,4 +1,4 @@
-"""Records the outputs of the calls that a repetition skips: those of modules with weights, and those on gradients."""
+"""Records the outputs of the calls that a replay skips: those of modules with weights, and those on gradients."""
 
 from __future__ import annotations
 
@@ -21,20 +21,20 @@ from gosgd.trainers.user_scripts.journal.recorder import Recorder, is_tracing
 from gosgd.trainers.user_scripts.journal.stand_ins import SMALL, Origin, is_hollow, is_plain
 
 HELD_BYTES = 2**17
-"""Of the outputs of the last pass. A script may read them after its update, or feed them to the next pass."""
+"""The most bytes that are recorded of the last pass's outputs, which a script may read after its update."""
 _SAMPLED_INPUTS = 32
 
 
 class _Kind(Enum):
-    """What becomes of the calls of a module."""
+    """How the journal treats the calls of a module."""
 
     WATCHED = auto()
-    """It has no weights, and may be a metric with a state."""
+    """The module always runs, because it has no weights and may be a metric with a state."""
     SKIPPED = auto()
     IS_DDP = auto()
-    """The strategy reports its pass."""
+    """The module is a DDP, whose forward pass the strategy records or skips."""
     MADE = auto()
-    """It calls DDP, whose steps have to be counted, so that only its outputs can be recorded."""
+    """The module calls a DDP, so it runs in a replay too, and only its outputs are recorded."""
 
 
 class Call:
@@ -42,7 +42,7 @@ class Call:
 
     Attributes:
         output: takes the place of the call, unless it is `MISSING`.
-        module: that of a real call in a repetition, and the small tensors that were in its attributes before.
+        module: that of a real call in a replay, and the small tensors that were in its attributes before.
     """
 
     __slots__ = ("entry", "is_own", "is_pass", "key", "module", "origin", "output", "owner", "shapes")
@@ -60,7 +60,7 @@ class Call:
 
 
 class Calls:
-    """The outermost calls of a script.
+    """Records the outputs of the script's outermost calls of modules, and skips these calls in a replay.
 
     Args:
         is_near: returns whether the script may prepare a step that will be real.
@@ -82,7 +82,7 @@ class Calls:
     # ---- modules and functions
 
     def of_module(self, module: nn.Module) -> Callable[..., Any] | None:
-        """Return what takes the place of a module's call, or None if the script is watched inside it too."""
+        """Return a function that records or skips a module's call, or None if the module runs as usual."""
         if (kind := self._kinds.get(id(module))) is None:  # metrics have their own `__hash__` and `__eq__`
             kind = self._kinds[id(module)] = _kind_of(module)
             weakref.finalize(module, self._kinds.pop, id(module), None)
@@ -112,7 +112,10 @@ class Calls:
                     self.end(call, output)
 
     def call_unskipped(self, function: Callable[..., Any], arguments: Any, options: Any) -> Any:
-        """Call a compiled function, or a module around DDP. It may contain a whole step."""
+        """Call a compiled function or a module around DDP, and record or restore its output.
+
+        It may contain a whole step, so a replay cannot skip it.
+        """
         recorder = self._recorder
         with recorder.unwatched:
             origin = self._stand_ins.origin(tensors_in((arguments, options)))
@@ -127,13 +130,16 @@ class Calls:
             return output
 
     def _run(self, function: Callable[..., Any], arguments: Any, options: Any) -> Any:
-        """Stand-ins get memory first. The function may write to them, or would be compiled anew for their strides."""
+        """Call a function with dense copies of stand-ins. It may write to them, or recompile for their strides."""
         if self._stand_ins:
             arguments, options = list(map(_dense, arguments)), {name: _dense(one) for name, one in options.items()}
         return function(*arguments, **options)
 
     def call_on_gradients(self, name: str, run: Callable[[], Any], prepare: Callable[[], None]) -> Any:
-        """Call a function whose output depends only on the summed gradients. `prepare` makes stand-ins writable."""
+        """Call a function such as `clip_grad_norm_` and record its output, or skip it in a replay.
+
+        `prepare` gives the stand-ins for gradients memory.
+        """
         with self._recorder.unwatched:
             if is_tracing():
                 return run()
@@ -154,7 +160,11 @@ class Calls:
         return self._recorder.key_of_call(sys._getframe(), name)
 
     def begin(self, module: nn.Module, inputs: Any, is_pass: bool) -> Call:
-        """Take note of a call of a module, which `is_pass` if it is a part of the training's step."""
+        """Begin a module's call.
+
+        If a replay can skip it, set the result's `output` from the journal. `is_pass` tells whether the call belongs to
+        a training step.
+        """
         recorder, loop, tensors = self._recorder, self._loop, tensors_in(inputs)
         call = Call(id(module), self._key("module"), [list(one.shape) for one in tensors[:2]], is_pass)
         self._begun += 1
@@ -207,14 +217,17 @@ class Calls:
             call.entry = self._recorder.borrow(call.key, call.origin, call.is_pass)
 
     def _skip(self, call: Call) -> Any:
-        """Build the output. The runs of gosgd 0.4.0 have no journal, and get that of an earlier call."""
+        """Build the output of a skipped call from its entry.
+
+        Runs of gosgd 0.4.0 have no journal, and get the shapes of an earlier call.
+        """
         entry = call.entry or (self._last.get(_alike(call)) if self._journal.end == OPEN else None)
         if entry is not None:
             call.output = self._layouts.build(call.owner, entry, call.origin or Origin.OWN, call.shapes)
         return call.output
 
     def end(self, call: Call, output: Any) -> None:
-        """Take note of the output of a call that has not been skipped, which is `MISSING` after an error."""
+        """Record the output of a call that has run, or restore its values. It is `MISSING` after an error."""
         self._recorder.is_discarded = False
         if output is not MISSING:
             with self._recorder.safeguard:
@@ -241,7 +254,7 @@ class Calls:
             recorder.follow_generators(call.key.beside("after"))
 
     def _follow_inputs(self, key: Key, tensors: Sequence[Tensor]) -> None:
-        """Compare a few inputs of the last passes with those of the first time. The script may have other batches."""
+        """Record a sample of a pass's inputs. At the end of a replay, warn if they differ from the recorded ones."""
         journal, key = self._journal, key.beside("before")
         entry = journal.find_recent(key)
         if (journal.repeats and entry is None) or not tensors or not is_plain(first := tensors[0]) or not first.dim():
@@ -256,7 +269,7 @@ class Calls:
             self._recorder.name_line("gives its model other inputs than the first time")
 
     def forget(self) -> None:
-        """Free all that only a repetition needs."""
+        """Free all that only a replay needs."""
         self._last.clear()
         self._weights.clear()
         self._left_behind.clear()
@@ -276,7 +289,7 @@ def _alike(call: Call) -> Any:
 
 
 def _is_close(sample: Tensor, entry: Entry) -> bool:
-    """The inputs may come from kernels that are not deterministic."""
+    """Compare inputs with recorded ones, with a tolerance for kernels that are not deterministic."""
     earlier = tensor_of(entry.about, entry.parts[0])
     return describe(sample) == entry.about and torch.allclose(sample.cpu(), earlier, 1e-2, 1e-3, equal_nan=True)
 

@@ -16,12 +16,12 @@ from torch import Tensor
 _HEADER = struct.Struct("<qqqqQQ")
 _LENGTH = struct.Struct("<Q")
 _COMPRESSED_BYTES = 2**18
-"""Larger blocks mostly hold floats, which would take long and hardly shrink."""
+"""Larger blocks are not compressed. They mostly hold floats, which would take long and hardly shrink."""
 _to_json = json.JSONEncoder(separators=(",", ":"), check_circular=False).encode
 _from_json = json.JSONDecoder().raw_decode
 
 OPEN = -1
-"""The tick of a frame that ends wherever its rank happened to wait."""
+"""The tick of a frame that was written between two cuts. As the end of a journal, it means an empty one."""
 
 
 class Key(NamedTuple):
@@ -36,7 +36,7 @@ class Key(NamedTuple):
 
 
 class Entry(NamedTuple):
-    """What a script has seen.
+    """One recorded value.
 
     Attributes:
         about: plain values, which also describe the parts.
@@ -83,7 +83,7 @@ class Frame(NamedTuple):
         return cls(number, tick, first, max(positions), _to_json(rows).encode(), b"".join(pieces))
 
     def entries(self) -> Iterator[tuple[Key, Entry]]:
-        """Yield the arguments of `of`."""
+        """Yield the keys and the entries in this frame."""
         for position, name, about, spans in _from_json(self.text.decode())[0]:
             yield Key(self.first + position, name), Entry(about, [self.data[start:end] for start, end in spans])
 
@@ -131,7 +131,7 @@ def _name_of(dtype: torch.dtype) -> str:
 
 @functools.cache
 def dtype_of(name: str) -> torch.dtype:
-    """Return the type in the result of `describe`."""
+    """Return the dtype with a name, as `describe` writes it."""
     dtype = vars(torch)[name]
     assert isinstance(dtype, torch.dtype)
     return dtype

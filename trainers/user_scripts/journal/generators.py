@@ -20,7 +20,7 @@ _OF_PYTHON: random.Random = random.getstate.__self__  # type: ignore[attr-define
 
 
 class _Memory:
-    """The memory of a generator. To look at it takes a fraction of the time in which the generator builds its state."""
+    """The raw memory of a generator, which shows a change much sooner than a call of `getstate`."""
 
     def __init__(self, generator: Any, address: int, size: int) -> None:
         self.generator = generator
@@ -34,7 +34,9 @@ class _Memory:
 
 
 class Generators:
-    """Reads those of Python, NumPy and torch. The parts of an entry are in this order, and an empty one is left out.
+    """Reads and sets the global generators of Python, NumPy and torch.
+
+    The parts of an entry are in this order, and an empty part sets nothing.
 
     Attributes:
         device: whose generator is the fourth.
@@ -72,7 +74,7 @@ class Generators:
             self._parts[1], self._numpy_rest = state[1].tobytes(), list(state[2:])
 
     def read_changed(self) -> Entry:
-        """Return the states that differ from those of the last call. A repetition has not advanced the others."""
+        """Return the states that differ from those of the last call. A replay has not advanced the others."""
         about, parts = self.read()
         states = [parts[0], (parts[1], about[1]), *parts[2:]]  # NumPy's position is not among its words
         changed = [b"" if old == new else part for old, new, part in zip(self._lasting, states, parts, strict=True)]

@@ -1,7 +1,7 @@
-"""The entries of one rank: it adds them while it works, and finds them while it repeats that work.
+"""The journal of one rank, which adds entries while it trains and looks them up while it replays.
 
-Entries are written at *cuts*: the beginning of a step, and each sum of gradients. A restarted script has all entries up
-to the last cut, and computes what comes after it. A *tick* orders the cuts.
+Entries are written at *cuts*: the beginning of a step, and each all-reduce of gradients. A restarted script has all
+entries up to the last cut, and computes what comes after it. A *tick* orders the cuts.
 """
 
 from __future__ import annotations
@@ -31,16 +31,16 @@ _MOST_BYTES, _MOST_BYTES_PER_PASS = 2**28, 2**15
 """A journal is given up if it exceeds the first size, plus the second for each backward pass."""
 _PASSING_ENTRIES = 256
 _PASSING_BYTES = 2**14
-"""Held entries up to this size go with the passing ones, which saves a record."""
+"""Held entries up to this size are stored in the record of the recent steps, which saves a write."""
 _AHEAD_POSITIONS = 2**11
-"""No passing entry is further from the last step."""
+"""The largest distance between the position of a passing entry and the last recorded step."""
 _PUBLISHED_FRAMES = 8
-"""Between two cuts. More would push the last steps out of the recent records."""
+"""The most frames that are written early between two cuts. More would overwrite those of the last steps."""
 _POSITIONS_AFTER_CUT = 3
 """A backward pass advances the position by at most 2, and its update by 1."""
 _INCOMPLETE = "incomplete"
 _PEER_S = 5.0
-"""Time in which a peer that is at the same line computes a value."""
+"""The longest wait for a peer that has yet to record a value which this rank lacks."""
 
 
 def tick_of_step(position: int) -> int:
@@ -66,7 +66,7 @@ def _size_of(entries: Iterable[Entry]) -> int:
 
 
 class _Cut:
-    """Entries that can be written when the copies from the device have passed some events."""
+    """The entries between two cuts, which can be written once their copies from the GPU are complete."""
 
     def __init__(self) -> None:
         self.tick = OPEN
@@ -77,7 +77,7 @@ class _Cut:
 
 
 class _Reader:
-    """Goes through the lasting entries of a rank, and has only those near the present position in memory.
+    """Goes through the lasting entries of a rank, and has only those near the current position in memory.
 
     Attributes:
         tick: of the last frame that it has seen.
@@ -143,7 +143,7 @@ class Journal:
 
     @property
     def position(self) -> int:
-        """Where the script is."""
+        """The script's `Position.step`, or `BEFORE_TRAINING`."""
         position = self._ranks.own.position
         return BEFORE_TRAINING if position == START else position.step
 
@@ -157,7 +157,7 @@ class Journal:
     # ---- repeating
 
     def begin_to_repeat(self, horizon: int = END) -> None:
-        """Read what the earlier processes of this rank have recorded, up to a tick."""
+        """Begin a replay: load what earlier processes of this rank have recorded, up to the tick `horizon`."""
         self._ranks.board.fetch(journal_prefix(self._ranks.rank))
         self.end, self.horizon = min(self._store.end(), horizon), horizon
         self.repeats = self.end != OPEN
@@ -170,15 +170,15 @@ class Journal:
             self._open = _Cut()
 
     def end_repetition(self) -> None:
-        """Record from here on. What an earlier process has recorded after the present cut has had no effect."""
+        """End the replay, and ignore what an earlier process has recorded after the current cut."""
         self.repeats, self.end = False, min(self.end, self.tick)
 
     def note_left_behind(self) -> None:
-        """Take note that the job goes on without this process."""
+        """Mark the current cut as the end of this rank's own entries, because the job has gone on without it."""
         self.end, self._last_step = max(0, self.tick), self.position
 
     def forget(self) -> None:
-        """Free all that only a repetition needs."""
+        """Free all that only a replay needs."""
         self._reader, self._peers, self._recent, self.horizon = _Reader(self._store), {}, {}, END
 
     @property
@@ -188,16 +188,16 @@ class Journal:
 
     @property
     def is_past_end(self) -> bool:
-        """Whether the script is beyond the backward pass and the update that may follow the last recorded cut."""
+        """Whether the script has passed the last step for which this rank's journal can have entries."""
         return self.end == OPEN or self.position > _position_of(self.end) + _POSITIONS_AFTER_CUT
 
     @property
     def to_last_step(self) -> int:
-        """The positions from here to the last step that the earlier processes have begun."""
+        """The number of positions from the current one to the last step that this rank has begun before."""
         return self._last_step - self.position
 
     def find(self, key: Key) -> Entry | None:
-        """Return what the script has seen the first time."""
+        """Return the recorded entry with a key, or None if there is none or this is no replay."""
         return (self._recent.get(key) or self._reader.find(key)) if self.repeats else None
 
     def find_recent(self, key: Key) -> Entry | None:
@@ -267,17 +267,17 @@ class Journal:
     # ---- recording
 
     def add(self, key: Key, entry: Entry) -> None:
-        """Add a lasting entry."""
+        """Add an entry that stays for the whole job. A replay adds nothing."""
         if not self.repeats:
             self._open.lasting.append((key, entry))
 
     def add_passing(self, key: Key, entry: Entry) -> None:
-        """Add an entry that only a repetition of the last steps needs."""
+        """Add an entry that only a replay of the last steps needs."""
         if not self.repeats:
             self._open.passing.append((key, entry))
 
     def hold(self, key: Key, entry: Entry) -> None:
-        """Add an entry that stays only for the next cuts, and drop those of earlier positions since the last one."""
+        """Add a large entry that stays for a few cuts. It replaces unwritten ones of earlier positions."""
         held = self._open.held
         if not self.repeats:
             if held and next(iter(held)).position != key.position:
@@ -285,7 +285,7 @@ class Journal:
             held[key] = entry
 
     def give_up(self, reason: str) -> None:
-        """Let the job go on without this journal."""
+        """Stop recording permanently, and warn that a restart will not be exact."""
         if not self.has_failed:
             self.has_failed = True
             self._store.mark_failed()
@@ -296,12 +296,12 @@ class Journal:
             )
 
     def mark_incomplete(self) -> None:
-        """See `is_incomplete`."""
+        """Record that a large value of this position has not fitted, so that a replay has to compute it."""
         if self.key(_INCOMPLETE).name.endswith(".1"):
             self.add(Key(self.position, _INCOMPLETE), Entry(None))
 
     def has_room(self, size: int) -> bool:
-        """Return whether the bytes of a large value fit, and count them if so."""
+        """Reserve `size` bytes of the budget for large values, and return whether they were available."""
         if size > self._room:
             self.on_overflow()
             return False
@@ -309,7 +309,7 @@ class Journal:
         return True
 
     def part_of(self, tensor: Tensor) -> Any:
-        """Return the present values of a tensor for an entry, without a wait for its device."""
+        """Return the current values of a tensor for an entry, without a wait for its device."""
         if tensor.is_conj() or tensor.is_neg() or not tensor.is_contiguous():
             tensor = tensor.detach().resolve_conj().resolve_neg().contiguous()
         if tensor.is_cpu:
@@ -322,7 +322,7 @@ class Journal:
     # ---- cuts
 
     def cut(self, tick: int) -> None:
-        """Take note that the script has reached a cut."""
+        """Write the entries since the last cut. In a replay, check instead whether the recorded ones end here."""
         self.tick = tick
         if self.repeats:
             self.repeats = tick < self.end
@@ -335,7 +335,7 @@ class Journal:
         self.write()
 
     def publish(self) -> None:
-        """Write the entries since the last cut, which a restarted rank may lack."""
+        """Write the lasting entries now instead of at the next cut, so that a restarted rank can read them."""
         # Before the first cut, a resumed job has yet to restore the frames that this one would follow.
         if self._open.lasting and self._published < _PUBLISHED_FRAMES and self.tick != OPEN:
             since = _Cut()

@@ -27,7 +27,7 @@ _TENSOR, _UNKNOWN = 0, -1
 
 
 class Layout(NamedTuple):
-    """An object, taken apart. Its `structure` is `_UNKNOWN` if it cannot be built again."""
+    """An object as its leaves and a checksum of its structure, which is `_UNKNOWN` if it cannot be rebuilt."""
 
     structure: int
     leaves: Sequence[Any]
@@ -115,7 +115,7 @@ class Layouts:
         return leaves[0] if template.tree is None else template.tree.build(leaves)
 
     def restore(self, layout: Layout, entry: Entry | None, origin: Origin) -> None:
-        """Give the tensors of an object the values that an entry has for them. The others lack `origin`."""
+        """Copy an entry's recorded values into an object's tensors, and mark the other tensors with `origin`."""
         if origin:
             self._stand_ins.mark(layout.leaves, origin)
         if entry is None or len(entry.about[2]) != len(layout.leaves):
@@ -139,7 +139,7 @@ def without_values(entry: Entry) -> Entry:
 
 
 def _outline_of(value: Any) -> tuple[Hashable, list[Tensor]]:
-    """Return what decides the structure of a plain container of different tensors, and these; otherwise None.
+    """Return a cache key and the tensors of a flat list, tuple or dict of distinct tensors, or else None.
 
     Most batches and outputs are such containers, and need not go through pickle in each step.
     """

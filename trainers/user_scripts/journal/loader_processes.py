@@ -30,7 +30,10 @@ class Order(NamedTuple):
 
 
 class Delivery:
-    """A batch on its way back. Its `pin_memory` is what torch calls for a class that it does not know."""
+    """A batch from a loader process, with the generator states before it was loaded.
+
+    torch calls `pin_memory` on a class that it does not know.
+    """
 
     def __init__(self, batch: Any, name: str, generators: Entry) -> None:
         self.batch = batch
@@ -45,7 +48,7 @@ class Delivery:
 
 
 def _arrive(*fields: Any) -> Order:
-    """Prepare the process that unpickles an order. Unless it is a fork, it has nothing of gosgd's before."""
+    """Patch torch's fetcher in the loader process that unpickles a request. A spawned one has no patches yet."""
     _patch_fetcher()
     return Order(*fields)
 

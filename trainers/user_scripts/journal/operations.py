@@ -1,4 +1,4 @@
-"""Records the results of a script's collective operations, so that a repetition needs no other rank for them."""
+"""Records the results of a script's collective operations, so that a replay needs no other rank for them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from gosgd.trainers.user_scripts.journal.stand_ins import SMALL, Origin, is_holl
 
 
 class Operations:
-    """The collective operations of a script outside the calls that a repetition skips.
+    """Records the results of the script's collective operations, and delivers them again in a replay.
 
     Attributes:
         awaited: the key of the blocking operation in which the script is.

@@ -19,13 +19,13 @@ value keeps alive. To hash the code would take longer than all else."""
 
 
 def place_of_value(frame: FrameType | None, name: str) -> str | None:
-    """Return the place of the call of a function, or None if it is gosgd's own work."""
+    """Return a name for the script's lines that call a torch function, or None if gosgd itself calls it."""
     number = _number_of(frame, is_ours_possible=True)
     return None if number is None else f"{name}{number:x}"
 
 
 def place_of_call(frame: FrameType, name: str) -> str:
-    """Return the place of a call that has reached gosgd."""
+    """Return a name for the script's lines that have called a replaced function."""
     return f"{name}{_number_of(frame, is_ours_possible=False):x}"
 
 

@@ -1,4 +1,4 @@
-"""What all parts of the journal share: whether the script works or repeats, and what to do if a value is missing."""
+"""The state that all parts of the journal share, and the fallbacks for a value that a replay cannot find."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ _NAMED_LINES = 3
 
 
 class Loop(Protocol):
-    """The loop of the script, as the strategy knows it."""
+    """What the journal needs to know about the script's training loop."""
 
     @property
     def is_followed(self) -> bool:
-        """Whether the training has begun, and gosgd has a part in it."""
+        """Whether the training has begun under gosgd's control, and not as under plain torchrun."""
 
     @property
     def trains(self) -> bool:
@@ -36,11 +36,11 @@ class Loop(Protocol):
 
     @property
     def is_behind(self) -> bool:
-        """Whether the job is past the present step."""
+        """Whether the job has already made the current step, so that this process only replays it."""
 
     @property
     def skips_work(self) -> bool:
-        """Whether the present step needs no graphs."""
+        """Whether the forward and backward passes of the current step are skipped."""
 
     @property
     def is_in_step(self) -> bool:
@@ -59,7 +59,7 @@ def is_tracing() -> bool:
 
 
 class Unwatched:
-    """A context in which torch works as without the journal. It can be nested.
+    """A context in which the journal does not intercept torch's operations. It can be nested.
 
     The function mode has to leave torch's stack, because its presence alone turns off fused kernels of some modules.
 
@@ -73,7 +73,7 @@ class Unwatched:
         self._is_removed = self.is_watching = False
 
     def install(self, mode: TorchFunctionMode) -> None:
-        """Let a mode see the operations of this thread outside the context."""
+        """Activate a function mode for this thread, except inside this context and in forked processes."""
         if self._mode is None:
             with self:
                 self._mode, self._is_removed = mode, True
@@ -97,14 +97,14 @@ class Unwatched:
 
 
 class Recorder:
-    """The journal of a script's process, and what else its parts need.
+    """Holds the journal of this process, its stand-ins and its generators, for the classes that record.
 
     Args:
         say: shows a line on the terminal, and takes its level.
 
     Attributes:
         safeguard: the context of all recording. An error in it ends the journal, unless the script is repeating steps.
-        borrows: whether this rank has taken another one's values for a pass of the present step.
+        borrows: whether this rank has taken another one's values for a pass of the current step.
         has_stale_weights: whether the job has had other weights here than this process has.
         is_discarded: whether the script is in a call whose results come from the journal.
         on_use: is called when the script needs the weights that the job has had here. Its argument tells whether the
@@ -130,18 +130,18 @@ class Recorder:
 
     @property
     def is_before_last_step(self) -> bool:
-        """Whether the script is between two steps of which the second may be real, and may need what it computes."""
+        """Whether the script is past an update, and the next step may be the first real one after the replay."""
         journal = self.journal
         return self.loop.has_updated and journal.to_last_step <= 0 and not journal.is_past_end
 
     def key_of_call(self, frame: FrameType, name: str) -> Key:
-        """Return the key of a call that has reached gosgd."""
+        """Return the journal key for the script's call of a replaced function."""
         with self.safeguard:
             return self.journal.key(place_of_call(frame, name))
         return Key(self.journal.position, name)
 
     def follow_generators(self, key: Key) -> None:
-        """Record the random generators here, or give them the recorded states."""
+        """Record the states of the generators for the last steps only. In a replay, restore them."""
         if not self.journal.repeats:
             with self.safeguard:
                 self.journal.add_passing(key, self.generators.read())
@@ -149,7 +149,7 @@ class Recorder:
             self.generators.write(entry)
 
     def follow_generators_for_good(self, key: Key) -> None:
-        """Do so where the script draws numbers that it may use for many steps, such as the order of an epoch."""
+        """Record the generators permanently, or restore them, before a draw such as the order of an epoch."""
         if not self.journal.repeats:
             with self.safeguard:
                 self.journal.add(key, self.generators.read_changed())
@@ -157,7 +157,7 @@ class Recorder:
             self.generators.write(entry)
 
     def borrow(self, key: Key, origin: Origin, is_pass: bool = False) -> Entry | None:
-        """Return another rank's entry for a value that this one lacks, if it has not computed that step."""
+        """Return another rank's entry in place of a missing own one, as for a step that this rank has missed."""
         journal = self.journal
         has_computed_step = journal.repeats and not (self.borrows or is_pass)
         if self.loop.trains or (has_computed_step and origin is Origin.OWN):
@@ -178,7 +178,7 @@ class Recorder:
         return found[1]
 
     def name_line(self, fault: str = "uses a value that it could not restore") -> None:
-        """Tell the user that the present line of the script does not get what it would without the restart."""
+        """Warn that the script's current line gets another value than it would have without the restart."""
         if self._ranks.is_guest or self.journal.end == OPEN or len(self._named) >= _NAMED_LINES:
             return  # without a journal, another line has said that nothing is exact
         if (line := line_of_user(sys._getframe())) not in self._named:

@@ -1,4 +1,4 @@
-"""Tensors that take the place of those which a repetition does not compute, and all that is derived from them."""
+"""Tensors that take the place of those which a replay does not compute, and all that is derived from them."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ import torch
 from torch import Tensor, nn
 
 SMALL = 16
-"""The elements of a tensor whose values are always recorded."""
+"""Tensors with at most this many elements are always recorded with their values."""
 _PLAIN_TYPES = (Tensor, nn.Parameter)
 _is_wrapped = torch._C._functorch.is_functorch_wrapped_tensor
 
 
 class Origin(IntEnum):
-    """What a tensor lacks."""
+    """Which true data was missing when a tensor was computed in a replay."""
 
     NOTHING = 0
     COMMON = 1
@@ -59,7 +59,7 @@ class StandIns:
     def new(
         self, shape: Sequence[int], dtype: torch.dtype, device: torch.device, origin: Origin, has_graph: bool = False
     ) -> Tensor:
-        """Return zeros, which need no memory if they are many."""
+        """Return a marked tensor of zeros. A large one is an expanded scalar, and so needs no memory."""
         kind = dtype, device, origin, has_graph, torch.is_inference_mode_enabled()
         if (zero := self._zeros.get(kind)) is None:
             zero = self._zeros[kind] = torch.zeros((), dtype=dtype, device=device, requires_grad=has_graph)
@@ -71,11 +71,11 @@ class StandIns:
         return tensor
 
     def forget(self) -> None:
-        """Let the stand-ins end with their last use by the script."""
+        """Drop the cached zeros, so that each mark disappears once the script drops its tensor."""
         self._zeros.clear()
 
     def origin(self, tensors: Iterable[Any]) -> Origin:
-        """Return what the worst of some tensors lacks."""
+        """Return the highest mark of some tensors, which is `NOTHING` if all have their true values."""
         worst = Origin.NOTHING
         for tensor in tensors if self._origins else ():
             if is_plain(tensor) and (origin := self._origins.get(tensor.untyped_storage(), worst)) > worst:
@@ -83,7 +83,7 @@ class StandIns:
         return worst
 
     def mark(self, tensors: Iterable[Any], origin: Origin) -> None:
-        """Take note that some tensors lack something."""
+        """Mark the storages of some tensors as not having their true values."""
         for tensor in tensors:
             if is_plain(tensor):
                 storage = tensor.untyped_storage()
@@ -91,19 +91,19 @@ class StandIns:
                 self.may_exist = True
 
     def clear(self, tensors: Iterable[Any]) -> None:
-        """Take note that the memory of some tensors has the right values, or has been reported."""
+        """Unmark some tensors, because they have their true values or a warning has named them."""
         for tensor in tensors if self._origins else ():
             if is_plain(tensor) and not is_hollow(tensor):  # its memory is that of others too
                 self._origins.pop(tensor.untyped_storage(), None)
 
     def clear_memory(self, storages: Iterable[Any]) -> None:
-        """Do so for storages, each of which may be None."""
+        """Unmark some storages. None stands for one that has been freed."""
         for storage in storages:
             if storage is not None:
                 self._origins.pop(storage, None)
 
     def overwrite(self, tensor: Tensor, values: Tensor) -> None:
-        """Give a tensor the right values, unless it has no room for them. Its graph stays as it is."""
+        """Copy the true values into a tensor and unmark it, unless it has no memory. Autograd does not see this."""
         if is_hollow(tensor):
             return
         with torch.inference_mode(tensor.is_inference()):
@@ -111,6 +111,6 @@ class StandIns:
         self.note_overwritten(tensor)
 
     def note_overwritten(self, tensor: Tensor) -> None:
-        """Take note that a tensor has got the right values. It may be only a part of its memory."""
+        """Unmark a tensor that has got its true values, unless it is only a part of its storage."""
         if self._origins and is_plain(tensor) and tensor.nbytes == tensor.untyped_storage().nbytes():
             self._origins.pop(tensor.untyped_storage(), None)

@@ -24,13 +24,13 @@ from gosgd.trainers.user_scripts.ranks.board import LARGE_BYTES, Board
 from gosgd.trainers.user_scripts.ranks.journal_names import ALL_JOURNALS, FAILED, SEGMENT, is_versioned, journal_prefix
 
 _RECENT_FRAMES = 96
-"""A step has two. They must cover the batches that loaders have read ahead."""
+"""The size of the ring. A step has two frames, and the ring must cover the batches that loaders read ahead."""
 _BLOCK_FRAMES = 64
 _HELD_FRAMES = 6
 
 
 class Store:
-    """The records of one rank. Only its process writes them.
+    """Reads and writes the board records of one rank's journal. Only that rank writes them.
 
     Attributes:
         segment_bytes: the size of its segments, which is all that grows with the steps.
@@ -98,7 +98,7 @@ class Store:
                 self._board.remove(name)
 
     def continue_writing(self) -> int:
-        """Take over from the earlier processes of the rank, and return the number of the next frame."""
+        """Find where the rank's earlier processes have stopped writing, and return the next frame's number."""
         self._segments = next(n for n in itertools.count() if not self._board.has(f"{self._prefix}{SEGMENT}{n}"))
         self.segment_bytes = sum(self._board.size(f"{self._prefix}{SEGMENT}{n}") for n in range(self._segments))
         last_segment = self._read(f"{SEGMENT}{self._segments - 1}")
@@ -114,7 +114,7 @@ class Store:
         return number
 
     def write(self, frame: Frame, passing: Frame, held: Frame | None) -> None:
-        """Add the three kinds of entries of a cut. It counts once its recent record is there."""
+        """Write the lasting, passing and held entries of a cut. Readers see the cut after its last write."""
         board, encoded = self._board, frame.encode()
         board.check_room(len(passing.data) + (0 if held is None else len(held.data)))
         if held is not None:
@@ -146,7 +146,7 @@ class Archive:
         self._files: dict[str, str] = {}
 
     def collect(self) -> dict[str, Any] | None:
-        """Return the entry of a checkpoint, or None if a journal has failed. Call `write_segments` before saving."""
+        """Return all journals for a checkpoint, or None if one has failed. Call `write_segments` before saving it."""
         board = self._board
         if any(name.startswith(ALL_JOURNALS) and name.endswith(FAILED) for name in board.names()):
             return None
@@ -165,7 +165,10 @@ class Archive:
         return f"{JOURNAL.label}\n".encode() + (self._board.get(name) or b"")
 
     def write_segments(self, journals: Mapping[str, Any]) -> None:
-        """Write the new files of an entry. Each is named by its content, so none replaces one of another checkpoint."""
+        """Write the new segments of a result of `collect`.
+
+        Each file is named by its content, so none replaces one of another checkpoint.
+        """
         for name, file in journals.get("segments", {}).items():
             if not (self._folder / file).exists():
                 write_atomically(self._folder / file, functools.partial(Path.write_bytes, data=self._content_of(name)))

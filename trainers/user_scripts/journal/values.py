@@ -1,4 +1,4 @@
-"""Records the values that a script computes outside its modules, and gives them back in a repetition.
+"""Records the values that a script computes outside its modules, and gives them back in a replay.
 
 These are the small results of operations on larger tensors or on a loss, and all that reaches Python. Sums, schedules
 and decisions follow from them. All other results of stand-ins are stand-ins too.
@@ -25,7 +25,7 @@ Function = Callable[..., Any]
 
 _ROUTINE_POSITIONS = 8
 _COUNTS = 2**12
-"""The elements of a histogram that is recorded, as for a confusion matrix."""
+"""The largest number of elements in a histogram that is recorded, such as a confusion matrix."""
 
 
 class _Kind(Enum):
@@ -129,7 +129,7 @@ class Values(TorchFunctionMode):
         return kind, name
 
     def _key(self, name: str) -> Key | None:
-        """Return the key of the present call, or None if there is nothing to record."""
+        """Return the key of the current call, or None if there is nothing to record."""
         place = place_of_value(sys._getframe(), name)
         return None if place is None or is_tracing() else self._journal.key(place)
 
@@ -139,7 +139,10 @@ class Values(TorchFunctionMode):
         return self._journal.find(key) or (self._recorder.borrow(key, origin) if origin else None)
 
     def _before_draw(self, name: str) -> None:
-        """What the script draws in every step is not used for long, and the last steps have all generators."""
+        """Record or restore the generators before a rare random draw, whose result may be used for long.
+
+        Draws that come in every step need no entry, because the journal has the generators of the last steps.
+        """
         if (key := self._key(name)) is not None:
             place = key.name.partition(".")[0]
             if key.position - self._drawn_at.get(place, -_ROUTINE_POSITIONS - 2) > _ROUTINE_POSITIONS:
@@ -149,7 +152,7 @@ class Values(TorchFunctionMode):
     # ---- values that reach Python
 
     def _to_read(self, name: str, tensor: Tensor) -> Tensor:
-        """Record a tensor whose values reach Python, and return it or the one that was recorded."""
+        """Record a tensor that the script reads, as with `item()`. In a replay, return the recorded one instead."""
         journal = self._journal
         is_abridged = name in ("__repr__", "__format__") and tensor.numel() > SMALL
         if is_abridged or not is_plain(tensor) or (key := self._key(name)) is None:
@@ -215,14 +218,14 @@ class Values(TorchFunctionMode):
         return result
 
     def _use_in_training(self, kind: _Kind, operands: Sequence[Tensor]) -> Origin:
-        """Name a line that uses what is left of a repetition, once. Return what the result then lacks."""
+        """Warn that a real step uses a stand-in from the replay, and unmark it so that the warning comes once."""
         if kind is not _Kind.REPLACES or self._stand_ins.origin(operands[1:]):
             self._recorder.name_line()
             self._stand_ins.clear(operands)
         return Origin.NOTHING
 
     def _move(self, function: Function, arguments: Any, options: Any, origin: Origin) -> Tensor:
-        """Return a stand-in on another device, for which torch would copy all elements."""
+        """Carry out `to()` on a stand-in without allocating its elements, as torch would."""
         tensor = arguments[0]
         corner = function(tensor[(slice(1),) * tensor.dim()], *arguments[1:], **options)
         return self._stand_ins.new(tensor.shape, corner.dtype, corner.device, origin, corner.requires_grad)
@@ -274,7 +277,7 @@ class Values(TorchFunctionMode):
         return answer
 
     def _follow_shape(self, name: str, result: Tensor, origin: Origin) -> Tensor:
-        """A script may count what it has selected."""
+        """Record the shape of a selection by a mask, or return a stand-in with the recorded shape."""
         if not is_plain(result) or (key := self._key(f"shape of {name}")) is None:
             return result
         if not origin:
@@ -306,7 +309,7 @@ def _has_selected(name: str, operands: Sequence[Tensor]) -> bool:
 
 
 def _is_worth_recording(name: str, results: Sequence[Any], operands: Sequence[Tensor], origin: Origin) -> bool:
-    """Return whether results are small and new, and do not follow from small values that are right."""
+    """Return whether results need an entry: they are small, no views, and a replay could not compute them."""
     largest = _COUNTS if name in ("bincount", "histc") else SMALL
     for result in results:
         if type(result) is not Tensor or result.numel() > largest or not is_plain(result):

@@ -83,7 +83,7 @@ class ConsensusCheckpoint:
         file_format.to_file(about, state).write(self.path)
 
     def is_of(self, training: int, this_job: bool = False) -> bool:
-        """Return whether the file exists and has the weights of a training, if asked for also of the present job."""
+        """Return whether the file exists and has the weights of a training, if asked for also of the current job."""
         if not self.path.exists():
             return False
         about, state = file_format.read(self.path)
@@ -105,7 +105,7 @@ class ConsensusCheckpoint:
         return Progress(Position(*numbers[:3]), *numbers[3:])
 
     def keep_decisions(self, exchange: Exchange) -> None:
-        """Let an exchange keep what its method has decided in the job that wrote the file."""
+        """Restore the options that the method has chosen automatically in the job that wrote the checkpoint."""
         about, state = file_format.read(self.path)
         if about.method == exchange.Options.model_fields["method"].default:
             exchange.options = exchange.options.resumed(state.get("decisions", {}))

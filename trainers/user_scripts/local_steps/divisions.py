@@ -1,4 +1,4 @@
-"""The ways to divide the work of an epoch among the ranks. A training asks the one of its present epoch."""
+"""The ways to divide the work of an epoch among the ranks. A training asks the one of its current epoch."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ class EqualSteps:
     """Every rank uses the batches of its own sampler, as with DDP. Other ways override what they change."""
 
     def hand_over(self, loader_pass: LoaderPass) -> None:
-        """Take note that the loop gets a batch."""
+        """Publish this rank's progress after the loop has got a batch. Equal steps need none."""
 
     def step_scheduler(self, scheduler: Any, step: Callable[[], Any], held_back: int) -> None:
-        """Do what the script's call of `scheduler.step()` means.
+        """Carry out the script's `scheduler.step()`: once with equal steps, and otherwise up to the job's step.
 
         Args:
             held_back: steps at the end of the epoch that the schedule must not reach yet.
@@ -36,17 +36,17 @@ class EqualSteps:
         step()
 
     def remember_rates(self, optimizers: Iterable[Optimizer]) -> None:
-        """Take note of learning rates that an optimizer has used, or a scheduler has set."""
+        """Store the current learning rates, to notice later whether the script changes them by hand."""
 
     def objects_to_rate(self, optimizer: Optimizer) -> bool:
         """Return whether the script has set a learning rate itself, and that would be wrong."""
         return False
 
     def before_meeting(self, steps_left: int) -> None:
-        """Bring this rank to the state that it has with DDP some steps before the end of the epoch."""
+        """Advance the schedulers to where they would be with DDP, `steps_left` steps before the epoch ends."""
 
     def end(self) -> None:
-        """Take note that all ranks have completed the epoch."""
+        """Remove the epoch's records from the board, after all ranks have completed it."""
 
     @property
     def is_lockstep(self) -> bool:

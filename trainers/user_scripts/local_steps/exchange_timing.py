@@ -25,7 +25,7 @@ class ExchangeTiming:
         self.is_due = False
 
     def before_forward(self, frame: FrameType) -> None:
-        """Step if an iteration begins anew."""
+        """Exchange weights if this forward pass begins a new iteration, and an exchange is due."""
         if not self._follows_update:
             place = place_of(frame)
             self._first_place = self._first_place or place
@@ -33,11 +33,11 @@ class ExchangeTiming:
                 self.step_if_due()
 
     def after_backward(self) -> None:
-        """Expect that a script without an optimizer changes the weights by hand."""
+        """Mark an exchange as due if no optimizer is known, because the script may update its weights by hand."""
         self.is_due |= self._follows_update is None
 
     def after_update(self, has_all_weights: Callable[[], bool]) -> None:
-        """Step, unless other optimizers follow.
+        """Exchange weights now, or at the next iteration if other optimizers follow.
 
         Args:
             has_all_weights: returns whether the optimizer updates all exchanged weights.
@@ -49,7 +49,7 @@ class ExchangeTiming:
             self.step_if_due()
 
     def step_if_due(self) -> None:
-        """Step if the weights have changed since the last time."""
+        """Exchange weights if they have changed since the last exchange."""
         if self.is_due:
             self.is_due = False
             self._step()

@@ -77,7 +77,7 @@ class LaunchedSteps(LocalSteps):
 
 
 class LaunchedTrainings(Trainings, Listener):
-    """Follows the exchange of each training.
+    """Adds checkpoints, metrics and stop signals to the trainings of a process under `gosgd run`.
 
     Args:
         serve: answers the other ranks.

@@ -213,7 +213,7 @@ class LightningEpoch(TrainerSteps):
                 checkpoint.on_train_batch_end(trainer, trainer.lightning_module, None, None, self._loop.batch_idx)
 
     def _note_validation(self) -> None:
-        """Copy the figures to the run directory."""
+        """Write the validation metrics that the module has logged to the run directory."""
         trainer = self._trainer
         logged: dict[str, Tensor] = trainer.callback_metrics
         figures = {name[len("val_") :]: float(value) for name, value in logged.items() if name[:4] in ("val_", "val/")}

@@ -113,11 +113,14 @@ class EarlyOffers:
         self._offered: Position | None = None
 
     def expect_like(self, loader_pass: LoaderPass) -> None:
-        """Take note of the pass that makes an epoch."""
+        """Store the sizes of the training's loader, to recognize it in the next epoch."""
         self._expected = loader_pass.samples, loader_pass.length
 
     def offer(self, epoch: Position, loader_pass: LoaderPass) -> None:
-        """Publish the share of a pass that has just begun. An earlier offer may have been one to compute statistics."""
+        """Publish this rank's batches if a loader like the training's has just begun.
+
+        This replaces an earlier offer, whose iteration may only have computed statistics.
+        """
         ranks = self._ranks
         if (
             loader_pass.handed_over != 1

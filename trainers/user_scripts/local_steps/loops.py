@@ -25,7 +25,7 @@ NO_LOADER = Obstacle(
 
 
 class EpochStart(NamedTuple):
-    """What the first backward pass of an epoch shows.
+    """What is known about an epoch at its first backward pass.
 
     Attributes:
         loader_pass: that makes the epoch. Without one, the whole training is a single epoch.

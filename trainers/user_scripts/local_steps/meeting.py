@@ -30,7 +30,7 @@ _log = logging.getLogger("gosgd")
 _ANSWER_S = 120.0
 """Time in which a rank that has reached a position answers. The script may be waiting for something else."""
 _AHEAD_S = 10.0
-"""The same for a rank that is further. It may have left its loop, and gossip has spread its updates anyway."""
+"""The wait for a rank that is past the position. It may have left its loop, and gossip has spread its updates."""
 _PIECE_S = 1800.0
 """Time for one piece of the all-reduce, as long as torch's default."""
 
@@ -46,7 +46,7 @@ def met_record(position: Position) -> str:
 
 
 class ConsensusMeeting:
-    """The consensus of one training.
+    """Puts the mean of all ranks' weights into the model for an evaluation, and the own weights back afterwards.
 
     Args:
         model: contains all modules that are exchanged.
@@ -104,7 +104,7 @@ class ConsensusMeeting:
         self.in_model = False
 
     def _discard_old_weights(self, exchange: Exchange) -> None:
-        """Take only the mass of the messages that were sent just before the meeting."""
+        """Receive pending gossip messages but keep the weights, so that they do not undo what the script loaded."""
         self._own = {}
         of_script = self.state.copy()
         exchange.receive()

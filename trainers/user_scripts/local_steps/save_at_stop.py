@@ -8,7 +8,7 @@ import time
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 
 _LEAD = 2
-"""Steps. A rank whose steps have collective operations must not wait before the others have ended its present one."""
+"""How many steps ahead a rank proposes. It must not wait while others need it in a collective operation."""
 
 
 class SaveAtStop:
@@ -50,6 +50,6 @@ class SaveAtStop:
         return [status.saves_from if status else 0 for status in (self._ranks.own, *self._ranks.others().values())]
 
     def passed(self, shown: int) -> None:
-        """Take note that the events of a step are over."""
+        """Let this rank stop if the trainer has passed the agreed step, and so has saved."""
         if shown >= self._step:
             self._deadline = 0.0

@@ -12,7 +12,7 @@ from torch.optim import Optimizer
 
 @dataclass
 class _Tied:
-    """A scheduler in the present epoch.
+    """A scheduler in the current epoch.
 
     Attributes:
         step: its own method.
@@ -36,10 +36,10 @@ class TiedSchedulers:
         self._tied: dict[int, _Tied] = {}
 
     def call(self, scheduler: object, step: Callable[[], Any], batch: int, steps: int | None) -> None:
-        """Do what the script's call of `scheduler.step()` would do with DDP.
+        """Step a scheduler until it has had as many steps as it would with DDP at the job's progress.
 
         Args:
-            batch: number of this rank's present batch.
+            batch: number of this rank's current batch.
             steps: that the job has made in this epoch, or None if the steps are equal.
         """
         tied = self._tied.setdefault(id(scheduler), _Tied(step))
@@ -68,7 +68,7 @@ class RateWatch:
         self._rates: dict[int, list[Any]] = {}
 
     def remember(self, optimizers: Iterable[Optimizer]) -> None:
-        """Record the present learning rates."""
+        """Record the current learning rates."""
         self._rates |= {id(optimizer): _rates_of(optimizer) for optimizer in optimizers}
 
     def forget(self) -> None:

@@ -15,7 +15,7 @@ from gosgd.gossip.weights.flat_parameters import keep_address
 
 
 class ScriptModels:
-    """Keeps no module alive, so that the script can free the model of an earlier training."""
+    """Tracks the modules in DDP by weak references, so that the script can free an earlier model."""
 
     def __init__(self) -> None:
         # In the order of their construction, which is the same on all ranks; with the names of trained parameters.
@@ -27,7 +27,7 @@ class ScriptModels:
         self.in_training: weakref.WeakSet[nn.Module] = weakref.WeakSet()
 
     def add(self, module: nn.Module) -> None:
-        """Exchange a module in the next training."""
+        """Register a module, whose weights the next training will exchange."""
         self._known.pop(module, None)
         self._known[module] = frozenset(name for name, one in module.named_parameters() if one.requires_grad)
         self._new.add(module)
@@ -41,7 +41,7 @@ class ScriptModels:
             self.add(module)
 
     def note_forward(self, module: nn.Module) -> None:
-        """Take note of a forward pass with gradients."""
+        """Add a module to those that the next backward pass goes through."""
         if module not in self._forwarded:
             self._forwarded.append(module)
 
@@ -61,7 +61,7 @@ class ScriptModels:
             self._hooks.pop().remove()
 
     def end_training(self) -> None:
-        """Take note that no module is in training."""
+        """Clear the set of modules that are being trained."""
         self.in_training.clear()
         self._unwrapped = None
 

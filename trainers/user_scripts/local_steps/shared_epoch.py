@@ -34,7 +34,7 @@ _FASTEST = 10
 
 
 class SharedEpoch:
-    """One epoch, as one rank sees it.
+    """Claims the batches of one epoch for this rank: first those of its own share, then those of slower ranks.
 
     Args:
         epoch: the position at which it begins.

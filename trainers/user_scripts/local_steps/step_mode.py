@@ -71,7 +71,7 @@ class StepMode:
 
     @property
     def is_chosen(self) -> bool:
-        """Whether the loop is no longer observed."""
+        """Whether the choice between equal steps and steps by speed has been made."""
         return self.choice is not Choice.OBSERVING
 
     @property
@@ -85,7 +85,7 @@ class StepMode:
         return self.choice is Choice.EQUAL
 
     def begin_step(self) -> None:
-        """Take note of a backward pass."""
+        """Reset `evaluates_alone` at a backward pass, and switch to equal steps if another rank has."""
         self.evaluates_alone = False
         if self.choice is Choice.BY_SPEED:
             self.follow_equal()
@@ -124,7 +124,7 @@ class StepMode:
         return True
 
     def meet_or_warn(self, obstacle: Obstacle, consequence: str) -> bool:
-        """Do what `meet_obstacle` does, and warn once if the steps stay unequal."""
+        """Switch to equal steps if that is still possible, and otherwise warn once. Return whether they are equal."""
         is_equal = self.meet_obstacle(obstacle)
         if not is_equal and not self._has_warned:
             self._has_warned = True

@@ -168,7 +168,7 @@ class LocalSteps(Strategy):
         ddp.require_backward_grad_sync = synchronizes
 
     def backward(self, run: Callable[[], None], roots: Any, is_usual: bool, frame: FrameType) -> None:
-        """Count an iteration, if the pass has gone through DDP."""
+        """Run a backward pass, and count it as an iteration of the training if it has gone through DDP."""
         trainings = self.trainings
         self._is_in_backward = True
         try:

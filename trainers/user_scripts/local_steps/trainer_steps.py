@@ -110,7 +110,7 @@ class TrainerSteps(Loop):
 
     @property
     def is_behind(self) -> bool:
-        """Whether the job has passed a further event."""
+        """Whether the job has passed the trainer's next evaluation, checkpoint or end."""
         return self.by_speed and self.shown < self.reached >= min(self.next_event(self.shown), self.end)
 
     def read_job(self, is_last: bool) -> None:
@@ -125,7 +125,7 @@ class TrainerSteps(Loop):
         self.reached = max(self.shown, int(self.end) - (0 if is_last else max(training.division.steps_left() or 0, 1)))
 
     def advance(self, every: int = 0) -> bool:
-        """Move `shown` towards the job, at most to the next event, and return whether it has moved.
+        """Advance the trainer's counter towards the job's step, at most to the next event; return whether it moved.
 
         Args:
             every: an interval of logs. If the job has passed a multiple of it, the counter stops at the last one.
@@ -142,7 +142,7 @@ class TrainerSteps(Loop):
         self.fewest_steps_left = int(max(0, self.end - self.next_event(self.shown))) if math.isfinite(self.end) else 0
 
     def meet(self, ends_epoch: bool) -> None:
-        """Wait for the other ranks at the step that is shown, and give the model their consensus."""
+        """Wait for the other ranks at the trainer's current step, and give the model their consensus."""
         if self._has_ended or self._trainings.with_ddp is None:
             return
         self._has_ended = ends_epoch

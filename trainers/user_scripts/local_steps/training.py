@@ -64,8 +64,8 @@ class Training(Listener):
 
     Attributes:
         mode: which way to divide the work has been chosen for the training.
-        division: divides the work of the present epoch.
-        current: the pass over the loader that makes the present epoch, if there is one.
+        division: divides the work of the current epoch.
+        current: the pass over the loader that makes the current epoch, if there is one.
     """
 
     def __init__(self, ranks: Ranks, number: int, model: nn.Module, member: Exchange | None, mode: StepMode) -> None:
@@ -89,14 +89,14 @@ class Training(Listener):
         return Position(self.number, END, 0)
 
     def close(self) -> None:
-        """Take note that the exchange has ended."""
+        """Mark the training as over, and close the connections for its consensus."""
         self.phase = Phase.OVER
         self.meeting.close()
 
     # ---- epochs
 
     def _share_epoch(self, share: list[Any], skipped: int, together: int = 1) -> SharedEpoch:
-        """Let the present pass take its batches from an epoch of the job."""
+        """Let the current pass take its batches from an epoch of the job."""
         assert self.current is not None
         assert self.current.samples is not None
         start = Position(self.number, self._epoch, 0)
@@ -105,11 +105,11 @@ class Training(Listener):
         return shared
 
     def hand_over(self, loader_pass: LoaderPass) -> None:
-        """Take note that the loop gets a batch."""
+        """Count a batch that the loop has got towards the progress of the epoch."""
         self.division.hand_over(loader_pass)
 
     def finish_pass(self, loader_pass: LoaderPass) -> None:
-        """Take note that the loop has left a loader."""
+        """End the epoch if the loader that the loop has left is that of the training."""
         if loader_pass is self.current:
             self.end_epoch()
 
@@ -120,7 +120,7 @@ class Training(Listener):
         self.phase, self.division, self.current = Phase.BETWEEN_EPOCHS, EqualSteps(), None
 
     def meet(self, step: int, steps_left: int = 0) -> None:
-        """Wait until all ranks have reached a step of the present epoch, and give the model their consensus."""
+        """Wait until all ranks have reached a step of the current epoch, and give the model their consensus."""
         self.division.before_meeting(steps_left)
         if self.meeting.in_model:
             self.meeting.restore()
@@ -145,14 +145,14 @@ class Training(Listener):
         return optimizer in self._optimizers or bool(self._parameters & parameters_of(optimizer))
 
     def step_scheduler(self, scheduler: Any, step: Callable[[], Any], held_back: int = 1) -> None:
-        """Do what a call of `scheduler.step()` means. The last step waits for the end of the epoch."""
+        """Carry out `scheduler.step()` at the job's pace. The last step waits for the end of the epoch."""
         if self.meeting.in_model:
             step()
         else:
             self.division.step_scheduler(scheduler, step, held_back)
 
     def after_scheduler(self, scheduler: Any, has_arguments: bool) -> None:
-        """Take note of the learning rates that a scheduler has set."""
+        """React to the learning rates that a scheduler has just set. By default nothing changes."""
 
     # ---- collective operations
 

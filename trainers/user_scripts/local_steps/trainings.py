@@ -30,7 +30,7 @@ TRAINING_DIRECTORIES = 100_000
 
 
 class Choices(NamedTuple):
-    """How a script trains.
+    """The user's options for local steps.
 
     Attributes:
         exchange: `method` and its options.
@@ -87,7 +87,7 @@ class Trainings:
 
     @contextlib.contextmanager
     def busy(self) -> Iterator[None]:
-        """Keep the events in a block from counting as the script's."""
+        """Ignore uses of the model in a block, because they are gosgd's own or a part of a pass."""
         was_busy, self.is_busy = self.is_busy, True
         try:
             yield
@@ -105,13 +105,13 @@ class Trainings:
         return None
 
     def drive(self, driver: Loop | None) -> None:
-        """Let a trainer count the steps of the present epoch, or with None the script's own loop again."""
+        """Let a trainer count the steps of the current epoch, or with None the script's own loop again."""
         self.driver = driver
         if (training := self.with_ddp) is not None:
             training.follow(driver)
 
     def begin(self, used: Sequence[nn.Module], steps: int = 0) -> DDPTraining:
-        """Return the training of some modules. If one of them has none, end the present one and begin another.
+        """Return the training of some modules. If one of them has none, end the current one and begin another.
 
         Args:
             steps: that the weights contain, if a trainer has resumed.
@@ -161,7 +161,7 @@ class Trainings:
                 training.meet(step, steps_left)
 
     def end(self) -> None:
-        """End the present training of models in DDP, if there is one."""
+        """End the current training of models in DDP, if there is one."""
         self._end_exchange()
         self.models.end_training()
 

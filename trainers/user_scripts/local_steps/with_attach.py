@@ -23,7 +23,7 @@ from gosgd.trainers.user_scripts.ranks.status import Position
 
 
 class AttachedTraining(Training):
-    """The script decides when its exchange starts and ends. Only a `JobSampler` gives it epochs.
+    """A training whose exchange the script starts and ends itself. Only a `JobSampler` gives it epochs.
 
     Args:
         records: the listener that writes the run directory. Without one, only the worker with `holds_consensus` ends
@@ -192,7 +192,7 @@ class AttachedTraining(Training):
             self.ranks.announce()
 
     def before_update(self, optimizer: Any) -> None:
-        """Take note of an optimizer, and let it update this rank's own weights."""
+        """Register an optimizer before its step, and put this rank's own weights back in place of the consensus."""
         if self.meeting.in_model:
             self.meeting.restore()
         if optimizer not in self._optimizers:

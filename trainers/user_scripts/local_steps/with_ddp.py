@@ -109,7 +109,7 @@ class DDPTraining(Training):
         self.close()
 
     def follow(self, trainer: Loop | None) -> None:
-        """Let a trainer count the steps of the present epoch, or with None the script's own loop again."""
+        """Let a trainer count the steps of the current epoch, or with None the script's own loop again."""
         self.loop = trainer or self._own_loop
 
     # ---- one step, in the order of the calls
@@ -122,11 +122,11 @@ class DDPTraining(Training):
             self._offers.offer(Position(self.number, self.loop.next_epoch(loader_pass, self._epoch), 0), loader_pass)
 
     def before_forward(self, frame: FrameType) -> None:
-        """Take note of a forward pass with gradients."""
+        """Exchange weights if this forward pass begins a new iteration, and an exchange is due."""
         self._timing.before_forward(frame)
 
     def after_backward(self, frame: FrameType, loader_pass: LoaderPass | None) -> None:
-        """Count an iteration.
+        """Advance the position, begin an epoch if necessary, and put the own weights back after an evaluation.
 
         Args:
             loader_pass: the last one that has handed over a batch.
@@ -277,7 +277,7 @@ class DDPTraining(Training):
         self._notice_abandoned_pass()
         mode = self.mode
         if self.meeting.in_model or self.phase is Phase.BETWEEN_EPOCHS:
-            # A repetition may reach the first step after an evaluation that the others have made without this rank.
+            # A replay may reach the first step after an evaluation that the others have made without this rank.
             counts_tokens = self.ranks.repeats and any(
                 one.f_code.co_name == "get_batch_samples" for one in stack(frame)
             )
@@ -315,7 +315,7 @@ class DDPTraining(Training):
             ranks.announce()
 
     def _is_behind(self) -> bool:
-        """Return whether the job has no use for this rank's present batch."""
+        """Return whether the job has no use for this rank's current batch."""
         if self.mode.by_speed and self.current is not None:
             return self.division.is_over() or self._has_ended_elsewhere()
         position = self.ranks.own.position
@@ -325,14 +325,14 @@ class DDPTraining(Training):
         return any(other and other.position >= self.end_position for other in self.ranks.others().values())
 
     def _stop_repeating(self) -> None:
-        """Count the further batches of the epoch in which the predecessor has died as new; it has not used them."""
+        """End the replay in the epoch in which the predecessor has died, whose remaining batches are unused."""
         own = self.ranks.own
         if own.earlier[:2] == own.position[:2] and own.earlier.step != END:
             own.earlier = own.position
             self.ranks.announce()
 
     def _drop_gradients(self) -> None:
-        """Make the next update small, because its batch has been used or its weights have been replaced."""
+        """Zero the gradients, because another rank has used their batch or the weights have been replaced."""
         for parameter in self.meeting.state.model.parameters():
             if parameter.grad is not None:
                 parameter.grad.zero_()

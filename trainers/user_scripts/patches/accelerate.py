@@ -25,7 +25,7 @@ def patch_accelerate() -> None:
 
 
 def _patch_loaders(module: Any) -> None:
-    """Accelerate's loaders read one batch ahead, so the end of their `DataLoader` is not that of the loop."""
+    """Report when the loop gets each batch of Accelerate's loaders, which read one batch ahead."""
     for kind in (module.DataLoaderShard, module.DataLoaderDispatcher):
 
         @wrap("accelerate", kind, "__iter__")

@@ -1,4 +1,4 @@
-"""What gosgd replaces in Lightning's Trainer for good. A strategy replaces more while a Trainer runs."""
+"""What gosgd replaces in Lightning's Trainer permanently. A strategy replaces more while a Trainer runs."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def _patch_package(package: Any) -> None:
 
     @wrap("lightning", signals._SignalConnector, "_sigterm_notifier_fn")
     def note_sigterm(original: Any, *arguments: Any) -> None:
-        """Leave out the handler's broadcast. It is meant for the one in every step, which gosgd leaves out too."""
+        """Run Lightning's SIGTERM handler without its broadcast, whose receiving end gosgd has removed."""
         process = in_main_thread()
         if process is None or process.strategy.is_plain:
             return original(*arguments)  # type: ignore[no-any-return]
@@ -71,7 +71,7 @@ def _check_whole_model(strategy: Any) -> None:
 
 
 def _one_device_for_each_worker(package: Any, accelerator: Any) -> dict[str, Any]:
-    """Return the arguments with which a Trainer fits the job, whatever its script says. The callback promises this."""
+    """Return Trainer arguments for DDP with one device per worker, as `GossipCallback` promises."""
     current = torch.accelerator.current_accelerator(check_available=True)
     is_cpu = current is None or accelerator == "cpu" or type(accelerator).__name__ == "CPUAccelerator"
     device = (

@@ -177,7 +177,7 @@ def patch_models() -> None:
 
 @functools.cache
 def patch_calls() -> None:
-    """Report the calls whose insides the journal does not see."""
+    """Let the strategy intercept modules, compiled functions and clipping, so that a replay can skip them."""
     patch("torch", nn.Module, _compiled_call_impl=_CallOfModule())
 
     def on_gradients(original: Function, *arguments: Any, **options: Any) -> Any:
@@ -190,7 +190,7 @@ def patch_calls() -> None:
     _wrap(torch.amp.GradScaler, "_unscale_grads_")(on_gradients)
 
     def unwatched(original: Function, *arguments: Any, **options: Any) -> Any:
-        """To watch a loop over all parameters would only take time."""
+        """Call a function without the journal, which would only slow down its loop over all parameters."""
         with contextlib.nullcontext() if torch.compiler.is_compiling() else current_strategy().unwatched():
             return original(*arguments, **options)
 

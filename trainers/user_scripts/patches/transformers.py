@@ -1,4 +1,4 @@
-"""What gosgd replaces in transformers' Trainer for good. A strategy replaces more while a Trainer runs."""
+"""What gosgd replaces in transformers' Trainer permanently. A strategy replaces more while a Trainer runs."""
 
 from __future__ import annotations
 

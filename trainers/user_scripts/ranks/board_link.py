@@ -158,7 +158,7 @@ class BoardLink:
                 sender.add(name, entry)
 
     def _remember(self, name: str, entry: _Entry) -> None:
-        """Keep the changes that a comparison of names cannot reveal. The caller holds the lock."""
+        """Remember a replacement or a removal, to send it again on a new connection. The caller holds the lock."""
         self._replaced.pop(name, None)
         self._removed.pop(name, None)
         if entry.change is Change.REPLACED:
@@ -169,7 +169,7 @@ class BoardLink:
                 self._removed.popitem(last=False)
 
     def _find(self) -> None:
-        """Follow the addresses in the store. The last search begins after `close`, so that no host is left out."""
+        """Poll the store for the addresses of other ranks. The last poll begins after `close`, to miss no host."""
         hosts = replace(self._hosts, store=clone_store(self._hosts.store))
         published: dict[int, Any] = {}
         pause, last = _FIRST_PAUSE_S, False

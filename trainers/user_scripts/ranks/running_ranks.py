@@ -22,7 +22,7 @@ _VALID_S = 8.0
 
 
 class RunningRanks:
-    """What one host knows. A process is named by its rank and its generation."""
+    """Lists the running ranks of this host, and stores those that other supervisors have reported."""
 
     def __init__(self, directory: JobDirectory) -> None:
         self._folder = directory.path / BOARD_FOLDER

@@ -28,7 +28,7 @@ class RankProcess(NamedTuple):
 
 
 class SignsOnBoard:
-    """See `failure_detector.SignsOfLife`. `rank` and `host` are those of this process."""
+    """Gives the failure detector the locks and heartbeats of the ranks. `rank` and `host` are this process's."""
 
     def __init__(self, board: Board, rank: int, host: str) -> None:
         self._board = board

@@ -36,7 +36,7 @@ def encode(about: Any, tensors: Sequence[Tensor]) -> tuple[int, Iterator[Data]]:
 
 
 def decode(record: bytearray | mmap.mmap) -> tuple[Any, list[Tensor]]:
-    """Return the arguments of `encode`. The tensors use the memory of the record."""
+    """Return the object and the tensors in a record of `encode`. The tensors use the record's memory."""
     end = _LENGTH_BYTES + int.from_bytes(record[:_LENGTH_BYTES], "little")
     about, layout = pickle.loads(record[_LENGTH_BYTES:end])
     tensors = []

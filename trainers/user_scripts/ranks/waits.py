@@ -35,7 +35,7 @@ class Wait(NamedTuple):
 
 
 class Waits:
-    """The operations of this process.
+    """Numbers the collective operations of this process, and tracks the one in which it waits.
 
     Attributes:
         begun: the numbers of the last operation of each sequence.
@@ -74,7 +74,10 @@ class Waits:
         return waiting
 
     def begin_sum(self, members: Sequence[int], commits: int) -> Waiting:
-        """Take note of an operation of DDP after a number of commits. On a GPU, a thread of autograd waits for it."""
+        """Record that DDP has begun an all-reduce, and return the context of the wait for it.
+
+        On a GPU, a thread of autograd waits.
+        """
         numbers: Counts = {GRADIENTS: (commits,)}
         self.begun.update(numbers)
         return Waiting(self, Wait(GRADIENTS, members, numbers, True), None)

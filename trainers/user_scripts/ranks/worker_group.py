@@ -14,7 +14,7 @@ Value = TypeVar("Value")
 
 
 class WorkerGroup:
-    """This process among those of its worker.
+    """The index of this process within a worker of several processes, and their common decisions.
 
     Attributes:
         process_group: of torch, with a backend for the CPU. It is None for a single process, and before the first DDP.
@@ -36,7 +36,7 @@ class WorkerGroup:
 
     @contextlib.contextmanager
     def alone(self) -> Iterator[None]:
-        """In the block, this process runs code that the others do not."""
+        """Turn off the broadcast of `agree` in a block that the worker's other processes do not run."""
         before, self._is_alone = self._is_alone, True
         try:
             yield

@@ -21,7 +21,7 @@ def following(process: ScriptProcess, passes: Passes, fit_loop: Any) -> Iterator
     log_step, prepare_sum = logs.update_train_step_metrics, trainer.strategy.pre_backward
 
     def call_through_ddp(ddp: Any, module: Any, *arguments: Any, **options: Any) -> Any:
-        """Lightning replaces `forward` by a function that puts it back, and that a skipped pass does not call."""
+        """Call a step through DDP, and put `forward` back, which Lightning does only if the pass is not skipped."""
         forward = module.forward
         of_module = {"training_step": TakenMethod.of(module.training_step, _step, passes, module)}
         try:
@@ -31,7 +31,7 @@ def following(process: ScriptProcess, passes: Passes, fit_loop: Any) -> Iterator
             module.forward = forward
 
     def before_backward(loss: Any) -> None:
-        """With manual optimization Lightning prepares DDP's sum here, which is too early for the rows of others."""
+        """Delay DDP's all-reduce with manual optimization, so that it includes the rows of other ranks."""
         if passes.rows.is_active and not trainer.lightning_module.automatic_optimization:
             passes.prepare_manual_backward(trainer.strategy.model, loss)
         else:

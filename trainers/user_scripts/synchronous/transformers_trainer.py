@@ -62,7 +62,7 @@ def following(process: ScriptProcess, machine: StateMachine, passes: Passes, tra
 
 
 def _sum_over_ranks(count: Tensor) -> Tensor:
-    """Unlike a gather, a sum has a meaning without a rank that is lost."""
+    """All-reduce a count in place of the Trainer's gather, because a sum can go on without a lost rank."""
     total = count.clone()
     dist.all_reduce(total)
     return total
@@ -143,7 +143,7 @@ class _MovingBatches:
             self._redone_loss += self._compute_moved(batch) * (1 if factor > 0 else -1)
 
     def _finalize(self, original: Any, *arguments: Any, **options: Any) -> Any:
-        """The Trainer takes this rank's losses since the last log for those of all."""
+        """Average the ranks' unlogged losses before the Trainer ends, which reports its own for those of all."""
         if self._machine.is_member and self._batches.mode is Mode.BATCHES:
             losses = self._trainer._tr_loss
             losses.fill_(statistics.fmean(self._batches.values_of_members(losses.item())))

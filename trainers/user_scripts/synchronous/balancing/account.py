@@ -1,4 +1,4 @@
-"""The account of a job: the speed, the part, the waits and the deaths of each rank."""
+"""Statistics for the terminal and the metrics: the speed, the part, the waits and the deaths of each rank."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class _UsualTime:
         self._after: list[float] = []
 
     def add(self, seconds: float, fraction: float) -> None:
-        """Take note of a step with a fraction of the script's own batch."""
+        """Update the estimate from a step in which the rank has computed `fraction` times its own batch."""
         self.seconds = seconds / fraction
         if fraction == 1:
             self._before.append(seconds)
@@ -65,7 +65,7 @@ class Account:
         self._comparison = Comparison()
 
     def add(self, reports: Mapping[int, Report], batches: Mapping[int, float], founders: int) -> None:
-        """Count a step in which each member has computed some multiple of a rank's own work."""
+        """Add the times of a step. `batches` has the work of each member, as a multiple of a rank's own batch."""
         own = [one.samples for rank, one in reports.items() if rank < founders]
         usual, self._founders = sum(own) / len(own), founders
         self.parts = parts = {rank: round(usual * batches[rank]) for rank in reports}

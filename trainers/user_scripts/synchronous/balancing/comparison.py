@@ -13,7 +13,7 @@ _SHORTEST_STEP_S = 0.15
 
 
 class Comparison:
-    """Counts each step with moved work as long as the last steps with equal parts before it."""
+    """Estimates torchrun's time, by giving each step with moved work the duration of the last equal steps."""
 
     def __init__(self) -> None:
         self._equal: deque[float] = deque(maxlen=_STEPS)
@@ -23,7 +23,7 @@ class Comparison:
         self._is_complete = True
 
     def add(self, step_s: float, has_moved: bool) -> None:
-        """Count a step."""
+        """Add a step to the estimate. One with equal parts also serves as a measurement."""
         if not has_moved:
             self._equal.append(step_s)
             self._seconds += step_s

@@ -20,11 +20,11 @@ from gosgd.trainers.user_scripts.synchronous.balancing.lag import Lag, step_seco
 from gosgd.trainers.user_scripts.synchronous.step.reports import Report
 
 KEPT_BATCHES = 2
-"""Of whole batches a rank keeps its first one, at which the step begins, and its last one, in which DDP sums."""
+"""The accumulated batches that never move: the first begins the step, and the last has DDP's all-reduce."""
 EQUAL_PARTS = "equal-parts"
 """The record with the reason why no row moves."""
 _FINE_UNITS = 1024
-"""Of a batch whose rows are not known, or are too few to show a ratio."""
+"""The units into which a batch is divided if its rows are not known, or are too few for the ratio."""
 _NORMALIZED_ROWS = 8
 
 
@@ -37,7 +37,7 @@ class Mode(IntEnum):
 
 
 class MovedWorkError(RuntimeError):
-    """The script needs equal parts, and work of the present step has moved already. The text says why."""
+    """The script needs equal parts, and work of the current step has moved already. The text says why."""
 
 
 class Transfer(NamedTuple):
@@ -50,16 +50,16 @@ class Transfer(NamedTuple):
 
 @dataclass
 class Plan:
-    """What all members know. One that joins gets it from them.
+    """The state of the division of work, which is equal on all members. One that joins gets a copy.
 
     Attributes:
         units: into which the work of each rank is counted: rows of a batch, or batches of a step.
-        parts: the units that each member computes in the present step; empty if each computes its own.
+        parts: the units that each member computes in the current step; empty if each computes its own.
         recomputing: the helpers that have no room for the activations of further rows.
         short_of_memory: the ranks that have run out of memory with such activations, in an earlier job.
         has_guests: whether a member has no samples of its own.
         communicates_in_backward: whether the script does, so that no helper can wait for an owner before its pass.
-        reports: of the present step so far.
+        reports: of the current step so far.
         link_s: the part of a step with equal parts in which even the slowest member does not compute.
     """
 
@@ -85,17 +85,17 @@ class Plan:
 
     @property
     def moves_rows(self) -> bool:
-        """Whether rows may move in the present step."""
+        """Whether rows may move in the current step."""
         return self.mode is Mode.ROWS and (bool(self.transfers) or self.has_guests)
 
     @property
     def sums_late(self) -> bool:
-        """Whether DDP sums after the backward pass, because a helper computes the rows of others after its own."""
+        """Whether DDP all-reduces after the backward pass, because a helper computes its own rows first."""
         return self.moves_rows and (bool(self.recomputing) or self.has_guests or self.communicates_in_backward)
 
 
 class Division:
-    """The division as one rank sees it.
+    """Collects the members' step times, and derives the same `Plan` from them on every rank.
 
     Args:
         say: shows a line on the terminal, once in the job.
@@ -127,7 +127,7 @@ class Division:
             self.plan.mode, self._has_said = Mode.EQUAL, True
 
     def request_equal_split(self, reason: str, allows_batches: bool = False) -> None:
-        """Take note of a reason against moving rows. The others learn of it with the next report.
+        """Stop moving rows, for a reason that the user will see. The others learn of it at the next commit.
 
         Args:
             allows_batches: whether another rank could still compute a whole batch.
@@ -153,7 +153,7 @@ class Division:
             self.has_batch_norm = False
 
     def forbid_batches(self, reason: str) -> None:
-        """Take note of a reason why each rank has to compute all its batches, at least in part."""
+        """Rule out moving accumulated batches, and request equal parts if they were all that could move."""
         self._are_batches_forbidden = True
         if Mode.BATCHES in (self._limit, self.plan.mode):
             self.request_equal_split(reason)
@@ -175,7 +175,7 @@ class Division:
 
     @property
     def kept_fraction(self) -> float:
-        """The part of its rows that this rank computes beside each other. With a fixed ratio no more may fit."""
+        """The fraction of its batch that this rank computes itself in one pass. With a fixed ratio no more may fit."""
         plan, rank = self.plan, self._ranks.rank
         planned = min(1.0, plan.parts[rank] / plan.units) if rank in plan.parts and not self._ranks.is_guest else 1.0
         if isinstance(self._option, str) or self._ranks.is_guest:
@@ -189,15 +189,15 @@ class Division:
     # ---- one step
 
     def count_batch(self, rows: int) -> None:
-        """Take note of a batch of this rank."""
+        """Add a batch of this rank to its next report."""
         self.work = self.work._replace(samples=self.work.samples + rows, rows=max(self.work.rows, rows))
 
     def note_move(self) -> None:
-        """Take note that another member computes some of this rank's work."""
+        """Mark in the next report that work of this rank has moved."""
         self.work = self.work._replace(has_moved=True)
 
     def note_room(self, batches: float) -> None:
-        """Take note of the batches whose activations fit into this rank's memory."""
+        """Store for the reports how many batches' activations fit into this rank's memory."""
         self.work = self.work._replace(room=batches)
 
     def report(self) -> Report:
@@ -205,17 +205,17 @@ class Division:
         return self.work._replace(limit=self._limit, setup_s=self.setup_s)
 
     def add_reports(self, reports: Mapping[int, Report]) -> None:
-        """Take note of a sum of gradients."""
+        """Add the reports of a commit to those of the current step, and reset this rank's counts."""
         earlier = self.plan.reports
         self.plan.reports = {rank: earlier[rank].plus(one) if rank in earlier else one for rank, one in reports.items()}
         self.forget_work()
 
     def forget_work(self) -> None:
-        """Take note of a step of this process that has no effect."""
+        """Reset this rank's counts of samples and moved work."""
         self.work = Report(room=self.work.room)
 
     def end_step(self) -> None:
-        """Account for the reports so far, and measure the speeds by them."""
+        """Update the statistics and the measured speeds from the reports of the step that has ended."""
         reports, self.plan.reports = self.plan.reports, {}
         self._split.state = self.plan.split
         if reports:
@@ -310,7 +310,7 @@ class Division:
             self._say(f"batches: equal parts, because {self.obstacle}; the job has the pace of its slowest worker")
 
     def describe(self, own: int) -> str:
-        """Return the parts of the present step, if each rank has `own` rows or batches."""
+        """Return the parts of the current step, if each rank has `own` rows or batches."""
         plan = self.plan
         return ", ".join(
             f"{math.floor(own * part / plan.units + 0.5)} on rank {rank}" for rank, part in plan.parts.items()

@@ -57,7 +57,7 @@ class Pace(NamedTuple):
 
 
 class Lag(NamedTuple):
-    """The state of the decision.
+    """The state from which all members decide whether work moves in the next step.
 
     Attributes:
         lost_s: the time that parts by the paces would have saved, after its decay.

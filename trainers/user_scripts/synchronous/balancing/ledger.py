@@ -1,4 +1,4 @@
-"""Makes each row count once in a sum of gradients, although ranks die with the work of others.
+"""Makes each row count once in an all-reduce of gradients, although ranks die with the work of others.
 
 Owner and helper both note the work that has moved, each with a way to compute it again. The checksums in their reports
 cancel if every note has its counterpart among the members. Otherwise the owner adds what no helper has computed, the
@@ -47,7 +47,7 @@ class Entry(NamedTuple):
 
 
 class Ledger:
-    """The work that has moved since the last sums."""
+    """Lists the work that has moved since the last all-reduce, to correct the gradient if a partner has died."""
 
     def __init__(self, ranks: Ranks, group: StepGroup) -> None:
         self._ranks = ranks
@@ -62,7 +62,7 @@ class Ledger:
         return int.from_bytes(hashlib.blake2b(repr(facts).encode(), digest_size=_NUMBER_BYTES).digest(), "big")
 
     def add(self, entry: Entry) -> None:
-        """Take note of work."""
+        """Add moved work to the list that the next commit checks."""
         self._entries.append(entry)
 
     def clear(self, models: Collection[int] | None = None) -> None:

@@ -49,7 +49,7 @@ class LocalGradients:
 
     @contextlib.contextmanager
     def in_backward(self, models: list[DDPModel], summed: list[DDPModel], with_values: bool) -> Iterator[None]:
-        """Take note of the models to whose gradients a block adds, and which are not in `summed` at its end."""
+        """Sample the gradients and weights of each model that gets gradients in a block without an all-reduce."""
         before = [_Sample.of(_gradients(model), with_values=False) for model in models]
         yield
         self.forget(summed)
@@ -58,7 +58,7 @@ class LocalGradients:
                 self._unsummed[model] = _Sample.of(gradients, with_values), _Sample.of(_weights(model), with_values)
 
     def forget(self, models: list[DDPModel]) -> None:
-        """Take note that the gradients of some models are sums over all ranks."""
+        """Stop watching some models, whose gradients have been all-reduced."""
         for model in models:
             self._unsummed.pop(model, None)
 

@@ -14,7 +14,7 @@ from gosgd.trainers.user_scripts.health.data_time import DataTime
 
 
 class StepClock:
-    """Measures a rank's own work between two sums: all but its waits for other ranks.
+    """Measures a rank's own work between two all-reduces: all but its waits for other ranks.
 
     Attributes:
         is_timed: False if the time since the last sum has more in it than a step.
@@ -27,7 +27,7 @@ class StepClock:
         self.measure_on(CPU)
 
     def measure_on(self, device: torch.device) -> None:
-        """Begin anew with the timer of a device."""
+        """Replace the timer by one for a device. The current step is then not timed."""
         self._timer = WorkTimer(device)
         self._began_at = time.perf_counter()
         self.is_timed = False
@@ -52,7 +52,7 @@ class StepClock:
         return self._timer.seconds() if self.is_timed else 0.0, time.perf_counter() - self._began_at
 
     def restart(self, is_timed: bool = True) -> None:
-        """Begin anew."""
+        """Reset all times for the next step."""
         self._began_at, self.is_timed = time.perf_counter(), is_timed
         self.data.restart()
         self._timer.reset()

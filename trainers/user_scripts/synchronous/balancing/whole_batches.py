@@ -1,4 +1,4 @@
-"""Moves whole batches from slow to fast members, if a trainer accumulates batches that cannot be cut.
+"""Moves accumulated batches from slow to fast members, if a trainer's batches cannot be cut into rows.
 
 The sum of the gradients does not depend on who computes a batch, so this is exact for any loss and any loader, and
 needs no memory.
@@ -38,7 +38,7 @@ class WholeBatch(NamedTuple):
 
 
 class WholeBatches:
-    """The batches of the present step, as one rank sees them.
+    """Sends and receives the accumulated batches of the current step.
 
     Attributes:
         has_moved: whether batches have moved in this step.
@@ -60,7 +60,7 @@ class WholeBatches:
 
     @contextlib.contextmanager
     def with_accumulation(self, batches: int) -> Iterator[None]:
-        """Take note that a trainer runs in a block, which has so many batches in a step."""
+        """Allow batches to move in a block, in which a trainer accumulates `batches` of them for each step."""
         self._division.accumulation = batches
         try:
             yield
@@ -75,7 +75,7 @@ class WholeBatches:
     # ---- one step, in the order of the calls
 
     def offer(self, batches: Sequence[Any], items: Any) -> None:
-        """Take note of this rank's batches for the next step."""
+        """Store this rank's batches for the next step, so that `move` can send some of them."""
         is_usual = len(batches) == self._division.accumulation and all(isinstance(one, Mapping) for one in batches)
         self._offered = [(dict(batch), items) for batch in batches] if is_usual else []
         self._taken, self._given, self._number, self.has_moved = [], 0, 0, False
@@ -104,13 +104,13 @@ class WholeBatches:
         self._say(line, key="moved-batches")
 
     def begin_batch(self) -> bool:
-        """Take note of this rank's next batch, and return whether it computes that itself."""
+        """Advance to this rank's next batch, and return False if a helper computes it."""
         self._number += 1
         return not 1 < self._number <= 1 + self._given
 
     @contextlib.contextmanager
     def computing(self) -> Iterator[None]:
-        """Take note that the trainer is at work on batches in a block."""
+        """Mark a block in which the trainer computes batches, where collective operations keep them from moving."""
         self._is_computing = True
         try:
             yield
@@ -123,7 +123,7 @@ class WholeBatches:
         return taken
 
     def note_operation(self, call: Call, is_for_log: bool) -> bool:
-        """Take note of a collective operation, and return whether all ranks call it equally often.
+        """Return whether all ranks call a collective operation equally often. One in the loss forbids moves.
 
         Raises:
             MovedWorkError: they do not, and the script needs its result.

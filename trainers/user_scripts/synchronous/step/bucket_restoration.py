@@ -33,7 +33,7 @@ class BucketRestoration:
     """Restores the buckets of one DDP.
 
     Attributes:
-        has_backups: whether the present or the last backward pass has made backups.
+        has_backups: whether the current or the last backward pass has made backups.
     """
 
     def __init__(self, ddp: Any) -> None:
@@ -44,7 +44,7 @@ class BucketRestoration:
         self.has_backups = False
 
     def forget_layout(self) -> None:
-        """Take note that DDP makes new buckets."""
+        """Discard the known layout, because DDP rebuilds its buckets."""
         self._slots = None
 
     def read_layout(self, ddp: Any) -> None:
@@ -53,7 +53,7 @@ class BucketRestoration:
             self._slots = {} if ddp.gradient_as_bucket_view else _slots_by_address(ddp.reducer)
 
     def begin_pass(self, may_back_up: bool) -> None:
-        """Take note that a backward pass begins to sum its gradients."""
+        """Let this backward pass decide anew whether backups fit, or forbid them."""
         self._has_room = None if may_back_up else False
 
     def prepare(self, call: Call, is_of_hook: bool) -> Restore | None:
@@ -81,7 +81,7 @@ class BucketRestoration:
 
     @torch.no_grad()
     def _copy_gradients(self, bucket: Tensor, slots: Sequence[_Slot]) -> None:
-        """Fill a bucket as DDP's reducer does, which replaces `.grad` only after all sums."""
+        """Fill a bucket as DDP's reducer does, which replaces `.grad` only after all all-reduces."""
         for parameter, offset, strides in slots:
             view = bucket.as_strided(parameter.shape, strides, offset)
             if parameter.grad is None:

@@ -1,4 +1,4 @@
-"""A backward pass that computes nothing, and in which DDP sums the gradients that its parameters have."""
+"""A backward pass that computes nothing, and in which DDP all-reduces the gradients that its parameters have."""
 
 from __future__ import annotations
 

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 
 class Report(NamedTuple):
-    """All fields travel as float64. Those about work are of the time since the last sum of gradients.
+    """A member's times and requests since the last all-reduce of gradients. All fields travel as float64.
 
     Attributes:
         seconds: of the member's own work; 0 if they say nothing about its speed.
@@ -42,7 +42,7 @@ class Report(NamedTuple):
 
     @property
     def computation_s(self) -> float:
-        """The rest of `seconds`. It is never 0, although a GPU may compute all the time in which its host loads."""
+        """The time of work without loading. It is never 0, although a GPU may compute while its host loads."""
         return max(self.seconds - self.data_s, 0.01 * self.seconds)
 
     def encode(self) -> bytes:

@@ -1,4 +1,4 @@
-"""The group in which DDP sums its gradients. Every member gets every sum exactly once, whoever dies meanwhile.
+"""The group in which DDP all-reduces its gradients. Every member gets every sum exactly once, whoever dies meanwhile.
 
 The operations of a backward pass run in the background. Then the members *commit* them by the rule of
 gossip/synchronous/commits.py: each sends all others a report, and one that has all reports knows that all have the
@@ -49,17 +49,17 @@ class Listener(Protocol):
         """Is called before an all-reduce is repeated with zeros for this member's gradient, and without some ranks."""
 
     def may_wait_for(self, rank: int, has_gradient: bool) -> bool:
-        """Return whether a rank that is being restarted can take part in the present all-reduce of gradients."""
+        """Return whether a rank that is being restarted can take part in the current all-reduce of gradients."""
 
     def on_minority(self, unreachable: Sequence[int]) -> None:
         """Is called while this member waits for ranks that may be training on the other side of a split network."""
 
 
 class Seat(NamedTuple):
-    """A member.
+    """The process that a rank has in the group.
 
     Attributes:
-        generation: of its process; None until the founders have met.
+        generation: of its process; None until the initial ranks have met.
         since: the number of commits before it was admitted.
     """
 
@@ -138,7 +138,7 @@ class _Sums(NamedTuple):
 
 
 class StepGroup:
-    """The members of a training, as one of them knows them.
+    """Runs DDP's all-reduces among the living ranks, and commits or repeats them together.
 
     Attributes:
         members: by rank. It is empty in a process that is not one of them, whose operations have no effect.
@@ -179,7 +179,7 @@ class StepGroup:
 
     @property
     def standing(self) -> Standing:
-        """How far this member is. Its `sums` are all commits so far."""
+        """The last commit of this member, and in `sums` the number of all commits so far."""
         return self._commits.standing._replace(pending=None)
 
     @property
@@ -210,7 +210,7 @@ class StepGroup:
         return work
 
     def begin_gradients(self, call: Call, is_deferred: bool, prepare_restore: Callable[[], Restore | None]) -> StepWork:
-        """Begin a sum of gradients, which waits for ranks that are being restarted."""
+        """Begin an all-reduce of gradients, which waits for ranks that are being restarted."""
         if self._expects_return and not self._pending:
             self._leave_team()
         self._has_gradients, self._expects_return = bool(self.members), False
@@ -287,7 +287,7 @@ class StepGroup:
     def _commit(self, messages: dict[int, bytes]) -> None:
         assert self._sums is not None
         present, values = self._sums
-        founders = sum(rank < self._ranks.size for rank in present)  # a guest has no samples of its own
+        founders = sum(rank < self._ranks.size for rank in present)  # an extra worker has no samples of its own
         for work, results in zip(self._pending, values, strict=True):
             work.call.scale(results, self._ranks.size / max(1, founders))
             work.call.deliver(results)
@@ -354,7 +354,7 @@ class StepGroup:
             self.members = {}
 
     def _candidates(self) -> list[int]:
-        """Return the members, and at a sum of gradients the ranks that may take their seats again."""
+        """Return the members, and at an all-reduce of gradients also the initial ranks that may rejoin there."""
         founders = range(self._ranks.size) if self._has_gradients else ()
         return [rank for rank in sorted({*self.members, *founders}) if not self._is_dropped(rank)]
 
@@ -405,7 +405,7 @@ class StepGroup:
             return ranks.responds(rank, status)
         if seat is None:
             return False
-        if seat.generation is None:  # a founder that dies before the training begins again, and is waited for
+        if seat.generation is None:  # an initial rank that dies before the training begins again, and is waited for
             has_trained = status is not None and (
                 status.earlier > START or (status.position > START and not ranks.is_running(rank, status))
             )
@@ -488,7 +488,7 @@ class StepGroup:
         self._leave_team()
 
     def enter(self, members: dict[int, Seat], standing: Standing) -> None:
-        """Become one of some members, who have admitted this process or wait for it."""
+        """Join the group with the members and the last commit that a peer has sent."""
         ranks = self._ranks
         self._commits.received(standing)
         self._earlier_members = []

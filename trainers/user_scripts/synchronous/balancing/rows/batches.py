@@ -20,7 +20,7 @@ _LONGEST_RECORD = 4
 
 
 class Source(NamedTuple):
-    """Where the number of rows is read.
+    """A guess of which dimension or list of the inputs has the batch size.
 
     Attributes:
         dim: of the tensors; None for the length of the first list.

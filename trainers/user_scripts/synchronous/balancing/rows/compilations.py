@@ -10,7 +10,7 @@ from typing import Any
 import torch
 
 _MOST_GRAPHS_IN_A_PASS = 64
-"""Of one function, which all layers of a model may share."""
+"""The most graphs that one pass may compile for one function, which all layers of a model may share."""
 
 
 def compilation_seconds() -> float:

@@ -51,7 +51,7 @@ class PartGuard:
 
     @contextlib.contextmanager
     def part(self) -> Iterator[None]:
-        """Compute a part in a block."""
+        """Mark a block as the computation of a part of a batch, and raise what `forbid` has found in it."""
         was_in_part, self.is_in_part, self._obstacle = self.is_in_part, True, None
         try:
             with compiling_parts():

@@ -28,13 +28,13 @@ class DelayedSums:
         self._due.clear()
 
     def begin_forward(self, model: DDPModel, ddp: Any) -> None:
-        """Keep DDP from preparing, until `DDPModel.resume_sync`."""
+        """Run a forward pass as under `no_sync`, and remember that the model's all-reduce is due."""
         if ddp.require_backward_grad_sync:
             self._due.add(model)
             model.pause_sync(ddp)
 
     def end_forward(self, model: DDPModel, outputs: Iterable[Tensor]) -> None:
-        """Mark the outputs of a model. A reference to their graph would keep it alive."""
+        """Tag the autograd nodes of a model's outputs with the model. A reference to them would keep them alive."""
         for output in outputs:
             node: Any = output.grad_fn
             if node is not None:

@@ -26,13 +26,13 @@ _FIRST_PARTS = {13: 4, 7: 2, 5: 2, 3: 1, 2: 1, 1: 1}
 """The rows of an experiment, with those of its first part. They are primes, which other sizes are rarely multiples of,
 and the parts differ, so that a mean by rows shows."""
 _TOLERANCE_POWER = 0.6
-"""Of the precision. That allows 4e-10 in float64, 7e-5 in float32 and 5 % in bfloat16."""
+"""The tolerance is a dtype's epsilon to this power: 4e-10 in float64, 7e-5 in float32 and 5 % in bfloat16."""
 _GRADIENT_FLOOR = 0.03
 """The rounding errors of a tiny gradient are judged by this fraction of the largest one."""
 
 
 class Trial(NamedTuple):
-    """What a helper needs to take part."""
+    """The inputs and settings with which a helper repeats the pass of an experiment."""
 
     inputs: Inputs
     rows: int
@@ -40,7 +40,7 @@ class Trial(NamedTuple):
 
 
 class Summary(NamedTuple):
-    """A `Probe` in a few numbers."""
+    """Random projections of a pass's outputs and gradients, by which two ranks compare it."""
 
     skeleton: bytes
     sketches: list[Tensor]
@@ -75,7 +75,10 @@ def run_trial(call: Computation, trial: Trial) -> Probe:
     """Compute the rows of an experiment together."""
 
     def row_dim(index: int, output: Tensor) -> int | None:
-        """Rows may also be flattened with another dimension. A wrong guess for a large output fails the experiment."""
+        """Guess the dimension of an output's rows, which may be flattened with another one.
+
+        A wrong guess for a large output fails the experiment.
+        """
         multiples = [dim for dim, size in enumerate(output.shape) if size % trial.rows == 0]
         return min(multiples, key=lambda dim: output.shape[dim] != trial.rows, default=None)
 
@@ -135,7 +138,7 @@ class Experiment:
         raise NotDivisibleError("leaves no memory for an experiment")
 
     def _choose_rows(self, batch: Batch, rows: int) -> list[int]:
-        """Return rows in whose two parts the counts differ most."""
+        """Choose the rows of an experiment so that its two parts tell the possible divisors of a mean apart."""
         counter = Counter(batch)
         one, other = (counter.of_rows(count) for count in self._dispute or (counter.candidates(())[0], Count()))
         order = sorted(range(batch.rows), key=lambda row: (one[row] == 0, one[row] / (other[row] or 1e-9)))
@@ -201,7 +204,7 @@ def _are_close_rows(expected: Tensor, found: Tensor, tolerance: float, least: Te
 
 
 class _Comparison:
-    """Finds the rules with which the parts make the whole."""
+    """Finds the rule by which each output of the parts is joined into that of all rows together."""
 
     def __init__(self, whole: Probe, parts: Sequence[Probe], counter: Counter, ranges: Sequence[range]) -> None:
         self._whole = whole

@@ -90,11 +90,11 @@ class Helper:
     # ---- forward passes
 
     def expects_rows(self, call: Computation) -> bool:
-        """Return whether the own rows can go first. The owner is slower, and so comes later."""
+        """Return whether this rank should compute its own rows first, because the slower owner's will come later."""
         return call.key in self._usually_moved and not self.recomputes
 
     def serve(self, call: Computation, owner: Partner) -> bool:
-        """Answer an owner's call of a module, and return whether it divides the module's children instead."""
+        """Compute what an owner sends for a call, and return whether it divides the module's children instead."""
         self._usually_moved.discard(call.key)
         while (message := owner.expect(kinds.TRIAL, kinds.ROWS, kinds.NO_ROWS)) is not None:
             if message.about[0] != call.key:
@@ -155,7 +155,7 @@ class Helper:
     # ---- backward passes
 
     def add_gradients(self) -> None:
-        """Add the gradients of all parts that the owners' present backward passes reach."""
+        """Add the gradients of all parts that the owners' current backward passes reach."""
         for owner in self._owners:
             announcement = owner.expect(kinds.BACKWARD)
             for _ in range(announcement.about if announcement else 0):

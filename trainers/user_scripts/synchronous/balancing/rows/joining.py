@@ -68,7 +68,7 @@ class Rule(NamedTuple):
 
 
 class Counter:
-    """Computes counts for the rows of one batch."""
+    """Computes the possible divisors of a mean, such as the number of labels, for each row of a batch."""
 
     def __init__(self, batch: Batch) -> None:
         self._batch = batch
@@ -76,7 +76,7 @@ class Counter:
         self._rows: dict[Count, list[float]] = {}
 
     def candidates(self, comparisons: Iterable[Comparison]) -> list[Count]:
-        """Return the counts that the batch has, given the comparisons that the model has made. Labels come first."""
+        """Return the divisors that a mean over this batch may have, given the model's comparisons; labels first."""
         counts = []
         for index, (leaf, dim) in enumerate(self._batch.pairs()):
             if not isinstance(leaf, Tensor) or dim is None or leaf.is_complex():
@@ -90,7 +90,7 @@ class Counter:
         return [*counts, Count()]
 
     def of_rows(self, count: Count) -> list[float]:
-        """Return the count of each row."""
+        """Return how much each row adds to a divisor."""
         if count.leaf is None:
             return [1.0] * self._batch.rows
         if count not in self._rows:
@@ -115,7 +115,7 @@ class Counter:
         return [total / sum(totals) for total in totals] if all(total > 0 for total in totals) else None
 
     def dispute(self, rules: Iterable[Rule], parts: Sequence[range], tolerance: float) -> tuple[Count, Count] | None:
-        """Return two counts that have both fitted a mean, and that give these parts different weights."""
+        """Return two divisors that have both fitted a mean so far, but would weight these parts differently."""
         for rule in rules:
             weights = [(count, self.weights(count, parts) or [0.0] * len(parts)) for count in rule.counts]
             for (first, expected), (other, found) in itertools.product(weights[:1], weights[1:]):

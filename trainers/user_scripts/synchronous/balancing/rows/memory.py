@@ -16,7 +16,7 @@ _USED = 0.85
 
 
 class Room:
-    """Make it before the first forward pass."""
+    """Estimates how many batches fit into a rank's memory. Create it before the first forward pass."""
 
     def __init__(self, device: torch.device) -> None:
         self._device = device

@@ -30,7 +30,7 @@ _DEPTH = 3
 
 
 class TakenMethod(functools.partial[Any]):
-    """Stands for a method of a module while gosgd takes its calls. It is no part of the module's state."""
+    """Replaces a method of a module while gosgd intercepts its calls. It is no part of the module's state."""
 
     @classmethod
     def of(cls, method: Any, take: Callable[..., Any], *arguments: Any) -> TakenMethod:
@@ -44,7 +44,7 @@ _OPAQUE = (nn.Module, Tensor, type, ModuleType, queue.Queue, TakenMethod)
 
 
 class Contents:
-    """What some containers hold at present. Each has a name for the user."""
+    """Shallow copies of some named containers, to find and undo what a pass changes in them."""
 
     def __init__(self, containers: Iterable[tuple[str, Any]]) -> None:
         self._copies = [(name, one, _copy(one)) for name, one in containers]
@@ -176,7 +176,7 @@ class ModuleState:
         return found
 
     def has_same_objects(self, objects: list[Any]) -> bool:
-        """Return whether these are the `objects`."""
+        """Return whether the module still has the same parameters, hooks and other objects as in an earlier list."""
         return len(objects) == len(self.objects) and all(map(operator.is_, objects, self.objects))
 
     def checksum(self, ignored: Collection[str]) -> int:
@@ -197,7 +197,7 @@ class ModuleState:
 
 
 def _containers_of_context() -> list[tuple[str, Any]]:
-    """Return those in context variables. transformers collects the outputs of layers there, anew in each pass."""
+    """Return the containers in context variables, where transformers collects the outputs of layers."""
     found: dict[int, tuple[str, Any]] = {}
     for variable, value in contextvars.copy_context().items():
         if isinstance(value, _CONTAINERS) and not variable.name.startswith("torch."):  # those cache its configuration

@@ -1,4 +1,4 @@
-"""Takes the calls of a model's modules while rows move, and gives each to the owner's or the helper's side."""
+"""Intercepts the calls of a model's modules while rows move, and passes each to the `Owner` or the `Helper`."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ from gosgd.trainers.user_scripts.synchronous.step.models import DDPModel
 from gosgd.trainers.user_scripts.synchronous.step.step_group import StepGroup
 
 _LEAST_SHARE = 0.1
-"""Of a model's parameters. The rows of a smaller module are not worth their way."""
+"""The fraction of a model's parameters that a module needs for its rows to be worth sending."""
 _CONNECT_S = 10.0
 _ATTEMPTS = 3
 
@@ -50,7 +50,7 @@ class MovedRows:
         say: shows a line on the terminal, once in the job.
 
     Attributes:
-        is_active: whether the calls of the present step are taken.
+        is_active: whether the calls of the current step are taken.
         call_outside_compiler: see `_outside_compiler`. It is an attribute, because Dynamo warns of a cached function.
     """
 
@@ -102,7 +102,7 @@ class MovedRows:
             self._division.request_equal_split(reason, all(one.allows_batches for _, one in obstacles))
 
     def begin_other_model(self) -> None:
-        """Take note that the script goes on with another model, which has its own time for experiments."""
+        """Drop the results and the time budget of the experiments, because the script goes on with another model."""
         self.end_step()
         self._owner.verdicts = Verdicts(self._untime)
 
@@ -110,7 +110,7 @@ class MovedRows:
         """Find the partners of a step.
 
         Args:
-            follows_plan: whether the step is the members' present one.
+            follows_plan: whether the step is the members' current one.
         """
         division, rank = self._division, self._ranks.rank
         plan = division.plan
@@ -161,7 +161,7 @@ class MovedRows:
             self._division.request_equal_split(f"rank {self._ranks.rank} cannot connect to rank {rank} ({error})")
 
     def note_operation(self) -> None:
-        """Take note that this rank begins a collective operation."""
+        """Count a collective operation for each partner, to notice if the two scripts make different calls."""
         for partner in self._partners:
             partner.note_operation()
 
@@ -174,7 +174,7 @@ class MovedRows:
         self._clock.is_timed = False
 
     def _note_failure(self, error: BaseException) -> None:
-        """Take note that this rank has failed to compute rows of another one."""
+        """React to a failure with another rank's rows: save memory from now on, or request equal parts."""
         self._untime()
         if is_out_of_memory(error) and self._helper.recomputes:
             self._division.request_equal_split(f"rank {self._ranks.rank} has no memory for further rows")
@@ -195,7 +195,10 @@ class MovedRows:
         return f"a pass with moved rows has failed on rank {self._ranks.rank} ({describe_error(error)})"
 
     def lacks_memory(self) -> str | None:
-        """Take note that the script has run out of memory. If it has helped, return why no row may move, or ""."""
+        """After an out-of-memory error, mark this helper as short of memory.
+
+        Return why no row may move, "" if recomputing the activations may help, or None if this rank was no helper.
+        """
         if self._is_owner or not self._partners:
             return None
         self._division.plan.short_of_memory.add(self._ranks.rank)
@@ -205,7 +208,7 @@ class MovedRows:
 
     @contextlib.contextmanager
     def taking_calls(self, model: DDPModel, with_children: bool = False) -> Iterator[None]:
-        """Take the calls of a model's module in a block, and if asked for those of its children beside it."""
+        """Intercept `forward` of a model's module in a block, and if asked for that of its large children too."""
         modules = [("", model.module), *(_children(model, "", model.module) if with_children else ())]
         with self._taking(model, modules if self.is_active else [], self._partners):
             yield
@@ -232,11 +235,11 @@ class MovedRows:
 
     @property
     def leaves_calls(self) -> bool:
-        """Whether a call is a part of one that has been taken."""
+        """Whether the current call lies inside an intercepted one, and so runs unchanged."""
         return self._is_in_call or self.guard.is_in_part
 
     def call(self, call: Computation, inputs: Inputs) -> Any:
-        """Return the output of a call of the script."""
+        """Run an intercepted call as an owner or as a helper, and return the output for the script's own batch."""
         # A checkpoint around the call will repeat it, and expects the same graph.
         if not torch.is_grad_enabled() or torch._C._autograd._top_saved_tensors_default_hooks(False) is not None:
             return call.run(inputs)

@@ -23,11 +23,11 @@ _OPERATION, _STOP = "operation", "stop"
 
 _LOOK_S = 0.02
 _PATIENCE_S = 120.0
-"""A script may wait for the other rank in a way that gosgd does not see, such as for a file."""
+"""The longest wait for a message. The other script may be waiting for this rank unseen, such as for a file."""
 
 
 class Partner:
-    """An owner for its helper, or a helper for its owner.
+    """Exchanges the messages of one step with the other rank: an owner's helper, or a helper's owner.
 
     Args:
         links: those of this process that go in the right direction.
@@ -64,7 +64,7 @@ class Partner:
             self.link.send(self._step, kind, about, parcels)
 
     def note_operation(self) -> None:
-        """Take note that this rank begins a collective operation, in which it answers nothing."""
+        """Count a collective operation of this rank, during which it answers no message."""
         self._operations += 1
 
     def tell_of_wait(self) -> None:

@@ -35,7 +35,7 @@ from gosgd.trainers.user_scripts.trees import Tree
 ROWS = -1
 """Stands for all outputs with rows, which share one backward pass."""
 _LARGE_ELEMENTS = 2**11
-"""Of a row of an output."""
+"""An output with more elements in a row is kept only as a sketch."""
 _COMPARISONS = {"eq": "ne", "ne": "ne", "gt": "gt", "le": "gt", "ge": "ge", "lt": "ge"}
 _OPPOSITES = {"ne": "eq", "gt": "le", "ge": "lt"}
 _DROPOUT = ("dropout_p", "dropout")
@@ -45,7 +45,7 @@ _FREE_DRAWS = ("rand", "randn", "randint", "uniform", "normal", "exponential", "
 
 @dataclass
 class Probe:
-    """What a pass has shown.
+    """The outputs, gradients and other observations of one pass of an experiment.
 
     Attributes:
         skeleton, leaves: of the output. Tensors are on the CPU, and large ones have only a sketch of each row.
@@ -109,7 +109,7 @@ def run_probe(
 
 
 def _check_autocast(dtype: torch.dtype | None) -> None:
-    """The gradient of a part overflows at another scale, so `GradScaler` would skip other updates."""
+    """Refuse float16: a part's gradient overflows at another scale, so `GradScaler` would skip other updates."""
     if dtype is torch.float16:
         raise NotDivisibleError("has autocast to float16, whose overflows depend on the parts", allows_batches=True)
 
@@ -341,7 +341,7 @@ class _Watch(TorchDispatchMode):  # type: ignore[no-untyped-call]
                 raise NotDivisibleError(f"changes {what} in its forward pass")
 
     def _note_comparison(self, name: str, given: dict[str, Any]) -> None:
-        """A mean may be one over the elements that pass a comparison."""
+        """Collect the model's comparisons with numbers, because a mean may be over the elements that pass one."""
         if "ignore_index" in given:
             self.comparisons["ne", given["ignore_index"]] = None
         if name in _COMPARISONS and type(given["other"]) in (int, float):
@@ -368,7 +368,7 @@ class _Watch(TorchDispatchMode):  # type: ignore[no-untyped-call]
         return result
 
     def _without_chance(self, name: str, given: dict[str, Any], result: Any) -> Any:
-        """Replace what an operation has drawn by something that does not depend on the place."""
+        """Replace the result of a random operation by a constant, so that a row gets the same in any batch."""
         self.differences.add("dropout" if name in _CONSTANT_DRAWS else "random numbers")
         if name == "native_dropout":
             return given["input"].clone(), result[1].fill_(True)

@@ -50,7 +50,9 @@ class PartResult(NamedTuple):
 
 
 class RemotePart:
-    """Make it before the owner's own rows are computed, so that their backward pass need not wait for its own.
+    """The rows of one pass that a helper computes, as a node in the owner's autograd graph.
+
+    Create it before the owner's own rows are computed, so that their backward pass does not wait for the helper.
 
     Args:
         helper: None if the rows do not fit beside the owner's own, and nobody helps. The ledger then adds their
@@ -59,7 +61,7 @@ class RemotePart:
 
     Attributes:
         number: names the part, and is the seed of its random numbers.
-        is_announced: whether the present backward pass is a usual one, whose gradient the helper can add to its own.
+        is_announced: whether the current backward pass is a usual one, whose gradient the helper can add to its own.
     """
 
     def __init__(
@@ -95,7 +97,7 @@ class RemotePart:
         return PartResult.of(self._call, inputs, self._call.run_aside(inputs, self.number, keeps_activations=False))
 
     def attach(self, result: PartResult, own: Sequence[Any]) -> list[Any]:
-        """Return the leaves of the output as a part of this rank's graph. `own` are those of its own rows."""
+        """Connect the helper's outputs to this rank's autograd graph. `own` are the outputs of its own rows."""
         parameters = list(self._call.module.parameters())
         self._parameters = [parameters[index] for index in result.parameters]
         leaves = [
@@ -152,7 +154,7 @@ class RemotePart:
             return call.repeat(self.parcel, self.number, gradients)
 
     def differentiate_here(self, gradients: Gradients) -> Gradients:
-        """Return the gradients of the inputs and the parameters, with a graph if the script wants one."""
+        """Compute the part on the owner, and return the gradients of its inputs and the parameters."""
         self._on_local_gradient()
         creates_graph, aliases = torch.is_grad_enabled(), []
 

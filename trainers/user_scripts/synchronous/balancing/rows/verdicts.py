@@ -25,11 +25,11 @@ _FREE_EXPERIMENTS, _TIME_FOR_EXPERIMENTS = 12, 0.05
 _KEPT_VERDICTS = 8
 _LARGE_BYTES = 2**18
 _EAGER_PASSES = 256
-"""An output that the script has read twice in a row travels in so many passes."""
+"""After the script has read a large output in two passes in a row, helpers send it at once in this many."""
 
 
 class Verdict:
-    """A `Finding`, the calls for which it holds, and what their passes have shown since.
+    """The cached result of an experiment, the calls for which it holds, and what their passes have shown since.
 
     Attributes:
         ignored: the attributes of the module that differ between the ranks without an effect.
@@ -68,7 +68,7 @@ class Verdict:
         return is_valid and has_same_ranks and state.has_same_objects(self._objects)
 
     def renew(self, finding: Finding, state: ModuleState, helpers: set[tuple[int, int]]) -> None:
-        """Take the result of a further experiment. A count that an earlier one has ruled out stays so."""
+        """Store the result of a new experiment. A divisor of a mean that an earlier one has ruled out stays so."""
         earlier = self.rules if self.skeleton == finding.skeleton else finding.rules
         self.rules = [
             new._replace(counts=tuple(count for count in new.counts if count in old.counts) or new.counts)
@@ -97,14 +97,14 @@ class Verdict:
         return [index for index in self._large if self.passes >= self._travels_until.get(index, 0)]
 
     def note_read(self, index: int, number: int) -> None:
-        """Take note that the script has read an output of the pass with a number."""
+        """Record that the script has read a large output. After two passes in a row, helpers send it at once."""
         if self._last_reads.get(index) in (number - 1, number - _EAGER_PASSES - 1):
             self._travels_until[index] = number + _EAGER_PASSES + 1
         self._last_reads[index] = number
 
 
 class Verdicts:
-    """The verdicts of one owner.
+    """Caches the results of an owner's experiments, and limits the time for new ones.
 
     Args:
         untime: is called before an experiment.
@@ -171,7 +171,10 @@ def _ask_helpers(
     trial: Trial,
     check: Callable[[Summary], bool],
 ) -> None:
-    """See `AskHelpers`. `agreed` gets the helpers that pass, each with the attributes in which it differs."""
+    """Let the helpers compute an experiment's rows, and raise an error if a result differs.
+
+    `agreed` gets the helpers that pass, each with the attributes in which it differs.
+    """
     parcel = Parcel.of(trial)
     for helper in helpers:
         helper.send(kinds.TRIAL, (call.key,), [parcel])
