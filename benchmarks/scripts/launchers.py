@@ -18,11 +18,11 @@ def gosgd_run(workers: int) -> list[str]:
     return ["gosgd", "run", "--workers", str(workers)]
 
 
-def run(launcher: list[str], script: list[str], folder: Path) -> str:
+def run(launcher: list[str], script: list[str], folder: Path, **variables: str) -> str:
     """Run a script in a folder, with one thread in each process, and return its output."""
     command = [sys.executable, "-m", *launcher, *script]
     paths = os.pathsep.join(filter(None, [str(Path(__file__).parents[2]), os.environ.get("PYTHONPATH")]))
-    environment = os.environ | {"OMP_NUM_THREADS": "1", "PYTHONPATH": paths}
+    environment = os.environ | {"OMP_NUM_THREADS": "1", "PYTHONPATH": paths} | variables
     done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True)
     if done.returncode:
         raise RuntimeError(f"{' '.join(command)} has failed:\n{done.stderr}")

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from benchmarks.scripts import real_models
+from benchmarks.scripts import host_traffic, real_models
 
 pytestmark = [pytest.mark.slow, pytest.mark.nightly]
 
@@ -22,3 +22,9 @@ def test_both_launchers_time_a_real_model(tmp_path):
     real_models.main(["--quick", "--json", str(tmp_path / "out.json")])
     (turn,) = json.loads((tmp_path / "out.json").read_text())["results"]["cases"]["equal-vit"]
     assert turn["torchrun"]["step_ms"] > 0 and turn["gosgd"]["step_ms"] > 0
+
+
+def test_a_constant_buffer_does_not_travel_between_hosts(tmp_path):
+    host_traffic.main(["--quick", "--json", str(tmp_path / "out.json")])
+    sent = json.loads((tmp_path / "out.json").read_text())["results"]["bytes"]["2"]
+    assert 0 < max(sent) < 2**19
