@@ -1,0 +1,273 @@
+"""Connects a script of scripts.py to the real `Member`, as strategy.py and passes.py connect one that uses torch."""
+
+import dataclasses
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+
+import torch
+
+from exploration.host import SimulatedRanks
+from exploration.scripts import Model, mix
+from gosgd.trainers.user_scripts.collectives.call import Needs
+from gosgd.trainers.user_scripts.collectives.operations import Operation, Situation
+from gosgd.trainers.user_scripts.collectives.script_collectives import ScriptCollectives
+from gosgd.trainers.user_scripts.files.job_marks import Stopped
+from gosgd.trainers.user_scripts.journal.frames import Entry
+from gosgd.trainers.user_scripts.journal.journal import tick_of_step, tick_of_sum
+from gosgd.trainers.user_scripts.journal.operations import Operations
+from gosgd.trainers.user_scripts.journal.recorder import Recorder
+from gosgd.trainers.user_scripts.journal.store import Archive
+from gosgd.trainers.user_scripts.ranks.status import END, START, Position
+from gosgd.trainers.user_scripts.synchronous.balancing.division import Division
+from gosgd.trainers.user_scripts.synchronous.balancing.step_clock import StepClock
+from gosgd.trainers.user_scripts.synchronous.restart.context import RankContext
+from gosgd.trainers.user_scripts.synchronous.restart.member import Member
+from gosgd.trainers.user_scripts.synchronous.restart.state_machine import Role, StateMachine
+from gosgd.trainers.user_scripts.synchronous.step.step_group import StepGroup, sum_of
+
+
+def nothing(*arguments, **options):
+    pass
+
+
+class NumberModels(list):
+    """`Models` and `ScriptState` for a `Model`."""
+
+    are_warm = False
+    difference = nothing
+
+    def __init__(self, model):
+        self._model, self.state = model, self
+
+    def weight_bytes(self):
+        return 0
+
+    def read(self, is_whole):
+        state = {"weights": [self._model.weights, self._model.average]}
+        return state | {"optimizers": self._model.learning_rate} if is_whole else state
+
+    def write(self, state, with_schedules):
+        self._model.weights, self._model.average = state["weights"]
+        if with_schedules:
+            self._model.learning_rate = state["optimizers"]
+
+
+class NumberReplay:
+    """A `Replay` with the real journal, but without modules and loaders."""
+
+    batches = SimpleNamespace(lead=4)
+    show_progress = follow_saved_buffers = nothing
+
+    def __init__(self, ranks, machine, models):
+        self._models = models
+        self.recorder = Recorder(ranks, machine, nothing)
+        self.journal, self.unwatched = self.recorder.journal, self.recorder.unwatched
+        self.operations = Operations(self.recorder)
+
+    def begin_step(self):
+        self.journal.cut(tick_of_step(self.journal.position))
+
+    def note_stale_weights(self):
+        self.recorder.has_stale_weights = True
+
+    def load(self, state, with_schedules, **options):
+        self._models.write(state, with_schedules)
+        self.recorder.has_stale_weights = False
+
+    def end(self):
+        self.journal.end_repetition()
+        self.journal.forget()
+        return ""
+
+
+class MemoryStore:
+    """A `CheckpointStore` on the simulated disk."""
+
+    path, has_own_checkpoint = "checkpoint", False
+    check_ranks = wait_for_checkpoint = nothing
+
+    def __init__(self, job):
+        self._job, self._disk = job, job.disk
+        self.archive = Archive(job.board, Path())
+
+    def begin_period(self):
+        return self._job.scenario.saves_every_step
+
+    def shares_directory(self, host):
+        return True
+
+    def claims_checkpoint(self, position):
+        return self._job.board.put(f"saves-{position.number}")
+
+    def save(self, read, evaluated, in_background):
+        self._disk.checkpoint = read()
+        self._disk.evaluated = {one.position: one for one in evaluated}
+        return True
+
+    def read(self, **options):
+        return self._disk.checkpoint
+
+    def read_snapshot(self):
+        return self._disk.checkpoint and self._disk.checkpoint.snapshot
+
+    def read_evaluated(self, position):
+        return self._disk.evaluated.get(position)
+
+    def forget_evaluated(self):
+        self._disk.evaluated = {}
+
+
+class MemoryRecords:
+    """`RunRecords` for the simulated launcher."""
+
+    can_start_all_again = True
+    earlier_deaths = dict
+    begin = count_step = complete = nothing
+
+    def __init__(self, job):
+        self._job, self.deviations = job, SimpleNamespace()
+
+    def log(self, line, level=0, key=""):
+        if not key or self._job.board.put(f"logged-{key}"):
+            self._job.disk.lines.append(line)
+
+    @property
+    def has_stopped(self):
+        return self._job.board.has("stopped")
+
+    def stop(self, has_saved):
+        self._job.board.put("stopped")
+        raise Stopped(0)
+
+    def start_all_again(self, has_saved):
+        self._job.restarts_all = True
+        raise Stopped(1)
+
+    def end_if_all_start_again(self):
+        if self._job.restarts_all:
+            raise Stopped(1)
+
+
+class MemoryLogs:
+    """Of `LogFiles`, the position at which the script has ended."""
+
+    ended_at, printed_until = None, 0
+    prepare_training = begin_training = begin_step = nothing
+
+    def note_end(self, position):
+        self.ended_at = position
+
+
+class Worker:
+    """One process under `gosgd run`."""
+
+    def __init__(self, process):
+        self._process, self._job = process, process.job
+        job, self.model = process.job, Model()
+        self._ranks = ranks = SimulatedRanks(job, process.rank)
+        ranks.set_wait_for_restart(job.scenario.wait_for_restart_s)
+        self._machine = machine = StateMachine(starts_late=ranks.own.earlier > START)
+        self._models = models = NumberModels(self.model)
+        self._replay = replay = NumberReplay(ranks, machine, models)
+        self._journal, self._group = replay.journal, StepGroup(ranks)
+        self._collectives = ScriptCollectives(ranks)
+        self._world = self._collectives.new_group("0", range(job.size), job.scenario.timeout_s, uses_gpus=False)
+        files = MemoryStore(job), MemoryRecords(job), job.disk.logs.setdefault(process.rank, MemoryLogs())
+        context = RankContext(
+            machine, ranks, self._group, models, replay, *files, Division(ranks, "equal", nothing), StepClock()
+        )
+        handlers = SimpleNamespace(were_called=False, script_has_time=False, call_script=nothing)
+        handlers.install = lambda handler: setattr(process, "handler", handler)
+        self._member = Member(context, SimpleNamespace(collectives=self._collectives, own_checkpoint=None), handlers)
+        ranks.while_waiting = self._member.while_waiting
+
+    def run(self):
+        """Return the result of the script, or None after a stop."""
+        self._member.joining.prepare_training()
+        try:
+            result = self._job.scenario.script.run(self)
+            self._process.event("the end")
+            self._ranks.own.all_begun = self._ranks.waits.begun
+            self._member.complete()
+            self._ranks.move_to(Position(END))
+        except Stopped as end:
+            if end.code:
+                raise
+            result = None
+            if self._machine.trains:
+                self._job.stopped_after.append(self._machine.updates)
+        self._group.close()
+        self._collectives.close()
+        self._ranks.close()
+        return result
+
+    def begin_step(self):
+        self._process.event("the loader")
+        if self._machine.role is Role.REPLAYING:
+            ready_at = self._job.now + self._job.scenario.replayed_step_s
+            self._ranks.wait(lambda: self._job.now >= ready_at)
+        self._member.joining.check_membership()
+        self._member.begin_step()
+        self._machine.on_passes_planned(needs_real_passes=not self._models.are_warm)
+
+    def forward(self, *inputs):
+        self._process.event("a forward pass" if self._machine.is_in_step else "an evaluation")
+        key, self._computed = self._journal.key(f"output {self._machine.is_in_step}"), mix(self._ranks.rank, *inputs)
+        entry = self._journal.find(key) or Entry(self._computed)
+        self._journal.add(key, entry)
+        return entry.about
+
+    def backward(self, loss):
+        machine, member, journal = self._machine, self._member, self._journal
+        gradient = torch.tensor([self._computed])
+        if not machine.skips_work:
+            with member.faults.backward_pass():
+                if machine.role is Role.REJOINING:
+                    member.joining.rejoin_pending_all_reduce()
+                self._group.begin_gradients(sum_of(gradient), True, nothing)
+                journal.cut(tick_of_sum(journal.position))
+                self._group.finish()
+            machine.on_all_reduce()
+            self._models.are_warm = True
+        elif journal.repeats:
+            journal.cut(tick_of_sum(journal.position))
+        member.end_backward()
+        if machine.trains:
+            member.read_reports()
+        return gradient.item()
+
+    def optimizer_step(self, gradient):
+        self._process.event("an optimizer step")
+        if self._machine.trains:
+            self.model.weights = mix(self.model.weights, gradient, self.model.learning_rate)
+        self._member.count_update()
+
+    def all_reduce(self, value):
+        tensor, machine = torch.tensor([value]), self._machine
+        call = dataclasses.replace(sum_of(tensor), needs=Needs.ANY, is_common=True)
+        call.options.asyncOp = False
+        if not self._replay.operations.answer(self._world, call, sys._getframe(), is_watched=True):
+            self._member.joining.check_membership()
+            Operation(
+                self._world, call, Situation(machine.is_in_step, machine.is_member, waits_for_restart=True)
+            ).wait()
+        return tensor.item()
+
+    def use_model(self, reads):
+        self._member.weights.before_use()
+        if reads:
+            self._member.weights.before_use(reads=True)
+
+    def save(self, name):
+        """Write a file on rank 0. As with `FileProtection`, a replay overwrites none."""
+        self._process.event("a save")
+        self.use_model(reads=self._ranks.rank == 0)
+        files = self._job.disk.files
+        is_protected = self._ranks.repeats or self._machine.repeats_earlier_job or self._journal.repeats
+        if self._ranks.rank or (is_protected and name in files):
+            return
+        if is_protected:
+            self._member.weights.before_new_file()
+        files[name] = self.model.weights, self.model.average
+        self._job.disk.writes.append(name)

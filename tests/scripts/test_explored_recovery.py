@@ -1,0 +1,87 @@
+"""A script ends with DDP's result after a kill, a stop or both at any event. See exploration/explorer.py."""
+
+import pytest
+from exploration.explorer import Fault, Scenario, explore, run
+from exploration.host import simulated_host
+from exploration.scripts import Script
+
+from gosgd.trainers.user_scripts.synchronous.restart.positions import SavePoint
+from gosgd.trainers.user_scripts.synchronous.restart.state_machine import Load, StateMachine
+
+LOGS, SWAPS = Script(logs=True), Script(swaps=True)
+
+
+@pytest.fixture(autouse=True)
+def host():
+    with simulated_host():
+        yield
+
+
+def first_event(scenario, rank, name, faults=None, after=-1):
+    return run(scenario, faults or {}).events.index((rank, name), after + 1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ranks", [2, 3])
+@pytest.mark.parametrize("fault", [Fault.KILL, Fault.STOP, Fault.KILL_AND_STOP])
+def test_a_fault_at_any_event_leaves_no_trace(fault, ranks):
+    disks = explore(Scenario(LOGS if ranks == 2 else Script(steps=2), ranks), fault)
+    recovery = "with the state of the others" if fault is Fault.KILL else "continues from checkpoint"
+    assert sum(recovery in " ".join(disk.lines) for disk in disks) > len(disks) / 2
+
+
+@pytest.mark.slow
+def test_the_death_of_all_at_any_event_leaves_no_trace():
+    assert len(explore(Scenario(saves_every_step=True), Fault.KILL_ALL)) > 50
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", [Fault.KILL, Fault.KILL_AND_STOP])
+def test_weights_that_are_swapped_in_for_an_evaluation_are_not_taken_for_trained_ones(fault):
+    assert len(explore(Scenario(SWAPS), fault)) > 50
+
+
+@pytest.mark.slow
+def test_all_ranks_start_again_after_a_death_between_two_all_reduces_of_one_update():
+    disks = explore(Scenario(Script(steps=2, batches=2)), Fault.KILL)
+    assert any("continues from checkpoint" in line for disk in disks for line in disk.lines)
+
+
+def resume_finished_job():
+    disk = run(Scenario(), {})
+    assert disk.checkpoint.at.point is SavePoint.AFTER_UPDATE
+    return run(Scenario(), {}, disk).writes
+
+
+def test_a_resume_of_a_finished_job_writes_no_file_again():
+    assert resume_finished_job() == ["best", "last"]
+
+
+# ---- the explorer finds defects that are planted in the state machine
+
+
+@pytest.mark.slow
+def test_a_checkpoint_that_is_not_loaded_in_its_collective_operation_is_found(monkeypatch):
+    monkeypatch.setattr(StateMachine, "on_collective", lambda machine, name: None)
+    with pytest.raises(AssertionError, match="wrong result: the average"):
+        explore(Scenario(LOGS), Fault.KILL_AND_STOP)
+
+
+@pytest.mark.slow
+def test_a_resume_from_swapped_weights_is_found(monkeypatch):
+    on_model_use = StateMachine.on_model_use
+
+    def without_trained_weights(machine, **facts):
+        return [load for load in on_model_use(machine, **facts) if load is not Load.WEIGHTS_BEFORE_EVALUATION]
+
+    monkeypatch.setattr(StateMachine, "on_model_use", without_trained_weights)
+    with pytest.raises(AssertionError, match="wrong result: the weights"):
+        explore(Scenario(SWAPS), Fault.KILL_AND_STOP)
+
+
+def test_a_resume_that_overwrites_the_files_of_a_finished_job_is_found(monkeypatch):
+    on_resume = StateMachine.on_resume
+    monkeypatch.setattr(
+        StateMachine, "on_resume", lambda machine, resume: on_resume(machine, resume._replace(had_ended=False))
+    )
+    assert resume_finished_job() == ["best", "last", "last"]
