@@ -1,7 +1,7 @@
 """A script ends with DDP's result after a kill, a stop or both at any event. See exploration/explorer.py."""
 
 import pytest
-from exploration.explorer import Fault, Scenario, explore, run
+from exploration.explorer import Fault, Scenario, Schedule, explore, run
 from exploration.host import simulated_host
 from exploration.scripts import Script
 
@@ -55,6 +55,11 @@ def resume_finished_job():
 
 def test_a_resume_of_a_finished_job_writes_no_file_again():
     assert resume_finished_job() == ["best", "last"]
+
+
+@pytest.mark.slow
+def test_a_member_that_has_taken_a_kept_result_is_still_waited_for():
+    assert len(explore(Scenario(LOGS, schedule=Schedule(slow=0)), Fault.KILL)) > 50
 
 
 # ---- the explorer finds defects that are planted in the state machine

@@ -413,7 +413,9 @@ class Operation(ScriptWork):
         group, ranks, call = self._group, self._ranks, self.call
         name = f"result-{self._name}"
         kept = group.results.read(f"{name}-{ranks.visible_rank}") or group.results.read(name)
-        if kept is not None:
+        # A member of synchronous steps has only lost the data of a rank that has died, and is not behind.
+        is_member = self._situation.waits_for_restart and self._situation.is_lockstep
+        if kept is not None and not is_member:
             ranks.set_in_step(False)
         operation, values = kept or (call.name, None)
         fits = values is None or not call.delivers or _layout(values) == _layout(call.results)
