@@ -62,6 +62,11 @@ def test_a_member_that_has_taken_a_kept_result_is_still_waited_for():
     assert len(explore(Scenario(LOGS, schedule=Schedule(slow=0)), Fault.KILL)) > 50
 
 
+def test_a_rank_that_has_ended_leaves_its_last_results_to_one_whose_operation_fails():
+    scenario = Scenario(LOGS, ranks=3, schedule=Schedule(slow=1))
+    assert not run(scenario, {first_event(scenario, 0, "the end"): Fault.KILL}).deviations
+
+
 # ---- the explorer finds defects that are planted in the state machine
 
 

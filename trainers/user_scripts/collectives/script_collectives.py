@@ -127,7 +127,7 @@ class ScriptCollectives:
         return [result / len(group.members) for result in results] if call.reduction == Reduction.AVG else results
 
     def close(self) -> None:
-        """End all connections."""
-        self.serve()
+        """Publish the last results, whose operations may still fail on a slower rank, and end all connections."""
+        self._results.publish()
         for group in self._groups.values():
             group.roll_calls.close()
