@@ -101,8 +101,8 @@ def add_script_choices(parser: argparse._ActionsContainer) -> None:
         dest="wait_for_restart_s",
         type=duration_or_inf,
         metavar="TIME",
-        help="with balanced_sync, how long the others wait for a dead rank: 0 for not at all, or inf (default: 2m, if"
-        " its restart is under way)",
+        help="with balanced_sync, how long the others wait for a dead rank: 0 for not at all, or inf (default: until"
+        " its restart has not advanced for 2m)",
     )
     parser.add_argument(
         "--exchange",

@@ -67,6 +67,23 @@ def test_a_rank_that_has_ended_leaves_its_last_results_to_one_whose_operation_fa
     assert not run(scenario, {first_event(scenario, 0, "the end"): Fault.KILL}).deviations
 
 
+def restart_late(event, **options):
+    """Kill rank 1 in the last of ten steps, whose replay takes several times as long as the script's timeout."""
+    scenario = Scenario(Script(steps=10, logs=True), timeout_s=200, round_s=5, may_deviate=True, **options)
+    events = run(scenario, {}).events
+    return run(scenario, {max(at for at, one in enumerate(events) if one == (1, event)): Fault.KILL})
+
+
+@pytest.mark.parametrize("event", ["a forward pass", "an optimizer step"], ids=["in DDP", "in an operation"])
+def test_the_others_wait_for_as_long_as_a_replay_advances(event):
+    assert not restart_late(event, replayed_step_s=60).deviations
+
+
+@pytest.mark.parametrize("options", [{"replayed_step_s": 150}, {"replayed_step_s": 60, "wait_for_restart_s": 200}])
+def test_the_others_go_on_if_a_replay_stalls_or_exceeds_the_limit_of_the_user(options):
+    assert "from step 9 on the job lacks the samples of rank 1" in restart_late("a forward pass", **options).deviations
+
+
 # ---- the explorer finds defects that are planted in the state machine
 
 

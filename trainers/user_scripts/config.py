@@ -43,8 +43,8 @@ class ScriptOptions(Config):
         grace_s: seconds that workers have to save and leave after a stop signal.
         log_every: local steps between lines of metrics.
         checkpoint_every_s: seconds between checkpoints of the consensus model; 0: only at the end.
-        wait_for_restart_s: time for which the steps of `balanced_sync` wait for a dead rank. By default it is two
-            minutes, for a rank whose restart is under way.
+        wait_for_restart_s: time for which the steps of `balanced_sync` wait for a dead rank. By default they wait
+            until its restart has not advanced for two minutes.
         steps: whether fast workers make more steps; `auto` does so where it is known to be safe.
         group_size: processes of each worker, which average their gradients with DDP.
         exchange: `method` and its options, for a script that sets none.

@@ -378,6 +378,13 @@ class Operation(ScriptWork):
         is_source = call.needs is Needs.SOURCE and rank == self._group.members[call.options.rootRank]
         is_needed = is_source or (call.needs is Needs.ALL and not self._situation.is_for_log)
         timeout_s = _timeout_of(call) or self._group.timeout_s
+        if (
+            self._situation.waits_for_restart
+            and status
+            and status.position > START
+            and ranks.is_returning(rank, status)
+        ):
+            self._began_at = max(self._began_at, ranks.last_progress(rank, status))  # a long replay is no timeout
         if is_needed or self._position == START:
             restart_s = math.inf
         elif self._situation.waits_for_restart or self._situation.is_in_step:

@@ -26,7 +26,8 @@ from gosgd.trainers.user_scripts.ranks.worker_group import WorkerGroup
 
 RESTART_S = 30.0
 """Time for which the others wait, once, until a restarted process has caught up, with local steps."""
-_USUAL_WAIT_S = 120.0
+_STALLED_S = 120.0
+"""By default, `balanced_sync` waits for a restart until its replay has not advanced for this time."""
 STOPPED_S = 10.0
 """Time after which a process that is stopped, or whose host is silent, is no longer waited for."""
 _BEAT_S = 1.0
@@ -97,7 +98,8 @@ class Ranks:
         self._known = set(range(size)) - {rank}
         self._searched_at = -math.inf
         self._since: dict[tuple[object, ...], float] = {}
-        self._restart_s, self._awaits_hosts = 0.0, False
+        self._restart_s: float | None = 0.0
+        self._progress: dict[int, tuple[tuple[int, Position], float]] = {}
         self._signs = SignsOnBoard(self.board, rank, self._host)
         self._detector = FailureDetector(self._signs, STOPPED_S)
         self._running = RunningRanks(directory)
@@ -262,19 +264,28 @@ class Ranks:
         return self._is_within(rank, status, restart_s)
 
     def set_wait_for_restart(self, seconds: float | None) -> None:
-        """Choose the time for `is_returning`. By default, with None, it is only for restarts that are under way."""
-        self._restart_s, self._awaits_hosts = _USUAL_WAIT_S if seconds is None else seconds, seconds is not None
+        """Set the limit of `is_returning`. With None, a rank is awaited for as long as its restart advances."""
+        self._restart_s = seconds
 
     def is_returning(self, rank: int, status: Status | None) -> bool:
         """Return whether the steps of `balanced_sync` wait for a rank that is dead or has not caught up."""
-        if status is None or status.ended or rank >= self.size or not self._restart_s:
+        if status is None or status.ended or rank >= self.size or self._restart_s == 0:
             return False
         if self.responds(rank, status):
             is_expected = not status.in_exchange
         else:
-            is_on_lost_host = self._awaits_hosts and status.host != self._host
+            is_on_lost_host = self._restart_s is not None and status.host != self._host
             is_expected = is_on_lost_host or self.presence(rank, status) is Presence.RETURNING
+        if self._restart_s is None:
+            return is_expected and time.monotonic() - self.last_progress(rank, status) < _STALLED_S
         return is_expected and self._is_within(rank, status, self._restart_s)
+
+    def last_progress(self, rank: int, status: Status) -> float:
+        """Return the time at which this method has first seen the present process of a rank at its present position."""
+        place = status.generation, status.position
+        if rank not in self._progress or self._progress[rank][0] != place:
+            self._progress[rank] = place, time.monotonic()
+        return self._progress[rank][1]
 
     def _is_within(self, rank: int, status: Status, restart_s: float) -> bool:
         death = rank, status.earlier if self.responds(rank, status) else max(status.position, status.earlier)
