@@ -87,7 +87,7 @@ def peek(path: Path) -> About:
         return _about(_header(path)[1])
 
 
-def read(path: Path, shard: Shard | None = None) -> tuple[About, dict[str, Any]]:
+def read(path: Path, shard: Shard | None = None, verifies: bool = True) -> tuple[About, dict[str, Any]]:
     """Verify the checksum of a checkpoint and return its description and state, with tensors on the CPU.
 
     The tensors are views of the file, so that they can be copied straight to their place. Copy those that you keep: a
@@ -95,12 +95,13 @@ def read(path: Path, shard: Shard | None = None) -> tuple[About, dict[str, Any]]
 
     Args:
         shard: of this process. The first process of a worker verifies the checksum.
+        verifies: False skips the checksum, which reads the whole file, for a caller that uses no tensor.
 
     Raises:
         UserError: the file is damaged or not a checkpoint.
         NewerFormatError: a later release wrote it.
     """
-    shard = shard or Shard()
+    verifies = verifies and (shard is None or shard.index == 0)
     with _errors_with(path):
         header, metadata = _header(path)
         about = _about(metadata)
@@ -109,9 +110,9 @@ def read(path: Path, shard: Shard | None = None) -> tuple[About, dict[str, Any]]
         with safe_open(path, "pt") as file:
             for name in file.offset_keys():  # in the order of the file, which has no gaps between them
                 tensors[name] = file.get_tensor(name)
-                if shard.index == 0:
+                if verifies:
                     digest.update(tensors[name].reshape(-1).view(torch.uint8).numpy().data)
-        if shard.index == 0 and digest.hexdigest().encode() != header[8:][DIGITS]:
+        if verifies and digest.hexdigest().encode() != header[8:][DIGITS]:
             raise UserError("its checksum is wrong")
         for name, (dtype, shape) in json.loads(metadata["other_dtypes"]).items():
             tensors[name] = tensors[name].view(_dtype(dtype)).reshape(shape)

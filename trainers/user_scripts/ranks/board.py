@@ -23,6 +23,7 @@ from enum import IntEnum
 from pathlib import Path
 
 from gosgd.configs.support.errors import UserError
+from gosgd.configs.support.usable_memory import free_memory
 from gosgd.gossip.membership.job_directory import no_room
 from gosgd.trainers.user_scripts.ranks.journal_names import is_versioned
 
@@ -33,10 +34,12 @@ LARGE_BYTES = 2**16
 _RESERVED_BYTES = 2**22
 """Of the shared memory, for the small records without which a job cannot go on."""
 _ONLY_FOR = "only-for-"
+_COPIES_IN_MEMORY = 16
+"""A state for a restarted rank needs room for this many copies, because all ranks of a host may get one at once."""
 
 
 def only_for(host: str, name: str) -> str:
-    """Return the name of a record that goes to no other host than one."""
+    """Return the name of a record that goes to no other host than one, and that its reader removes."""
     return f"{_ONLY_FOR}{host}-{name}"
 
 
@@ -85,7 +88,8 @@ class Board:
             is_news: whether to send it to the other hosts now. Otherwise they get it only if they lack it when a new
                 connection begins.
         """
-        draft = self._draft_large(parts, size) if size > LARGE_BYTES else self._draft(parts, size)
+        in_memory = size <= LARGE_BYTES or (name.startswith(_ONLY_FOR) and self._has_ample_memory(size))
+        draft = self._draft(parts, size) if in_memory else self._draft_large(parts, size)
         on_disk = not draft.startswith(self._prefix)
         try:
             (os.symlink if on_disk else os.link)(draft, self._prefix + name)
@@ -97,6 +101,9 @@ class Board:
         if is_news:
             self.on_change(name, Change.PUT)
         return True
+
+    def _has_ample_memory(self, size: int) -> bool:
+        return _COPIES_IN_MEMORY * size + _RESERVED_BYTES < min(shutil.disk_usage(self.folder).free, free_memory())
 
     def _draft_large(self, parts: Iterable[Data], size: int) -> str:
         """Write to the disk, or else to the shared memory. A quota shows only when a write fails."""

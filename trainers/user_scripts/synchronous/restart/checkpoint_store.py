@@ -184,18 +184,21 @@ class CheckpointStore:
         content = {"vector": vector, "began_at": self._checkpoint.run_began_at, "script": script}
         return file_format.to_file(about, content, copy=copies)
 
-    def read(self) -> Saved | None:
+    def read(self, verifies: bool = True) -> Saved | None:
         """Return the checkpoint, or None if there is none of this method.
+
+        Args:
+            verifies: False skips the checksum. The state must not be used then.
 
         Raises:
             UserError: it is damaged.
         """
-        return self._read(self._checkpoint.path)
+        return self._read(self._checkpoint.path, verifies)
 
-    def _read(self, path: Path) -> Saved | None:
+    def _read(self, path: Path, verifies: bool = True) -> Saved | None:
         if not path.exists():
             return None
-        about, content = file_format.read(path)
+        about, content = file_format.read(path, verifies=verifies)
         if "script" not in content:
             return None
         self._checkpoint.run_began_at = content["began_at"]

@@ -54,10 +54,11 @@ class Checkpoints:
 
     def read(self) -> None:
         """Read the checkpoint, if there is one, and apply what an earlier job has learned about moving rows."""
-        saved = self._store.read()
+        may_resume = not self._machine.starts_late  # a late process gets its state from a member
+        saved = self._store.read(verifies=may_resume)
         if saved is None:
             return
-        self._saved = None if self._machine.starts_late else saved
+        self._saved = saved if may_resume else None
         self.resumed_at = saved.at.updates
         self._division.plan.short_of_memory = set(saved.short_of_memory)
         if saved.obstacle and self._run.may_be_new_start:  # otherwise the user may have corrected the script
