@@ -56,7 +56,7 @@ class Strategy:
 
     @property
     def has_trained(self) -> bool:
-        """Whether that has been so at any time."""
+        """Whether `is_training` has been True at any time."""
         return self.is_training
 
     @property
@@ -91,11 +91,11 @@ class Strategy:
     # ---- the script's own work
 
     def unwatched(self) -> AbstractContextManager[None]:
-        """Return a context for work whose values the script does not see."""
+        """Return a context for gosgd's own tensor operations, which the journal neither records nor replays."""
         return contextlib.nullcontext()
 
     def call_of_module(self, module: nn.Module) -> Function | None:
-        """Return what takes the place of the call of a module, or None."""
+        """Return a function to run in place of `module(...)`, or None for the usual call."""
         return None
 
     def call_compiled(self, function: Function, arguments: Any, options: Any) -> Any:
@@ -121,34 +121,34 @@ class Strategy:
         return False
 
     def note_other_parallelism(self, name: str) -> None:
-        """Take note that the script does not train whole models in the processes of the job."""
+        """Called when the script uses something else than DDP in these processes, such as FSDP or `spawn`."""
 
     def note_join(self) -> None:
-        """Take note that the script enters `Join`, with which ranks make different numbers of steps."""
+        """Called when the script enters `Join`, with which ranks make different numbers of steps."""
 
     def before_use(self, module: nn.Module | None, frame: FrameType, evaluates: bool = False) -> None:
-        """Take note that the script evaluates, saves or loads a module, or with None any object."""
+        """Called before the script evaluates, saves or loads a module, or with None any object."""
 
     def before_save(self, saved: Any) -> None:
-        """Take note of the argument of `torch.save`."""
+        """Called before `torch.save` writes an object."""
 
     # ---- one step, in the order of the calls
 
     def begin_loading(self, frame: FrameType) -> None:
-        """Take note that the script is about to begin a pass over a loader."""
+        """Called before the script begins a pass over a loader."""
 
     def new_pass(self, sampler: Iterable[Batch], samples: int | None, loader: Any, frame: FrameType) -> WatchedPass:
         """Return the iterator over the batch sampler of a loader, which is None if a library hides it."""
         return WatchedPass(sampler, samples)
 
     def note_loading(self, seconds: float) -> None:
-        """Take note of the time for which the script has waited for a batch of a `DataLoader`."""
+        """Called with the time for which the script has waited for a batch of a `DataLoader`."""
 
     def hand_over(self, loader_pass: WatchedPass, frame: FrameType) -> None:
-        """Take note that a loop gets a batch."""
+        """Called when a loop gets a batch."""
 
     def begin_forward(self, ddp: Any, inputs: Any, frame: FrameType) -> Forward:
-        """Take note of a forward pass through DDP, with its positional and its named inputs."""
+        """Called before a forward pass through DDP, with its args and kwargs. Return whether it is skipped."""
         return Forward()
 
     def backward(self, run: Callable[[], None], roots: Any, is_usual: bool, frame: FrameType) -> None:
@@ -160,27 +160,27 @@ class Strategy:
         run()
 
     def note_cuda_graph(self, may_contain_step: bool) -> None:
-        """Take note that a CUDA graph will be captured. One of the script's own may contain DDP and the optimizer."""
+        """Called before a CUDA graph is captured. One of the script's own may contain DDP and the optimizer."""
 
     def note_gradient_call(self, creates_graph: bool) -> None:
-        """Take note that the script calls `torch.autograd.grad`."""
+        """Called when the script calls `torch.autograd.grad`."""
 
     def before_update(self, optimizer: Optimizer, closure: Function | None) -> Function | None:
-        """Take note of the beginning of `optimizer.step()`, and return the closure that it is to get."""
+        """Called before `optimizer.step()`. Return the closure that it is to get."""
         return closure
 
     def after_update(self, optimizer: Optimizer, frame: FrameType) -> None:
-        """Take note of the end of `optimizer.step()`."""
+        """Called after `optimizer.step()`."""
 
     def after_scaler(self, scaler: Any, frame: FrameType) -> None:
-        """Take note of the end of `GradScaler.step`, which may have skipped the update."""
+        """Called after `GradScaler.step`, which may have skipped the update."""
 
     def step_scheduler(self, scheduler: Any, step: Callable[[], None], has_arguments: bool) -> None:
-        """Do what the script's call of `scheduler.step()` means."""
+        """Called in place of `scheduler.step()`, which `step` carries out."""
         step()
 
     def finish_pass(self, loader_pass: WatchedPass) -> None:
-        """Take note that a loop has got all batches."""
+        """Called when a loop has got all batches."""
 
     # ---- collective operations
 
