@@ -17,8 +17,8 @@ def host():
         yield
 
 
-def first_event(scenario, rank, name, faults=None, after=-1):
-    return run(scenario, faults or {}).events.index((rank, name), after + 1)
+def first_event(scenario, rank, name, faults=None):
+    return run(scenario, faults or {}).events.index((rank, name))
 
 
 @pytest.mark.slow
@@ -82,6 +82,14 @@ def test_the_others_wait_for_as_long_as_a_replay_advances(event):
 @pytest.mark.parametrize("options", [{"replayed_step_s": 150}, {"replayed_step_s": 60, "wait_for_restart_s": 200}])
 def test_the_others_go_on_if_a_replay_stalls_or_exceeds_the_limit_of_the_user(options):
     assert "from step 9 on the job lacks the samples of rank 1" in restart_late("a forward pass", **options).deviations
+
+
+def test_a_stop_during_the_restart_of_a_rank_that_is_no_member_loses_no_sample():
+    """The rank dies while the ranks agree on the checkpoint, so that the first all-reduce loses no member."""
+    scenario = Scenario(LOGS)
+    faults = {first_event(scenario, 1, "an all-reduce"): Fault.KILL}
+    faults[first_event(scenario, 1, "a forward pass", faults)] = Fault.STOP
+    assert not run(scenario, faults).deviations
 
 
 # ---- the explorer finds defects that are planted in the state machine

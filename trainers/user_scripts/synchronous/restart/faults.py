@@ -139,6 +139,10 @@ class FaultHandler:
                 " all ranks must make the same number of steps, as under torchrun"
             )
 
+    def on_incomplete_group(self) -> None:
+        """After a stop signal, abandon the step. A resume makes it with the samples of all ranks."""
+        self._abandon_step_if_stopping()
+
     def on_minority(self, unreachable: Sequence[int]) -> None:
         """Warn that the step waits for ranks that may be training on the other side of a split network."""
         self._abandon_step_if_stopping()

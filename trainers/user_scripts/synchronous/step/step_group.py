@@ -45,6 +45,9 @@ class Listener(Protocol):
     def on_member_lost(self, rank: int) -> None:
         """Is called when a new group lacks a process that was a member."""
 
+    def on_incomplete_group(self) -> None:
+        """Is called before a new group that lacks an initial rank makes its first operation."""
+
     def on_gradient_lost(self, missing: Sequence[int]) -> None:
         """Is called before an all-reduce is repeated with zeros for this member's gradient, and without some ranks."""
 
@@ -461,6 +464,8 @@ class StepGroup:
             if rank not in seats:
                 self._board.put(_drop_record(rank, self.members[rank].since))
             self._listener.on_member_lost(rank)
+        if any(rank not in seats for rank in range(self._ranks.size)):
+            self._listener.on_incomplete_group()
         self._earlier_members.append(self.members)
         self.members, self._team, self.awaits_restart = seats, team, False
         self._commits.enter_group(team.name)
