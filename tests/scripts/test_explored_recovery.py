@@ -92,6 +92,12 @@ def test_a_stop_during_the_restart_of_a_rank_that_is_no_member_loses_no_sample()
     assert not run(scenario, faults).deviations
 
 
+@pytest.mark.slow
+def test_a_stop_between_two_updates_of_a_step_is_exact_or_a_deviation():
+    disks = explore(Scenario(Script(steps=2, updates=2), may_deviate=True), Fault.KILL_AND_STOP)
+    assert 0 < sum(bool(disk.deviations) for disk in disks) < len(disks) / 2
+
+
 # ---- the explorer finds defects that are planted in the state machine
 
 

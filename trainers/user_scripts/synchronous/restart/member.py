@@ -189,6 +189,10 @@ class Member:
             self._replay.load(self.catch_up.final_state().state, with_schedules=False)
         elif load is not None:
             self.checkpoints.restore(load)
+            if machine.has_skipped_unsaved_update:
+                deviations.warn(
+                    f"the job lacks update {machine.updates}, because it was stopped between two updates of one step"
+                )
 
     def _store_position(self) -> None:
         """Copy the machine's position to this rank's status. In a replay, that may end the protection of files."""

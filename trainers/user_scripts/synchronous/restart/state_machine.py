@@ -331,6 +331,17 @@ class StateMachine:
             return Load.FINAL_STATE
         return None
 
+    @property
+    def has_skipped_unsaved_update(self) -> bool:
+        """Whether a resume has skipped an optimizer step that its checkpoint lacks.
+
+        A rank that saves after an update cannot know that the step has another one, and a resume ends only at the start
+        of a step.
+        """
+        if self.resume is None:
+            return False
+        return self.position > self.resume.saved_at.position and self.updates > self.resume.saved_at.updates
+
     # ---- between two steps
 
     def on_step_left(self) -> None:
@@ -397,7 +408,7 @@ class StateMachine:
 
     @property
     def can_save(self) -> bool:
-        """Whether all ranks could continue from the present weights. They cannot between two updates of a step."""
+        """Whether the weights are those of the step's start, or of an update that no backward pass has followed."""
         return not self.is_in_optimizer and (self.has_updated or not self.updates_in_step)
 
     @property
