@@ -57,7 +57,7 @@ class NumberReplay:
     """A `Replay` with the real journal, but without modules and loaders."""
 
     batches = SimpleNamespace(lead=4)
-    show_progress = follow_saved_buffers = nothing
+    follow_saved_buffers = nothing
 
     def __init__(self, ranks, machine, models):
         self._models = models

@@ -15,6 +15,7 @@ from gosgd.trainers.user_scripts.synchronous.restart.catch_up import NEVER, Catc
 from gosgd.trainers.user_scripts.synchronous.restart.checkpoints import Checkpoints
 from gosgd.trainers.user_scripts.synchronous.restart.context import RankContext
 from gosgd.trainers.user_scripts.synchronous.restart.positions import FIRST_POSITION, LoopPosition
+from gosgd.trainers.user_scripts.synchronous.restart.progress import ReplayProgress
 from gosgd.trainers.user_scripts.synchronous.restart.recovery_server import RecoveryServer
 from gosgd.trainers.user_scripts.synchronous.restart.snapshots import Membership
 from gosgd.trainers.user_scripts.synchronous.restart.state_machine import Load, Resume, Role
@@ -52,6 +53,7 @@ class Joining:
         self._checkpoints = checkpoints
         self._catch_up = catch_up
         self._server = server
+        self._progress = ReplayProgress(context.run.log)
         self._next_poll = 0.0
         if self._machine.starts_late:
             self._ranks.behind_until = NEVER
@@ -123,7 +125,7 @@ class Joining:
         if is_far and now < self._next_poll:
             return False
         self._next_poll = now + _POLL_S
-        self._replay.show_progress(self._end_of_replay)
+        self._progress.update(self._ranks.rank, self._machine.position.number, self._end_of_replay)
         return True
 
     def _end_of_replay(self) -> int:
@@ -214,6 +216,7 @@ class Joining:
         ranks, own = self._ranks, self._ranks.own
         self._machine.on_recovered(updates)
         inexact = self._replay.end()
+        self._progress.clear()
         self._clock.restart(is_timed=False)
         ranks.behind_until = START
         own.earlier = min(own.earlier, own.position)

@@ -9,6 +9,7 @@ from gosgd.trainers.user_scripts import deviations
 from gosgd.trainers.user_scripts.collectives.roll_call import LostRankError
 from gosgd.trainers.user_scripts.health.replicas import ReplicaWatch
 from gosgd.trainers.user_scripts.process import ScriptProcess
+from gosgd.trainers.user_scripts.ranks.status import Status
 from gosgd.trainers.user_scripts.signal_handlers import SignalHandlers
 from gosgd.trainers.user_scripts.synchronous.balancing.ledger import Ledger
 from gosgd.trainers.user_scripts.synchronous.restart.catch_up import NEVER, CatchUp
@@ -18,6 +19,7 @@ from gosgd.trainers.user_scripts.synchronous.restart.evaluation_weights import E
 from gosgd.trainers.user_scripts.synchronous.restart.faults import FaultHandler
 from gosgd.trainers.user_scripts.synchronous.restart.joining import Joining
 from gosgd.trainers.user_scripts.synchronous.restart.positions import LoopPosition
+from gosgd.trainers.user_scripts.synchronous.restart.progress import ReplayProgress
 from gosgd.trainers.user_scripts.synchronous.restart.recovery_server import RecoveryServer
 from gosgd.trainers.user_scripts.synchronous.restart.state_machine import Action, Applicant, Ending, Load, Role
 from gosgd.trainers.user_scripts.synchronous.step.models import DDPModel
@@ -60,6 +62,7 @@ class Member:
         self.ledger = Ledger(ranks, group)
         self.replicas = ReplicaWatch(ranks, lambda: [(one.module, one.synchronized) for one in models])
         self.reduced: list[DDPModel] = []
+        self._progress = ReplayProgress(context.run.log)
         self._missing: set[int] = set()
         self._next_poll = self._next_poll_between_steps = self._next_poll_in_all_reduce = 0.0
 
@@ -108,6 +111,7 @@ class Member:
             self._poll(is_blocked=False)
             self.joining.check_membership()
             self._advise_on_slow_link()
+            self._progress.clear()
         self._run.count_step(machine.updates, self._division.plan.account)
         self.replicas.begin_step(machine.updates)
 
@@ -220,11 +224,22 @@ class Member:
             return
         else:
             self._next_poll_in_all_reduce = now + _POLL_IN_STEPS_S
-        if any(ranks.is_returning(*other) for other in ranks.others().items()):
+        others = {rank: status for rank, status in ranks.others().items() if status is not None}
+        if returning := [rank for rank, status in others.items() if ranks.is_returning(rank, status)]:
             self._journal.publish()
+            self._log_remote_replays(returning, others)
         self._poll(is_blocked)
         if self._machine.is_stop_requested and not group.is_waiting:
             self.faults.stop_if_rank_is_missing()
+
+    def _log_remote_replays(self, returning: list[int], others: dict[int, Status]) -> None:
+        """In the lowest rank of a host, log the progress of replays on other hosts, whose own lines appear there."""
+        own = self._ranks.own
+        if any(rank < self._ranks.rank and status.host == own.host for rank, status in others.items()):
+            return
+        for rank in returning:
+            if others[rank].host != own.host and others[rank].position.step:
+                self._progress.update(rank, others[rank].position.step, lambda: own.position.step)
 
     def _poll(self, is_blocked: bool) -> None:
         self._next_poll = time.monotonic() + _POLL_S
