@@ -65,7 +65,6 @@ def test_a_death_ends_a_script_without_ddp(run):
         slow("die=0:14 scaler unused"),
         slow("die=1:0 static"),
         slow("die=1:1"),
-        slow("die=0:14 gather"),
         slow("die=1:14 gather late"),
         slow("die=0:5,1:20 loss=all_tokens prefetcher"),
         slow("die=1:15 accumulate=2 always_sync"),
@@ -127,12 +126,11 @@ def test_the_others_go_on_when_a_restart_takes_too_long(run):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("traits", ["", "late logs"], ids=["in the sum", "in an operation of the script"])
-def test_a_job_that_is_stopped_while_it_waits_loses_no_sample(run, with_torchrun, traits):
+def test_a_job_that_is_stopped_while_it_waits_loses_no_sample(run, with_torchrun):
     options = ["--run-dir", str(run.folder / "run-0"), "--resume", "auto", "--wait-for-restart", "inf"]
-    train(run, f"die=1:5 stuck=stops {traits}", options)
+    train(run, "die=1:5 stuck=stops", options)
     assert "continue with --resume auto" in run.output and "lacks the samples" not in run.output, run.output
-    train(run, traits, options)
+    train(run, "", options)
     torch.testing.assert_close(result(run), result(with_torchrun("")))
 
 

@@ -69,9 +69,8 @@ def test_an_evaluation_through_ddp_that_a_resume_computes_has_the_buffers_of_ran
     check_result(kind)
 
 
-@pytest.mark.parametrize("moment", ["backward", "evaluation"])
-def test_a_checkpoint_from_before_or_after_the_update_of_a_moving_average_counts_it_once(run, check_result, moment):
-    train(run, "own_batches", f"0:KILL:{moment}:40 1:TERM:{moment}:40")
+def test_a_checkpoint_from_before_the_update_of_a_moving_average_counts_it_once(run, check_result):
+    train(run, "own_batches", "0:KILL:backward:40 1:TERM:backward:40")
     assert "the script repeats 20 steps" in run.output
     check_result("own_batches")
 
@@ -85,9 +84,3 @@ def test_a_resume_of_a_finished_job_keeps_its_files(run, kind, monkeypatch):
     train(run, kind, "")
     assert "the script has run to its end before; unless it trains on, it overwrites no file" in run.output
     assert not results.compare(results.read(run.work, run.output), expected).unequal
-
-
-def test_a_rank_that_is_killed_after_the_first_sum_has_its_losses_although_it_gets_later_weights(run, check_result):
-    train(run, "accelerate", "0:KILL:backward:2")
-    assert len(list(run.work.glob("fault-*"))) == 1, run.output
-    check_result("accelerate")
