@@ -310,18 +310,19 @@ class _Watch(TorchDispatchMode):  # type: ignore[no-untyped-call]
 
     @staticmethod
     def _add(storages: weakref.WeakValueDictionary[int, Any], tensors: Collection[Tensor]) -> None:
-        storages.update({id(storage): storage for one in tensors if (storage := _storage(one)) is not None})
+        for storage in map(_storage, tensors):
+            if storage is not None:
+                storages[id(storage)] = storage
 
     def __torch_dispatch__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if self.wants_autocast:
             _check_autocast(torch.get_autocast_dtype(self.device.type))
-        name, schema = function.overloadpacket.__name__, function._schema.arguments
-        given = dict(zip((one.name for one in schema), args, strict=False)) | (kwargs or {})
-        read = {id(_storage(one)) for one in tensors_in(given)}
+        name, arguments, written = _schema_of(function)
+        given = dict(zip(arguments, args, strict=False)) | (kwargs or {})
+        read = {id(_storage(one)) for one in tensors_in([*given.values()])}
         is_from_inputs = any(storage in self._from_inputs for storage in read)
-        for argument in schema:
-            if argument.alias_info is not None and argument.alias_info.is_write:
-                self._check_writes(tensors_in(given.get(argument.name)))
+        for argument in written:
+            self._check_writes(tensors_in(given.get(argument)))
         if name == "_local_scalar_dense" and is_from_inputs and args[0].is_floating_point():
             raise NotDivisibleError("reads a number with item() in its forward pass")
         self._note_comparison(name, given)
@@ -363,7 +364,7 @@ class _Watch(TorchDispatchMode):  # type: ignore[no-untyped-call]
                 given[key] = 0.0
         values = list(given.values())
         result = function(*values[:positional], **dict(list(given.items())[positional:]))
-        if is_random and not any(key in (one.name for one in function._schema.arguments) for key in _DROPOUT):
+        if is_random and not any(key in _schema_of(function)[1] for key in _DROPOUT):
             return self._without_chance(name, given, result)
         return result
 
@@ -383,6 +384,14 @@ class _Watch(TorchDispatchMode):  # type: ignore[no-untyped-call]
                 return result.copy_(torch.as_tensor(given["mean"] + 0.5 * given.get("std", 1), device=result.device))
             return result.fill_(0.6 if result.is_floating_point() else given.get("high", given.get("to") or 2) - 1)
         return result
+
+
+@functools.cache
+def _schema_of(operator: Any) -> tuple[str, list[str], list[str]]:
+    """Return the name of an ATen operator, the names of its arguments, and the names of those that it writes to."""
+    arguments = operator._schema.arguments
+    written = [one.name for one in arguments if one.alias_info is not None and one.alias_info.is_write]
+    return operator.overloadpacket.__name__, [one.name for one in arguments], written
 
 
 def _is_zero(factor: Any) -> bool:
