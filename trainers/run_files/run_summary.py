@@ -5,7 +5,9 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Mapping
-from typing import Any, NotRequired, TypedDict
+from typing import Any
+
+from typing_extensions import NotRequired, TypedDict
 
 from gosgd.configs.support.atomic_files import to_json, write_atomically
 from gosgd.configs.support.format_versions import SUMMARY
