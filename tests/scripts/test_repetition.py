@@ -108,4 +108,5 @@ def test_wandb_and_mlflow_continue_their_runs_with_each_step_once(run):
         assert [int(line.split()[2]) for line in metric.read_text().splitlines()] == expected
     first, second = sorted(run.work.glob("wandb/offline-run-*/*.wandb"))
     assert first.name == second.name
-    assert [row["number"] for row in wandb_records(second)["history"]] == expected[5:]
+    stored = [path for path in (first, second) if path.stat().st_size > 7]  # a killed service may leave only a header
+    assert [row["number"] for path in stored for row in wandb_records(path)["history"]] == expected

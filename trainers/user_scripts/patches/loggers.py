@@ -20,6 +20,8 @@ from typing import Any
 
 from gosgd.configs.support.patches import when_imported, wrap
 from gosgd.trainers.user_scripts.recovery.log_files import LogFiles
+from gosgd.trainers.user_scripts.recovery.wandb_rows import WandbRows
+from gosgd.trainers.user_scripts.safeguard import Safeguard
 from gosgd.trainers.user_scripts.strategy import Function
 
 _EARLIER = "_gosgd_earlier"
@@ -151,24 +153,33 @@ def _patch_csv_logger(logs: LogFiles, module: Any) -> None:
 
 
 def _patch_wandb(logs: LogFiles, module: Any) -> None:
+    rows: dict[str, WandbRows] = {}
+
+    def begin_or_resume(begin: Function, options: dict[str, Any]) -> Any:
+        if options.get("id") or os.environ.get("WANDB_RUN_ID"):
+            return begin(**options)
+        begun = functools.cache(lambda: begin(**options))
+        name, is_known = logs.remember("wandb", lambda: begun().id)
+        return begin(**options | {"id": name, "resume": "allow"}) if is_known else begun()
+
     @wrap("wandb", module, "init")
     def initialize(original: Function, *arguments: Any, **options: Any) -> Any:
-        if not logs.is_followed or options.get("id") or os.environ.get("WANDB_RUN_ID"):
+        if not logs.is_followed:
             return original(*arguments, **options)
-        begun = []
-
-        def begin() -> Any:
-            begun.append(original(*arguments, **options))
-            return begun[0].id
-
-        name, is_known = logs.remember("wandb", begin)
-        return original(*arguments, **options | {"id": name, "resume": "allow"}) if is_known else begun[0]
+        run = begin_or_resume(functools.partial(original, *arguments), options)
+        with Safeguard.with_warning("the search for lost rows of Weights & Biases"):
+            if run.settings.mode not in ("disabled", "shared") and run.id not in rows:  # those modes have no steps
+                first_step, is_continued = logs.remember("wandb-step", lambda: run.step)
+                if is_continued:
+                    rows[run.id] = WandbRows(run, first_step, logs.time_of_first_start())
+        return run
 
     @wrap("wandb", module.sdk.wandb_run.Run, "log")
-    def log(original: Function, *arguments: Any, **options: Any) -> None:
-        """Its own process has the rows at once, and an offline run cannot be read."""
-        if not logs.is_followed or logs.is_new_call():
-            original(*arguments, **options)
+    def log(original: Function, run: Any, data: Any, step: Any = None, commit: Any = None, **options: Any) -> None:
+        """Leave out a call that an earlier process has made, unless its row was lost."""
+        is_lost = bool(rows) and run.id in rows and not rows[run.id].is_stored(step, commit)
+        if not logs.is_followed or logs.is_new_call() or is_lost:
+            original(run, data, step, commit, **options)
 
 
 # ---- MLflow
