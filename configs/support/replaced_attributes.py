@@ -30,9 +30,11 @@ REPLACED = {
     # ---- steps are followed, rows move, and a replay skips work
     "torch": "save load set_autocast_enabled",
     "torch._dynamo.eval_frame:_TorchDynamoContext": "__call__",
-    "torch.amp:GradScaler": "step _unscale_grads_",
+    "torch.amp:GradScaler": "__init__ step _unscale_grads_",
     "torch.autograd": "backward grad",
-    "torch.nn:Module": "forward train zero_grad state_dict _load_from_state_dict _compiled_call_impl",
+    "torch.nn:Module": (
+        "__init__ __setstate__ forward train zero_grad state_dict _load_from_state_dict _compiled_call_impl"
+    ),
     "torch.nn.functional": "batch_norm",
     "torch.nn.parallel:DistributedDataParallel": "__init__ forward register_comm_hook _sync_buffers",
     "torch.nn.utils": "clip_grad_norm_",
@@ -82,6 +84,7 @@ REPLACED = {
     "os": "chdir link mkdir remove rename replace rmdir symlink unlink",
     "safetensors.torch": "serialize_file",
     "shutil": "copyfile rmtree",
+    "threading": "excepthook",
     # ---- optimizers of YAML jobs
     "torch.optim:Adam": (
         "_step_supports_amp_scaling _accelerator_graph_capture_health_check _cuda_graph_capture_health_check"

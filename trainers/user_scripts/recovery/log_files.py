@@ -11,12 +11,14 @@ import builtins
 import contextlib
 import io
 import json
+import logging
 import os
 import re
 import stat
 import sys
 import threading
 import time
+import traceback
 import weakref
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -30,6 +32,8 @@ from gosgd.trainers.user_scripts.ranks.status import END
 from gosgd.trainers.user_scripts.terminal import CONTINUES
 
 Function = Callable[..., Any]
+
+_log = logging.getLogger("gosgd")
 
 _BEFORE_TRAINING = -1
 _MOST_LOGS = 64
@@ -178,6 +182,14 @@ class LogFiles:
             log.files = [weakref.ref(log.stream)]
         wrap("python", builtins, "open")(self._open)
         patch("python", io, open=builtins.open)
+        wrap("python", threading, "excepthook")(self._show_error_of_thread)
+
+    def _show_error_of_thread(self, original: Function, failure: threading.ExceptHookArgs) -> None:
+        """A replay discards the standard error, although this thread may not have failed the first time."""
+        if self._logs["stderr"].sink is not None and failure.exc_type is not SystemExit:
+            lines = traceback.format_exception(failure.exc_type, failure.exc_value, failure.exc_traceback)
+            _log.warning("a thread of rank %d has failed in the replay: %s%s", self._rank, lines[-1], "".join(lines))
+        original(failure)
 
     def stop_following(self) -> None:
         """Leave the logs to the script, which will not be repeated."""
