@@ -72,7 +72,7 @@ class Format:
 CHECKPOINT = Format("checkpoint", 1)
 SNAPSHOT = Format("central variable", 2)
 TRACE = Format("trace", 3)
-JOURNAL = Format("journal", 1)
+JOURNAL = Format("journal", 2)
 SUMMARY = Format("summary", 2)
 RUN_DIRECTORY = Format("run directory", 6)
 SWEEP = Format("sweep", 1)

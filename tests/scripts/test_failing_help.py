@@ -37,7 +37,7 @@ RECORDING = [
     *("journal.journal.Journal.part_of", "journal.generators.Generators.read"),
     *(
         "journal.layouts.Layouts.take_apart",
-        "synchronous.step.buffers.Buffers.read",
+        "state.own_record.Selection.record",
         "synchronous.restart.snapshots.Snapshots.write",
     ),
 ]

@@ -80,8 +80,8 @@ def test_a_resumed_job_continues_the_journal_of_its_checkpoint(tmp_path, saved):
 
 
 def test_a_damaged_segment_and_a_later_format_are_refused(tmp_path, saved):
-    with pytest.raises(NewerFormatError, match="got journal format version 2, expected at most 1"):
-        restore(tmp_path, saved | {"format_version": 2})
+    with pytest.raises(NewerFormatError, match="got journal format version 3, expected at most 2"):
+        restore(tmp_path, saved | {"format_version": 3})
     segment = next((tmp_path / "journal").glob("*.segment"))
     segment.write_bytes(segment.read_bytes()[:-1])
     with pytest.raises(UserError, match=f"{segment} is missing or damaged"):

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import torch
 
-from gosgd.trainers.user_scripts.recovery.script_state import ScriptState
+from gosgd.trainers.user_scripts.state.parameter_copies import only_copy_of
 
 
 @pytest.mark.slow
@@ -26,8 +26,8 @@ def test_a_thread_can_build_tuples_while_gosgd_looks_for_a_moving_average(reques
         thread = pool.submit(build_tuples)
         try:
             has_begun.wait()
-            states = [ScriptState([model]) for _ in range(3)]
+            found = [only_copy_of(list(model.parameters())) for _ in range(3)]
         finally:
             has_ended.set()
     thread.result()
-    assert states[0].read(is_whole=False)["outside"]["moving average 0.0"] is average[0]
+    assert found[0][0] is average[0]

@@ -24,6 +24,7 @@ from gosgd.trainers.user_scripts.files.run_files import RunFiles
 from gosgd.trainers.user_scripts.local_steps.launched import LaunchedSteps
 from gosgd.trainers.user_scripts.local_steps.trainings import Choices
 from gosgd.trainers.user_scripts.patches import torch_distributed, torch_training
+from gosgd.trainers.user_scripts.patches.constructors import patch_constructors
 from gosgd.trainers.user_scripts.patches.loggers import patch_loggers
 from gosgd.trainers.user_scripts.process import ScriptProcess
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
@@ -32,6 +33,7 @@ from gosgd.trainers.user_scripts.ranks.worker_group import WorkerGroup
 from gosgd.trainers.user_scripts.recovery import unfinished_files
 from gosgd.trainers.user_scripts.recovery.file_protection import FileProtection, keep_working_directories
 from gosgd.trainers.user_scripts.recovery.log_files import LogFiles
+from gosgd.trainers.user_scripts.state.thread_draws import ThreadDraws
 from gosgd.trainers.user_scripts.synchronous.restart.catch_up import NoMemberLeftError
 from gosgd.trainers.user_scripts.synchronous.strategy import Synchronous
 from gosgd.trainers.user_scripts.terminal import NOTE
@@ -62,6 +64,7 @@ class ScriptWorker(ScriptProcess):
         self._local_steps = LaunchedSteps(self, files, Choices(run.run.steps, {} if is_balanced else run.run.exchange))
         self._synchronous = Synchronous(self, files, self.logs) if is_balanced else None
         self.strategy = self._synchronous or self._local_steps
+        self._thread_draws = ThreadDraws(self._is_past_replay)
 
     def install(self) -> None:
         """Prepare torch and gosgd for the script."""
@@ -76,9 +79,12 @@ class ScriptWorker(ScriptProcess):
         torch_training.patch_models()
         if self._synchronous is not None:
             torch_training.patch_calls()
+            patch_constructors()
             if not ranks.is_guest:
                 self.logs.follow()
                 patch_loggers(self.logs)
+                if self.is_continuation:
+                    self._thread_draws.install()
         unfinished_files.remove_unfinished(ranks)
         keep_working_directories(ranks)
         provide_job(trainings.job_of_next)
@@ -134,6 +140,15 @@ class ScriptWorker(ScriptProcess):
         elif not protects and self._protection is not None:
             self._protection.end()
             self._protection = None
+            if self._synchronous is not None:
+                self._thread_draws.report(ranks.rank)
+
+    def _is_past_replay(self) -> bool:
+        """Return whether the script trains, and will replay no steps. Other threads call this."""
+        strategy = self._synchronous
+        if strategy is None or strategy.is_plain or strategy.has_updated_without_ddp:
+            return True
+        return self.ranks.own.met.step > 0 and self._protection is None
 
     @property
     def _has_exchange(self) -> bool:

@@ -56,7 +56,7 @@ class Call:
         self.is_own = False
         self.origin = Origin.NOTHING
         self.output = MISSING
-        self.module: tuple[nn.Module, list[Tensor]] | None = None
+        self.module: tuple[nn.Module, dict[tuple[str, str], Tensor]] | None = None
 
 
 class Calls:
@@ -77,7 +77,7 @@ class Calls:
         self._begun = 0
         self._last: dict[Any, Entry] = {}
         self._weights: dict[Hashable, list[weakref.ref[Tensor]]] = {}
-        self._left_behind: dict[Hashable, list[Tensor]] = {}
+        self._left_behind: dict[Hashable, list[tuple[nn.Module, str]]] = {}
 
     # ---- modules and functions
 
@@ -191,7 +191,8 @@ class Calls:
         if loop.skips_work and not is_needed and (is_pass or loop.is_in_step or call.is_own):
             self._skip(call)
         if call.output is not MISSING:
-            self._stand_ins.mark(self._left_behind.get(call.owner, ()), Origin.OWN)
+            outdated = [vars(owner).get(name) for owner, name in self._left_behind.get(call.owner, ())]
+            self._stand_ins.mark(outdated, Origin.OWN)
             recorder.follow_generators(call.key.beside("after"))
         else:
             call.module = module, _small_attributes(module)
@@ -241,9 +242,10 @@ class Calls:
             layouts.restore(layout, call.entry, call.origin)
             if call.module is not None:  # such as an auxiliary loss, which a skipped call will not replace
                 module, before = call.module
-                new = [one for one in _small_attributes(module) if not any(one is old for old in before)]
-                self._left_behind[call.owner] = new or self._left_behind.get(call.owner, [])
-                self._stand_ins.mark(new if call.origin else (), Origin.OWN)
+                new = {place: one for place, one in _small_attributes(module).items() if one is not before.get(place)}
+                places = [(module.get_submodule(path), name) for path, name in new]
+                self._left_behind[call.owner] = places or self._left_behind.get(call.owner, [])
+                self._stand_ins.mark(new.values() if call.origin else (), Origin.OWN)
             if journal.end == OPEN:
                 self._last[_alike(call)] = without_values(layouts.entry_of(layout, call.shapes))
         if not journal.repeats and not call.origin:
@@ -275,9 +277,10 @@ class Calls:
         self._left_behind.clear()
 
 
-def _small_attributes(module: nn.Module) -> list[Tensor]:
-    values = (value for one in module.modules() for value in vars(one).values())
-    return [value for value in values if is_plain(value) and value.numel() <= SMALL]
+def _small_attributes(module: nn.Module) -> dict[tuple[str, str], Tensor]:
+    """Return the small tensors in attributes, by the names of their submodules and their own."""
+    values = (((path, name), value) for path, one in module.named_modules() for name, value in vars(one).items())
+    return {place: value for place, value in values if is_plain(value) and value.numel() <= SMALL}
 
 
 def _dense(value: Any) -> Any:

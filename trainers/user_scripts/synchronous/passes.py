@@ -122,6 +122,7 @@ class Passes:
         if not model.is_warm:
             self._machine.on_passes_planned(needs_real_passes=True)
         self.forwarded.append(model)
+        self._replay.begin_pass()
         # Lightning's step logs, so its calls are skipped and taken below it.
         is_lightning = hasattr(model.module, "training_step")
         call = None if is_lightning or is_tracing() else self._replay.calls.begin(model.module, inputs, is_pass=True)
@@ -291,7 +292,7 @@ class Passes:
             replay.skip_backward(self.forwarded)
         else:
             self.check_local_gradients()
-            with self._watching_gradients(reduced), self._faults.backward_pass(), replay.real_backward():
+            with self._watching_gradients(reduced), self._faults.backward_pass(), replay.real_backward(roots):
                 if self.rows.is_active:
                     self.rows.backward(run, tensors_in(roots), is_usual)
                 else:

@@ -74,10 +74,10 @@ class EvaluationWeights:
         if load is Load.PEER_STATE:
             self._load_from_members()
         elif load is Load.WEIGHTS_BEFORE_EVALUATION:
-            self._load_weights(self._store.read_evaluated(position), is_current_step=True)
+            self._load_weights(self._store.read_evaluated(position))
         elif load is Load.EARLIER_WEIGHTS:
             kept = self._store.read_evaluated(position) or self._catch_up.kept_state()
-            self._load_weights(kept, is_current_step=False)
+            self._load_weights(kept)
             if kept is None and self._computes_evaluation:
                 deviations.warn(
                     "the resumed script repeats earlier evaluations with newer weights, so its best one may be wrong"
@@ -85,10 +85,10 @@ class EvaluationWeights:
         else:
             self._checkpoints.restore(load)
 
-    def _load_weights(self, kept: Snapshot | None, is_current_step: bool) -> None:
+    def _load_weights(self, kept: Snapshot | None) -> None:
         if kept is not None:
             state = {name: part for name, part in kept.state.items() if name in ("weights", "outside", "modules")}
-            self._replay.load(state, with_schedules=False, is_present=is_current_step)
+            self._replay.load(state, with_schedules=False)
 
     def _load_from_members(self) -> None:
         for snapshot in self._catch_up.states_for_use(warns=self._computes_evaluation):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import time
+import functools
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
@@ -21,11 +21,15 @@ from gosgd.trainers.user_scripts.journal.recorder import Recorder
 from gosgd.trainers.user_scripts.journal.stand_ins import Origin, is_hollow, is_plain
 from gosgd.trainers.user_scripts.journal.values import Values
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
+from gosgd.trainers.user_scripts.state.built_objects import BUILT
+from gosgd.trainers.user_scripts.state.changes import is_scan_due
+from gosgd.trainers.user_scripts.state.module_state import ModuleState
+from gosgd.trainers.user_scripts.state.own_record import OwnRecord, RecordedValue
+from gosgd.trainers.user_scripts.state.recovery_check import RecoveryCheck
+from gosgd.trainers.user_scripts.state.slots import SlotKind
 from gosgd.trainers.user_scripts.synchronous.restart.state_machine import StateMachine
-from gosgd.trainers.user_scripts.synchronous.step.buffers import OwnState
 from gosgd.trainers.user_scripts.synchronous.step.models import DDPModel, Models
 
-_PROGRESS_S = 5.0
 _GRAPHS, _STEP = "graphs", "step"
 
 
@@ -51,7 +55,6 @@ class Replay:
         self._ranks = ranks
         self._machine = machine
         self._models = models
-        self._say = say
         self._members_are_near = members_are_near
         self.recorder = recorder = Recorder(ranks, machine, say)
         self.journal = recorder.journal
@@ -61,14 +64,18 @@ class Replay:
         self.batches = Batches(recorder, layouts, lambda: self.can_skip and models.are_warm and not self.is_near())
         self.calls = Calls(recorder, layouts, self.is_near)
         self.operations = Operations(recorder)
+        self._slots = ModuleState(BUILT, ranks.board, ranks.rank, ranks.size, self._stand_ins, self._is_mid_step)
+        models.slots = self._slots
+        self._check = RecoveryCheck(ranks, self.journal, self._slots)
+        self._updates_at_start = -1
+        self._has_begun_pass = False
         self.can_skip = True
         self._hollow: dict[int, Tensor] = {}
         self._local_gradients: list[weakref.ref[Any]] = []
-        self._progress_at = 0.0
 
     def add_model(self, model: DDPModel) -> None:
-        """Take note of a new DDP. The script is watched from the first one on."""
-        self.recorder.generators.device = model.device
+        """Prepare for a new DDP. From the first one on, the journal sees the operations of the script."""
+        self.recorder.generators.device = self._slots.device = model.device
         self.unwatched.install(Values(self.recorder))
         self.recorder.has_stale_weights = False
         self._hollow.clear()
@@ -83,61 +90,79 @@ class Replay:
     # ---- cuts
 
     def begin_step(self) -> None:
-        """Take note of the beginning of a step, before this process knows its role in it."""
-        journal = self.journal
+        """Record or restore the generators and the modules' state, before the role in this step is known."""
+        journal, machine = self.journal, self._machine
         for model in self._models:
             model.buffers.take_received()
         self.recorder.borrows = False
         self.recorder.follow_generators(Key(journal.position, _STEP))
+        self._models.prepare_state()
+        is_due = is_scan_due(self._updates_at_start, machine.updates)
+        self._updates_at_start, self._has_begun_pass = machine.updates, False
         with self.recorder.safeguard:
-            self._cut(tick_of_step(journal.position), is_own=True)
+            scans = self._check.begin_step(machine.updates, machine.trains, is_due)
+            if machine.trains:
+                self._slots.changes.begin_step(journal.position, scans)
+                self._check.report_divergence()
+            self._cut(tick_of_step(journal.position), begins_step=True)
+
+    def begin_pass(self) -> None:
+        """Remember that the modules may no longer have their state of the beginning of the step."""
+        self._has_begun_pass = True
 
     def end_pass(self, sums: bool) -> None:
-        """Take note of the end of a backward pass. One that `sums` calls this before its commit."""
-        journal = self.journal
+        """Record or restore the modules' state after a backward pass. One that `sums` calls this before its commit."""
+        journal, machine = self.journal, self._machine
+        if machine.is_behind and not journal.repeats:  # the job has made this pass without this rank
+            self._slots.own.clear()
         if sums or journal.repeats:  # a skipped pass does not show whether it would have summed
             with self.recorder.safeguard:
-                self._cut(tick_of_sum(journal.position), is_own=not self._machine.is_behind)
-        elif self._machine.is_behind:
-            for model in self._models:
-                model.buffers.own = None
+                if machine.trains:
+                    self._slots.changes.poll_in_step(has_updated=machine.updates_in_step > 0)
+                self._cut(tick_of_sum(journal.position), begins_step=False)
 
-    def _cut(self, tick: int, is_own: bool) -> None:
-        """The modules' own state `is_own` unless this process has just skipped a pass that nobody has recorded."""
-        journal = self.journal
-        for model in self._models:
-            key, buffers = Key(journal.position, f"buffers {model.number} {tick}"), model.buffers
-            if journal.repeats:
-                self._restore_own_state(model, key, is_sum=tick % 2 == 1)
-            elif self._machine.trains or (is_own and buffers.own is not None):
-                state = buffers.read()
-                buffers.own = None if self._machine.trains else state
-                if state.buffers or state.numbers:
-                    journal.hold(key, state.entry(journal))
-            else:
-                buffers.own = None
+    def _is_mid_step(self) -> bool:
+        return self._machine.trains and self._has_begun_pass and not self._machine.updates_in_step
+
+    def _cut(self, tick: int, begins_step: bool) -> None:
+        journal, slots = self.journal, self._slots
+        if journal.repeats:
+            slots.restore_own(*self._find_values(journal.find_recent, f"{{}} {tick}"))
+            if slots.own and not begins_step and self._ranks.rank:
+                self._expect_buffers(self._find_values(functools.partial(journal.find_held, 0), f"{{}} {tick}")[0])
+        elif (record := slots.record(begins_step, self._machine.trains)) is not None:
+            journal.hold(Key(journal.position, f"state {tick}"), record.entry(journal.part_of))
         journal.cut(tick)
 
-    def _restore_own_state(self, model: DDPModel, key: Key, is_sum: bool) -> None:
-        entry, buffers = self.journal.find_recent(key), model.buffers
-        buffers.own = None if entry is None else OwnState.of(entry)
-        if buffers.own is None:
-            return
-        buffers.write(buffers.own)
-        if is_sum and self._ranks.rank and model.broadcasts_buffers and (of_source := self.journal.find_held(0, key)):
-            buffers.expect(OwnState.of(of_source))
+    def _find_values(
+        self, find: Callable[[Key], Entry | None], name: str
+    ) -> tuple[dict[str, RecordedValue], list[str]]:
+        """Return the values and the omissions of an `OwnRecord`. The `name` of its key has {} for the word "state"."""
+        position, values = self.journal.position, dict[str, RecordedValue]()
+        if (entry := find(Key(position, name.format("state")))) is not None:
+            record = OwnRecord.of(entry)
+            return record.values(), record.omitted()
+        for number, model in enumerate(self._models):
+            if (entry := find(Key(position, name.format(f"buffers {model.number}")))) is not None:
+                values |= model.unnamed_records.values(entry, number)
+        return values, []
+
+    def _expect_buffers(self, of_rank_0: Mapping[str, RecordedValue]) -> None:
+        """Give the models the buffers of rank 0 where DDP would broadcast them."""
+        for number, model in enumerate(self._models):
+            if model.broadcasts_buffers:
+                ignored = {f"{number}.{name}" for name in model.ddp().parameters_to_ignore}
+                of_model = {name for name in of_rank_0 if name.startswith(f"{number}.")} - ignored
+                buffers = {name: of_rank_0[name] for name in of_model if of_rank_0[name].kind is SlotKind.BUFFER}
+                model.buffers.expect(functools.partial(self._slots.restore, buffers))
 
     def follow_saved_buffers(self) -> None:
-        """Take note that the script copies or saves its models. The weights that are kept have one rank's buffers."""
+        """Record or restore the buffers where the script copies or saves its models. A snapshot has one rank's."""
         journal = self.journal
-        for model in self._models:
-            key = Key(journal.position, f"saved buffers {model.number}")
-            if (entry := journal.find(key)) is not None:
-                model.buffers.write(OwnState.of(entry))
-            elif not journal.repeats:
-                state = model.buffers.read()
-                if state.buffers and journal.has_room(sum(one.nbytes for one in state.buffers)):
-                    journal.add(key, state.entry(journal))
+        if journal.repeats:
+            self._slots.restore(self._find_values(journal.find, "saved {}")[0])
+        elif (record := self._slots.record_buffers()) and journal.has_room(sum(one.nbytes for one in record.vectors)):
+            journal.add(Key(journal.position, "saved state"), record.entry(journal.part_of))
 
     # ---- steps that are skipped
 
@@ -147,19 +172,21 @@ class Replay:
         return not self.can_skip or self.journal.find(Key(self.journal.position, _GRAPHS)) is not None
 
     def note_gradient_call(self) -> None:
-        """Take note that the script needs a graph for more than its backward pass."""
+        """Record that this step calls `torch.autograd.grad`, so that a replay computes its passes."""
         if not self.journal.repeats and self.journal.key(_GRAPHS).name.endswith(".1"):
             with self.recorder.safeguard:
                 self.journal.add(Key(self._machine.step_start.number, _GRAPHS), Entry(None))
 
     def note_stale_weights(self) -> None:
-        """Take note that the job has had other weights here than this process has."""
+        """Mark the trained parameters as stand-ins, because the job had other values here."""
+        self._slots.skip_update()
         if not self.recorder.has_stale_weights:
             self.recorder.has_stale_weights = True
             self._stand_ins.mark(self._trained(self._models), Origin.COMMON)
 
     def _trained(self, models: Iterable[DDPModel]) -> list[Tensor]:
-        return [one for model in models for one in model.parameters if one.requires_grad]
+        in_ddp = [one for model in models for one in model.parameters if one.requires_grad]
+        return in_ddp + self._slots.index.local_parameters
 
     def skip_backward(self, models: Iterable[DDPModel]) -> None:
         """Give parameters a gradient, which the script may look at."""
@@ -171,9 +198,14 @@ class Replay:
                 parameter.grad = self._hollow[id(parameter)]
 
     @contextlib.contextmanager
-    def real_backward(self) -> Iterator[None]:
-        """Take note of a backward pass that is made. In a replay only DDP needs it, to order its buckets."""
+    def real_backward(self, roots: Any) -> Iterator[None]:
+        """Prepare a backward pass that is computed, and check its loss. In a replay it only orders DDP's buckets."""
         self.make_gradients_writable()
+        loss = roots[0] if isinstance(roots, tuple | list) and roots else roots
+        is_real = not self.journal.repeats and not self._machine.is_behind and not self.recorder.has_stale_weights
+        if is_real and is_plain(loss) and loss.numel() == 1 and loss.is_floating_point():
+            with self.recorder.safeguard:
+                self._check.check_loss(loss, self._machine.trains)
         self.recorder.is_discarded = self._machine.is_behind and self.journal.repeats
         try:
             yield
@@ -188,55 +220,42 @@ class Replay:
                 self.note_local_gradients([parameter])
 
     def note_local_gradients(self, parameters: Iterable[Tensor]) -> None:
-        """Take note that some gradients are not the job's sums."""
+        """Mark some gradients as stand-ins, because they have had no all-reduce."""
         gradients = [one.grad for one in parameters if one.grad is not None]
         self._stand_ins.mark(gradients, Origin.COMMON)
         self._local_gradients += [weakref.ref(one.untyped_storage()) for one in gradients if is_plain(one)]
 
     def forget_gradients(self) -> None:
-        """Call this before a step with real backward passes. DDP's buckets will hold others in the same memory."""
+        """Remove the stand-ins for gradients before a real step, whose buckets use the same memory."""
         self._stand_ins.clear_memory(memory() for memory in self._local_gradients)
         self._local_gradients = []
         for parameter in self._trained(self._models) if self._hollow else ():
             if parameter.grad is not None and parameter.grad is self._hollow.get(id(parameter)):
                 parameter.grad = None
 
-    def show_progress(self, goal: Callable[[], int]) -> None:
-        """Tell the user from time to time how far a replay is. `goal` returns the position of its end."""
-        now = time.monotonic()
-        self._progress_at = self._progress_at or now
-        if now - self._progress_at >= _PROGRESS_S:
-            self._progress_at, part = now, self.journal.position / max(1, goal(), self.journal.position)
-            self._say(f"rank {self._ranks.rank} has repeated {self._machine.updates:,} steps, {part:.0%} of the way")
-
     # ---- the state of the job
 
-    def load(self, state: Mapping[str, Any], with_schedules: bool, is_present: bool = True) -> None:
-        """Take a state that the job has had; see `ScriptState.write`. Unless it `is_present`, it is of another step."""
-        written = self._models.state.write(state, with_schedules)
-        self._stand_ins.clear([*written, *self._trained(self._models)])
+    def load(self, state: Mapping[str, Any], with_schedules: bool) -> None:
+        """Take a state that the job has had; see `ScriptState.write`."""
+        self._models.state.write(state, with_schedules)
+        self._stand_ins.clear(self._trained(self._models))
         self.recorder.has_stale_weights = False
-        for model in self._models:
-            if model.buffers.own is not None and is_present:
-                model.buffers.write(model.buffers.own)
 
     def end(self) -> str:
-        """Free all that a member does not need, and return what has not been exact, for the user."""
+        """Report the deviations of the replay, and free its memory. Return the end of a line for the user."""
         self.journal.end_repetition()
-        large = next((name for model in self._models if (name := model.buffers.changed_large_buffer())), "")
+        flaws = self._slots.end_replay()
         for part in (self.journal, self._stand_ins, self._layouts, self.batches, self.calls):
             part.forget()
         self.forget_gradients()
         self._hollow.clear()
-        self._progress_at = 0.0
-        for model in self._models:
-            model.buffers.own = None
         if self._ranks.is_guest:
             return ""
+        self._check.end_replay(flaws)
         if self.journal.end == OPEN:
             if self._machine.updates:
                 deviations.record(
                     f"rank {self._ranks.rank} has no journal, and so lacks its earlier losses and random generators"
                 )
             return "; what the script has added up from the losses of its earlier steps is not exact"
-        return f"; its buffer {large} is that of another rank, and not exact" if large else ""
+        return ""

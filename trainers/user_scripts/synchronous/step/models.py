@@ -13,6 +13,8 @@ from gosgd.trainers.user_scripts.collectives.call import Call
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.ranks.tensor_records import decode, encode
 from gosgd.trainers.user_scripts.recovery.script_state import ScriptState
+from gosgd.trainers.user_scripts.state.earlier_formats import UnnamedRecords
+from gosgd.trainers.user_scripts.state.module_state import ModuleState
 from gosgd.trainers.user_scripts.synchronous.step.bucket_restoration import BucketRestoration
 from gosgd.trainers.user_scripts.synchronous.step.buffers import Buffers
 from gosgd.trainers.user_scripts.synchronous.step.step_group import StepGroup, broadcast_of
@@ -42,7 +44,8 @@ class DDPModel:
         self._elements = sum(one.numel() for one in self.synchronized)
         self._elements_to_sum = 0
         self.restoration = BucketRestoration(ddp)
-        self.buffers = Buffers(self.module)
+        self.buffers = Buffers()
+        self.unnamed_records = UnnamedRecords(self.module)
         self.is_used = False
         self.syncs = 0
         self.may_defer = True
@@ -81,12 +84,12 @@ class DDPModel:
         return f"buckets-{self.number}-{self._broadcasts}"
 
     def begin_sum(self, may_back_up: bool) -> None:
-        """Take note that a backward pass begins to sum the gradients."""
+        """Reset the count of buckets, because a backward pass begins its all-reduces."""
         self._elements_to_sum = self._elements
         self.restoration.begin_pass(may_back_up)
 
     def count_bucket(self, call: Call) -> None:
-        """Take note of the all-reduce of a bucket."""
+        """Count the elements of a bucket whose all-reduce begins."""
         self._elements_to_sum -= call.inputs[0].numel()
 
     @property
@@ -95,7 +98,7 @@ class DDPModel:
         return self._elements_to_sum <= 0
 
     def note_sum(self) -> None:
-        """Take note of the end of a backward pass that has summed the gradients."""
+        """Count a backward pass with an all-reduce. The first one shows which parameters a static graph uses."""
         self.syncs += 1
         if self.syncs == 1 and self.has_static_graph:
             self._static = [one for one in self.synchronized if one.grad is not None]
@@ -168,7 +171,13 @@ class DDPModel:
 
 
 class Models:
-    """The models that a script has in DDP at present."""
+    """The models that a script has in DDP at present.
+
+    Attributes:
+        slots: the state of all modules, which `Replay` provides.
+    """
+
+    slots: ModuleState
 
     def __init__(self) -> None:
         self._models: list[DDPModel] = []
@@ -182,7 +191,7 @@ class Models:
         return len(self._models)
 
     def add(self, ddp: Any, group: str) -> DDPModel:
-        """Take note of a new DDP, and forget those that the script has dropped."""
+        """Add a new DDP, and forget those that the script has dropped."""
         kept = [one for one in self._models if one.ddp() is not None and one.module is not ddp.module]
         self._models = [*kept, DDPModel(self._count, ddp, group)]
         self._count += 1
@@ -202,6 +211,11 @@ class Models:
     @property
     def state(self) -> ScriptState:
         """The state of the present models."""
+        return self.prepare_state()
+
+    def prepare_state(self) -> ScriptState:
+        """Build `state` if a model is new. This has to see the model before its first pass."""
         if self._state is None:
-            self._state = ScriptState([model.module for model in self._models])
+            with_own_buffers = [model.module for model in self._models if not model.broadcasts_buffers]
+            self._state = ScriptState([model.module for model in self._models], self.slots, with_own_buffers)
         return self._state
