@@ -32,7 +32,7 @@ class RecordWriter:
 
     def offer(self, names: Sequence[str]) -> dict[str, int]:
         """Ask which of some records the receiver lacks or has outdated, and return their modification times."""
-        wanted = {}
+        wanted: dict[str, int] = {}
         for start in range(0, len(names), _NAMES_PER_OFFER):
             # Read the times first: a record that changes meanwhile may depend on records that are not offered.
             found = {name: self._board.time_of(name) for name in names[start : start + _NAMES_PER_OFFER]}

@@ -50,7 +50,7 @@ class Buffers:
         sent = _joined(buffers)
 
         def take() -> None:
-            """A script that has changed them since, as timm does, has done so on the lowest rank too."""
+            """Copy the received values, unless the script has since changed the buffers on all ranks, as timm does."""
             present = _joined(buffers)
             _split_into(buffers, torch.where((present == sent).all(), received, present))
 
@@ -72,13 +72,18 @@ class Buffers:
 
 
 def _joined(buffers: Sequence[Tensor]) -> Tensor:
+    """Return a copy as one vector. Views of batch normalization's many vectors and scalars would cost more than it."""
     with torch.no_grad():
-        return torch.cat([buffer.reshape(-1) for buffer in buffers])
+        if not any(map(Tensor.dim, buffers)):
+            return torch.stack(list(buffers))
+        return torch.cat([buffer if buffer.dim() == 1 else buffer.reshape(-1) for buffer in buffers])
 
 
 def _parts(whole: Tensor, buffers: Sequence[Tensor]) -> list[Tensor]:
+    if not any(map(Tensor.dim, buffers)):
+        return list(whole.unbind())
     parts = torch.split(whole, [buffer.numel() for buffer in buffers])
-    return [part.view(buffer.shape) for part, buffer in zip(parts, buffers, strict=True)]
+    return [part if buffer.dim() == 1 else part.view(buffer.shape) for part, buffer in zip(parts, buffers, strict=True)]
 
 
 def _join_into(whole: Tensor, buffers: Sequence[Tensor]) -> None:
