@@ -100,6 +100,13 @@ def test_a_stop_between_two_updates_of_a_step_is_exact_or_a_deviation():
     assert 0 < sum(bool(disk.deviations) for disk in disks) < len(disks) / 2
 
 
+@pytest.mark.slow
+def test_a_kill_at_any_event_of_a_resume_leaves_no_trace():
+    scenario = Scenario(Script(steps=2), schedule=Schedule(slow=1, restart_rounds=2))
+    stop = {first_event(scenario, 0, "a forward pass"): Fault.STOP}
+    assert len(explore(scenario, Fault.KILL, faults=stop)) > 40
+
+
 # ---- the explorer finds defects that are planted in the state machine
 
 

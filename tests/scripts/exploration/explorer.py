@@ -85,7 +85,7 @@ class Job:
         self.size, self.schedule = scenario.ranks, scenario.schedule
         self.board, self.announced, self.sent = MemoryBoard(), {}, {}
         self.now = 1.0
-        self.restarts_all = self._stops = self._stops_at_restart = False
+        self.restarts_all = self._stops = self._stops_at_restart = self._may_lose_checkpoint = False
         self.stopped_after, self._restarts = [], {}
         self._processes = [self._start(rank) for rank in range(self.size)]
 
@@ -101,6 +101,7 @@ class Job:
         elif fault is not None:
             self._stops_at_restart |= fault is Fault.KILL_AND_STOP
             self.restarts_all |= fault is Fault.KILL_ALL
+            self._may_lose_checkpoint |= self._stops  # the launcher reports a death in a stop as a failure
             raise Killed
         return process.rank == self.schedule.slow
 
@@ -149,7 +150,7 @@ class Job:
         if not self._stops:
             return {process.rank: process.result for process in self._processes if process.result}
         saved = self.disk.checkpoint.at.updates if self.disk.checkpoint else 0
-        assert saved >= max(self.stopped_after, default=0), "a stop has lost training"
+        assert self._may_lose_checkpoint or saved >= max(self.stopped_after, default=0), "a stop has lost training"
         return None
 
 

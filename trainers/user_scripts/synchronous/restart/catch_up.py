@@ -88,6 +88,15 @@ class CatchUp:
         """Return whether another process has the state of the training."""
         return bool(self._members())
 
+    def wait_for_first_step(self) -> None:
+        """Wait until a member has begun a step, or none is left."""
+
+        def has_begun() -> bool:
+            members = self._members()
+            return not members or any(status is not None and status.met > START for status in members)
+
+        self._ranks.wait(has_begun)
+
     def members_are_past(self, position: Position) -> bool:
         """Return whether the training has gone on after a position."""
         reached = [status.position for status in self._members() if status is not None]

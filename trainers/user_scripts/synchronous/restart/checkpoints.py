@@ -91,16 +91,23 @@ class Checkpoints:
     def _restore_journals(self, saved: Saved, resuming: list[int]) -> None:
         """Put the checkpoint's journals on the board, and begin to replay this rank's as far as all of them reach."""
         ranks = self._ranks
-        if saved.journals is not None:
-            others = set(range(ranks.size)) - set(resuming) if ranks.rank == min(resuming) else ()
-            for rank in (ranks.rank, *others):
-                self._store.archive.restore(saved.journals, Path(self._store.path), rank)
+        self._publish_journals(saved, [ranks.rank])
         if ranks.rank == min(resuming):
+            self._publish_journals(saved, set(range(ranks.size)) - set(resuming))
             ranks.board.put(_RESTORED)
         # A rank may have died before it wrote its last entries. All have to make the operations after them again.
         end = self._journal.end_of(ranks.rank)
         ends = self._group.gather(END if ranks.rank in saved.reached or end == OPEN else end)
+        if self._group.members and (dead := set(resuming) - self._group.members.keys()):
+            if ranks.rank == min(self._group.members):
+                self._publish_journals(saved, dead)
+            self._group.gather(None)  # their successors open them as soon as any member begins its first step
         self._journal.begin_to_repeat(horizon=min(tick_of_step(saved.at.position.number), *ends))
+
+    def _publish_journals(self, saved: Saved, of_ranks: Iterable[int]) -> None:
+        if saved.journals is not None:
+            for rank in of_ranks:
+                self._store.archive.restore(saved.journals, Path(self._store.path), rank)
 
     def _begin_resume(self, saved: Saved) -> None:
         rank = self._ranks.rank

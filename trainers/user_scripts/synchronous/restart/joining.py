@@ -65,6 +65,8 @@ class Joining:
         self._checkpoints.read()
         self._logs.prepare_training()
         if self._machine.starts_late:
+            if self._checkpoints.resumed_at and self._ranks.own.earlier == FIRST_POSITION.for_status():
+                self._catch_up.wait_for_first_step()  # the members may still be restoring the journal of this rank
             self._journal.begin_to_repeat()
         else:
             self._group.connect_initial_ranks()
