@@ -88,7 +88,8 @@ class Changes:
                 slot.is_replaced |= [id(one()) for one in slot.tensors] != list(map(id, value.tensors))
                 changed.append(slot)
             slot.digest, slot.tensors = digest, list(map(weakref.ref, value.tensors))
-        self._mark(changed, in_step)
+        if changed:
+            self._mark(changed, in_step)
 
     def poll(self, in_step: bool) -> None:
         """Mark the changes that show without a scan."""

@@ -10,7 +10,7 @@ from typing import Any
 
 from torch import Tensor
 
-from gosgd.trainers.user_scripts.state.flat_values import ABSENT, SCALARS
+from gosgd.trainers.user_scripts.state.flat_values import ABSENT, SCALARS, is_users_class
 from gosgd.trainers.user_scripts.state.slot_index import ModuleSlots
 from gosgd.trainers.user_scripts.state.slots import Slot, SlotKind
 
@@ -25,15 +25,17 @@ class ConstantSlots:
     """
 
     def __init__(self, modules: Iterable[ModuleSlots]) -> None:
-        self._modules = [one for one in modules if type(getattr(one.module(), "_buffers", None)) is dict]
-        self._references = [one.module for one in self._modules]
-        self._slots: list[Slot] = []
-        self._holders: list[int] = []
-        for number, module in enumerate(self._modules):
-            for slot in module.slots.values():
-                if not slot.is_parameter and not slot.is_active and _is_simple(slot.get()):
-                    self._slots.append(slot)
-                    self._holders.append(number + len(self._modules) * (slot.kind is SlotKind.BUFFER))
+        watched: dict[SlotKind, list[ModuleSlots]] = {SlotKind.ATTRIBUTE: [], SlotKind.BUFFER: []}
+        for module in modules:
+            if _may_change_attributes(module):
+                watched[SlotKind.ATTRIBUTE].append(module)
+            if _constant_slots(module, SlotKind.BUFFER) and type(getattr(module.module(), "_buffers", None)) is dict:
+                watched[SlotKind.BUFFER].append(module)
+        holders = [(module, kind) for kind, found in watched.items() for module in found]
+        self._references = [module.module for module, _ in holders]
+        self._first_of_buffers = len(watched[SlotKind.ATTRIBUTE])
+        numbers = {slot: number for number, holder in enumerate(holders) for slot in _constant_slots(*holder)}
+        self._slots, self._holders = list(numbers), list(numbers.values())
         self._keys = [slot.key for slot in self._slots]
         self._values, self._count = self._read()
         pairs = zip(self._slots, self._values, strict=True)
@@ -46,7 +48,7 @@ class ConstantSlots:
             holders = list(map(vars, map(weakref.ref.__call__, self._references)))
         except TypeError:  # the script has dropped a module
             holders = [getattr(reference(), "__dict__", {"_buffers": {}}) for reference in self._references]
-        holders += list(map(_BUFFERS, holders))
+        holders[self._first_of_buffers :] = map(_BUFFERS, holders[self._first_of_buffers :])
         values = map(dict.get, map(holders.__getitem__, self._holders), self._keys, itertools.repeat(ABSENT))
         return list(values), sum(map(len, holders))
 
@@ -67,6 +69,16 @@ class ConstantSlots:
         has_grown, self._count = count > self._count, max(count, self._count)
         self._values = values
         return changed, has_grown
+
+
+def _may_change_attributes(own: ModuleSlots) -> bool:
+    """Return False for the many modules that the scans are enough for: torch's layers, and a library's outside DDP."""
+    kind = type(own.module())
+    return is_users_class(kind) or (own.is_in_ddp and not kind.__module__.startswith("torch.nn."))
+
+
+def _constant_slots(own: ModuleSlots, kind: SlotKind) -> list[Slot]:
+    return [one for one in own.slots.values() if one.kind is kind and not one.is_active and _is_simple(one.get())]
 
 
 def _is_simple(value: Any) -> bool:

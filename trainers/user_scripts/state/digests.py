@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ctypes
-import json
 import zlib
 from collections import defaultdict
 from collections.abc import Sequence
@@ -36,7 +35,7 @@ class Digest(NamedTuple):
 
 def digests_of(values: Sequence[FlatValue]) -> list[Digest]:
     """Read all elements of some values. This waits once for each device."""
-    checksums = [zlib.crc32(json.dumps(value.tree).encode()) for value in values]
+    checksums = [zlib.crc32(ascii(value.tree).encode()) for value in values]
     totals, tolerances = [0.0] * len(values), [0.0] * len(values)
     on_devices: dict[torch.device, list[tuple[int, Tensor]]] = defaultdict(list)
     for index, value in enumerate(values):

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import math
+import operator
+import zlib
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
@@ -19,6 +22,7 @@ from gosgd.trainers.user_scripts.state.slots import Slot, SlotKind
 
 OWN_BYTES = 2**20
 _NAMED_OMISSIONS = 4
+_OUTLINE = operator.attrgetter("shape", "dtype", "is_cpu")
 
 
 class RecordedValue(NamedTuple):
@@ -33,7 +37,7 @@ class OwnRecord(NamedTuple):
     """A copy of some values.
 
     Attributes:
-        layout: JSON with the names of slots and the shapes of their tensors. It rarely changes.
+        layout: compressed JSON with the names of slots and the shapes of their tensors. It rarely changes.
         trees: of the values that are not single tensors, by their numbers.
         vectors: the tensors, joined by type and device.
     """
@@ -53,12 +57,12 @@ class OwnRecord(NamedTuple):
 
     def omitted(self) -> list[str]:
         """Return the names of some slots that differ between the ranks and are not in the record."""
-        return list(json.loads(self.layout)["omitted"])
+        return list(json.loads(zlib.decompress(self.layout))["omitted"])
 
     def values(self) -> dict[str, RecordedValue]:
         """Return the values by the names of their slots. Their tensors are views of `vectors`."""
         found, trees, ends = {}, dict(self.trees), [0] * len(self.vectors)
-        for number, (name, kind, is_replaced, places) in enumerate(json.loads(self.layout)["slots"]):
+        for number, (name, kind, is_replaced, places) in enumerate(json.loads(zlib.decompress(self.layout))["slots"]):
             tensors = []
             for vector, shape, _ in places:
                 start, ends[vector] = ends[vector], ends[vector] + math.prod(shape)
@@ -99,6 +103,9 @@ class Selection:
                 room -= size
         names = {slot.name for slot in self._slots}
         self._omitted = [name for name in self._unshared if name not in names][:_NAMED_OMISSIONS]
+        # A model may have hundreds of buffers, which `record` reads without a loop in Python.
+        buffers = list(itertools.takewhile(_is_usual_buffer, self._slots))
+        self._buffers = [slot.holder() for slot in buffers], [slot.key for slot in buffers]
         self._outline: Any = None
         self._layout, self._bytes = b"", 0
         self._groups: list[list[int]] = []
@@ -107,16 +114,19 @@ class Selection:
         """Copy the present values, or return None if there is nothing to record."""
         if not self._slots and not self._omitted:
             return None
-        tensors: list[Tensor] = []
+        tensors: list[Any] = list(map(dict.get, *self._buffers))
+        if not set(map(type, tensors)) <= {Tensor}:
+            self._select()
+            return self.record()
         others: dict[int, FlatValue] = {}
-        for number, slot in enumerate(self._slots):
+        for number, slot in enumerate(self._slots[len(tensors) :], len(tensors)):
             if is_plain(value := slot.get()):
                 tensors.append(value)
             else:
                 others[number] = FlatValue.of(value)
                 tensors += others[number].tensors
         counts = {number: len(value.tensors) for number, value in others.items()}
-        if (outline := (counts, [(one.shape, one.dtype, one.is_cpu) for one in tensors])) != self._outline:
+        if (outline := (counts, list(map(_OUTLINE, tensors)))) != self._outline:
             self._outline = outline
             self._lay_out(tensors, counts)
         if self._bytes + sum(FlatValue(value.tree, []).size for value in others.values()) > OWN_BYTES:
@@ -135,8 +145,13 @@ class Selection:
             (slot.name, slot.kind, slot.is_replaced, [next(places) for _ in range(counts.get(number, 1))])
             for number, slot in enumerate(self._slots)
         ]
-        self._layout = json.dumps({"slots": rows, "omitted": self._omitted}, separators=(",", ":")).encode()
+        self._layout = zlib.compress(json.dumps({"slots": rows, "omitted": self._omitted}).encode())
         self._groups, self._bytes = list(groups.values()), sum(one.nbytes for one in tensors)
+
+
+def _is_usual_buffer(slot: Slot) -> bool:
+    value = slot.get()
+    return slot.kind is SlotKind.BUFFER and type(slot.holder()) is dict and type(value) is Tensor and is_plain(value)
 
 
 def _joined(tensors: list[Tensor]) -> Tensor:

@@ -38,6 +38,10 @@ class ModuleSlots:
         self.is_skipped = True
         self.slots: dict[tuple[str, str], Slot] = {}
 
+    @property
+    def is_in_ddp(self) -> bool:
+        return self.name[0].isdigit()
+
     def slot(self, key: str, kind: SlotKind) -> Slot:
         """Return a slot, which is added if it is new."""
         field = {SlotKind.ATTRIBUTE: "__dict__", SlotKind.BUFFER: "_buffers"}.get(kind, "_parameters")
@@ -91,7 +95,7 @@ class SlotIndex:
             own.name, own.is_skipped, count = name, is_skipped, len(own.slots)
             for key, parameter in module._parameters.items():
                 if parameter is not None and id(parameter) not in parameters:
-                    kind = SlotKind.TRAINED if name[0].isdigit() else SlotKind.LOCAL
+                    kind = SlotKind.TRAINED if own.is_in_ddp else SlotKind.LOCAL
                     is_trained = parameter.requires_grad and (kind is SlotKind.TRAINED or id(parameter) in stepped)
                     parameters[id(parameter)] = own.slot(key, kind if is_trained else SlotKind.FROZEN)
             for key in module._buffers.keys():  # noqa: SIM118 (those of a ScriptModule are no dictionary)
