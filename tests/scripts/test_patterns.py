@@ -24,6 +24,7 @@ CASES = [
     *((pattern, fault) for pattern in (*PUBLIC, "large_perturbation", "noise_in_thread") for fault in ("kill", "stop")),
     *((pattern, "late_kill") for pattern in ("sharpness_aware", "center_loss", "momentum_contrast")),
     *((pattern, "kill_and_stop") for pattern in ("plain", "local_perturbation", "counter_in_hook")),
+    ("recomputed_activations", "kill_of_first"),
 ]
 IN_CI = [
     ("hidden_state", "kill"),

@@ -1,8 +1,7 @@
 """Ways to keep state beside the weights. The arguments are a pattern and optionally a fault, which happens in step 20.
 
 A pattern builds its modules, and returns a function that makes one step. Its docstring names a public repository that
-trains in this way. The faults are `kill` (rank 1 dies before the step), `late_kill` (rank 0 dies after its forward
-pass), `stop` (both get SIGTERM) and `kill_and_stop` (rank 1 dies, and rank 0 gets SIGTERM in its step).
+trains in this way. `SIGNALS` has the faults, with their ranks and moments.
 """
 
 import collections
@@ -22,6 +21,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.functional import cross_entropy, normalize, one_hot
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader
 
 dist.init_process_group("gloo")
@@ -29,6 +29,7 @@ rank, pattern, fault = dist.get_rank(), sys.argv[1], "".join(sys.argv[2:])
 STEPS, FAULT_STEP, BATCH, WIDTH = 26, int(os.environ.get("FAULT_STEP", "20")), 12, 6
 SIGNALS = {
     ("kill", 1, "begin"): signal.SIGKILL,
+    ("kill_of_first", 0, "begin"): signal.SIGKILL,
     ("late_kill", 0, "backward"): signal.SIGKILL,
     ("stop", 0, "begin"): signal.SIGTERM,
     ("stop", 1, "begin"): signal.SIGTERM,
@@ -310,6 +311,16 @@ def spectral_norm():
 
 def plain():
     return usual(network(norm=nn.BatchNorm1d))
+
+
+def recomputed_activations():
+    """The backward pass updates the statistics again, after the all-reduce of the first bucket has begun."""
+
+    class Recomputing(nn.Sequential):
+        def forward(self, x):
+            return self[1](checkpoint(self[0], x, use_reentrant=False))
+
+    return usual(Recomputing(network(norm=nn.BatchNorm1d), network(2**15)))
 
 
 def hidden_state():

@@ -64,7 +64,7 @@ class Passes:
         self.forwarded: list[DDPModel] = []
         self.is_in_forward = False
         self._with_unsent_buffers: list[DDPModel] = []
-        self._is_in_further_batch = self._is_finish_queued = False
+        self._is_in_further_batch = self._is_finish_queued = self._is_cut_due = False
         self._first_place = self._own_steps = 0
         self._room: Room | None = None
         self._is_ordering_buckets = False
@@ -365,9 +365,10 @@ class Passes:
             model.begin_sum(may_back_up=machine.updates != self._member.checkpoints.resumed_at)
         model.count_bucket(call)
         prepare_restore = functools.partial(model.restoration.prepare, call, is_of_hook=self.hook_model is not None)
+        self._is_cut_due |= is_first
+        if model.has_begun_all_sums and not is_first:  # a GPU then copies the entries before the commit
+            self._cut_journal()
         work = self._group.begin_gradients(call, model.defers, prepare_restore)
-        if is_first:  # while the sum is under way
-            self._replay.end_pass(sums=True)
         if not model.defers:
             self._finish_sums()
         elif not self._is_finish_queued:  # DDP queues its own wait after its last all-reduce, and so behind this one
@@ -381,7 +382,14 @@ class Passes:
         if any(model.has_begun_all_sums for model in self._member.reduced):
             self._finish_sums()
 
+    def _cut_journal(self) -> None:
+        """End the pass in the journal once, and late, because a backward pass may change buffers too."""
+        if self._is_cut_due:
+            self._is_cut_due = False
+            self._replay.end_pass(sums=True)
+
     def _finish_sums(self) -> None:
+        self._cut_journal()
         # The buffers go last, so that their copy takes no memory beside the activations.
         models, self._with_unsent_buffers = self._with_unsent_buffers, []
         deliveries = [
