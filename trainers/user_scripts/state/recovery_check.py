@@ -53,8 +53,8 @@ class RecoveryCheck:
                 )
         journal.add_passing(key, Entry(describe(loss), [journal.part_of(loss)]))
 
-    def end_replay(self, flaws: Mapping[str, Flaw]) -> None:
-        """Report the slots that were not restored, and ask all ranks for a scan after the present step."""
+    def report_flaws(self, flaws: Mapping[str, Flaw]) -> None:
+        """Add a deviation for each kind of slot that was not restored."""
         rank, limit = self._ranks.rank, f"{OWN_BYTES // 2**20} MiB"
         if names := [name for name, flaw in flaws.items() if flaw is Flaw.NOT_SHARED]:
             deviations.warn(
@@ -66,6 +66,11 @@ class RecoveryCheck:
                 f"the script changes {describe_slots(names)} in the middle of a step, and rank {rank} begins this step"
                 f" with the changed values, because the journal has at most {limit} of the earlier ones"
             )
+
+    def end_replay(self, flaws: Mapping[str, Flaw]) -> None:
+        """Report the flaws of a rank that begins to train, and ask all ranks for a scan after the present step."""
+        self.report_flaws(flaws)
+        rank, names = self._ranks.rank, [name for name, flaw in flaws.items() if flaw is Flaw.MID_STEP]
         self._has_recovered, self._awaits_repair = True, bool(names) and self._state.sender != rank
         if self._awaits_repair:
             request = self._state.sender, self._repair_record(), names

@@ -443,6 +443,7 @@ class Synchronous(Strategy):
         if self.has_updated_without_ddp:
             self.note_training_without_ddp()
         self._member.replicas.finish()
+        self._replay.end_script()
         self._member.complete()
 
     def save_for_restart(self, error: BaseException) -> bool:

@@ -241,6 +241,11 @@ class Replay:
         self._stand_ins.clear(self._trained(self._models))
         self.recorder.has_stale_weights = False
 
+    def end_script(self) -> None:
+        """Report the deviations of a rank that was restarted after the last step, and so has never called `end`."""
+        if not self._machine.is_member and not self._ranks.is_guest:
+            self._check.report_flaws(self._slots.flaws)
+
     def end(self) -> str:
         """Report the deviations of the replay, and free its memory. Return the end of a line for the user."""
         self.journal.end_repetition()
