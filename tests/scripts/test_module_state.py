@@ -14,11 +14,12 @@ import torch
 from torch import nn
 
 from gosgd.gossip.weights.state_tree import from_tree, to_tree
-from gosgd.trainers.user_scripts.journal.frames import Frame, Key, bytes_of
+from gosgd.trainers.user_scripts.journal.frames import Entry, Frame, Key, bytes_of
 from gosgd.trainers.user_scripts.journal.stand_ins import Origin, StandIns
 from gosgd.trainers.user_scripts.ranks.board import Board
 from gosgd.trainers.user_scripts.state.built_objects import BuiltObjects
 from gosgd.trainers.user_scripts.state.changes import is_scan_due
+from gosgd.trainers.user_scripts.state.earlier_formats import UnnamedRecords
 from gosgd.trainers.user_scripts.state.module_state import Flaw, ModuleState
 from gosgd.trainers.user_scripts.state.own_record import OWN_BYTES, OwnRecord
 from gosgd.trainers.user_scripts.state.thread_draws import ThreadDraws
@@ -189,3 +190,13 @@ def test_a_thread_that_draws_from_a_global_generator_is_named(request, caplog, d
     thread.join()
     draws.report(1)
     assert ("test_module_state.py" in caplog.text) == is_global
+
+
+def test_the_unnamed_buffers_and_numbers_of_journal_version_1_are_assigned_by_their_order():
+    model = nn.Sequential(nn.BatchNorm1d(2))
+    vectors = [torch.tensor([1.0, 2.0, 3.0, 4.0]), torch.tensor([7])]
+    entry = Entry([[["float32", [4]], ["int64", [1]]], [[2, 0.5]]], list(map(bytes_of, vectors)))
+    found = {name: one.value.restore(None, False, None) for name, one in UnnamedRecords(model).values(entry, 0).items()}
+    assert found.pop("0.0.momentum") == 0.5
+    expected = {"0.0.running_mean": [1, 2], "0.0.running_var": [3, 4], "0.0.num_batches_tracked": 7}
+    assert {name: one.tolist() for name, one in found.items()} == expected
