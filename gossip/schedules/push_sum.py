@@ -26,16 +26,20 @@ class Masses:
     """The masses of all workers. Each worker computes them from the schedule, so they are never sent.
 
     Attributes:
-        values: [M], with a mean of 1.
+        are_equal: whether all masses are 1, as they are without push-sum. A simulation asks at every event.
     """
 
     def __init__(self, workers: int) -> None:
-        self.values: NDArray[np.float64] = np.ones(workers)
+        self.values = np.ones(workers)
 
     @property
-    def are_equal(self) -> bool:
-        """Whether all masses are 1, as they are without push-sum."""
-        return bool((self.values == 1).all())
+    def values(self) -> NDArray[np.float64]:
+        """[M], with a mean of 1."""
+        return self._values
+
+    @values.setter
+    def values(self, values: NDArray[np.float64]) -> None:
+        self._values, self.are_equal = values, bool((values == 1).all())
 
     def advance(self, move: AnyMove) -> AnyMove | Mix:
         """Move the masses, and return the move of the weights. A matrix that is only row-stochastic resets the masses.
