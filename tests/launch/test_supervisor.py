@@ -41,7 +41,8 @@ def test_ctrl_c_ends_all_and_the_run_can_be_resumed(job, capsys):
     assert (summary_of(job)["steps"], summary_of(job)["interrupted"]) == (300, False)
     assert summary_of(job)["steps_total"] in (600, 601)
     metrics = [line for path in job.glob("run/workers/*/metrics.jsonl") for line in lines(path)]
-    assert min(line["job_step"] for line in metrics if line["time"] > again) > step
+    # One step of one worker is only half a step of the job.
+    assert min(line["job_step"] for line in metrics if line["time"] > again) >= step
 
 
 def test_a_killed_worker_is_restarted_alone_and_rejoins(job, capsys):
