@@ -11,6 +11,7 @@ import shutil
 import signal
 import sys
 import tempfile
+from fnmatch import fnmatchcase
 from multiprocessing import forkserver
 from pathlib import Path
 
@@ -102,6 +103,19 @@ def pytest_collection():
             return (yield)
     finally:
         gc.enable()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem(name):
+    """Mark the slow cases of a test as `nightly` unless its marker `in_ci` names them."""
+    cases = yield
+    if isinstance(cases, list) and cases and (marker := cases[0].get_closest_marker("in_ci")):
+        for pattern in marker.args:
+            assert any(fnmatchcase(case.callspec.id, pattern) for case in cases), f"{name} has no case {pattern!r}"
+        for case in cases:
+            if case.get_closest_marker("slow") and not any(fnmatchcase(case.callspec.id, one) for one in marker.args):
+                case.add_marker(pytest.mark.nightly)
+    return cases
 
 
 def pytest_collection_modifyitems(config, items):

@@ -26,6 +26,7 @@ def written(path: Path) -> dict:
     return document
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_exchange_times_every_variant_in_the_same_processes(tmp_path, capsys):
     tiny = ["--models", "200k", "--workers", "2", "--rounds", "1", "--steps", "10"]
@@ -89,6 +90,7 @@ def test_the_recovery_from_a_stop_waits_for_the_time_limit(tmp_path, capsys):
     assert "SIGSTOP, median" in capsys.readouterr().out
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_slow_worker_shows_gossip_and_fully_sync_in_both_conditions(tmp_path, capsys):
     slow_worker.main(["--rounds", "1", "--steps", "5", "--json", str(tmp_path / "out.json")])

@@ -21,6 +21,7 @@ from gosgd.trainers.models.cnn import CnnConfig
 from gosgd.trainers.optim import QHM
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_small_samples_compare_every_regularizer_and_go_on_from_what_is_there(tmp_path, capsys, monkeypatch):
     rng = np.random.default_rng(0)

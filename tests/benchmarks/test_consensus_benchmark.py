@@ -7,6 +7,7 @@ import pytest
 from benchmarks.accuracy import consensus
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_the_benchmark_reports_consensus_errors_costs_and_a_run_with_many_workers(tmp_path, capsys):
     arguments = ["--quick", "--repeats", "10", "--json", str(tmp_path / "out.json"), "--plot", str(tmp_path / "f.png")]

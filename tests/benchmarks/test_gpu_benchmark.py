@@ -12,6 +12,7 @@ from benchmarks.gpu import script_memory
 ROOT = Path(__file__).parent.parent.parent
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_every_part_reports_the_metrics_that_its_targets_name(tmp_path, capsys):
     given = [
@@ -41,6 +42,7 @@ def test_every_part_reports_the_metrics_that_its_targets_name(tmp_path, capsys):
     assert "of the large copy" in said and "over none" in said and "samples/s" in said and "airbench94" in said
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_balanced_sync_is_timed_beside_fully_sync_and_compared_with_one_process_after_a_kill(tmp_path, capsys):
     gpu.main(["--device", "cpu", "--parts", "balanced", "--quick", "--json", str(tmp_path / "out.json")])

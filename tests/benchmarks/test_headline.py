@@ -12,6 +12,7 @@ from benchmarks.headline.search import DILOCO, ROWS, Search
 from benchmarks.headline.trial import Outcome, Trial
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_gosgd_and_batches_that_are_divided_by_hand_train_the_same_model(tmp_path):
     ours, divided = (

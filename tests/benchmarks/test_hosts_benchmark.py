@@ -9,6 +9,7 @@ from benchmarks.faults import changing_hosts, diloco_hosts, exact_result, join_t
 from benchmarks.speed import diloco_cost, hosts, scaling
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.skipif(bool(why_no_network()), reason=why_no_network())
 def test_hosts_times_every_variant(tmp_path, capsys):
@@ -20,6 +21,7 @@ def test_hosts_times_every_variant(tmp_path, capsys):
     assert "DDP over gloo" in said and "gossip bfloat16, rho=0.4" in said
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.skipif(bool(why_no_network()), reason=why_no_network())
 @pytest.mark.usefixtures("started")
@@ -30,6 +32,7 @@ def test_the_healthy_workers_are_measured_after_every_visit_of_a_host(tmp_path):
     assert found["pause_with_s"] > 0
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.skipif(bool(why_no_network()), reason=why_no_network())
 def test_the_time_of_a_join_is_divided_into_start_and_weights(tmp_path):
@@ -39,6 +42,7 @@ def test_the_time_of_a_join_is_divided_into_start_and_weights(tmp_path):
     assert 0 < join["start_s"] < join["first_step_s"]
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.skipif(bool(why_no_network()), reason=why_no_network())
 @pytest.mark.usefixtures("started")
@@ -65,6 +69,7 @@ def test_the_page_on_scaling_holds_what_the_script_computes():
     assert scaling.filled(page) == page, "python -m benchmarks.speed.scaling --page"
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.skipif(bool(why_no_network()), reason=why_no_network())
 @pytest.mark.usefixtures("started")

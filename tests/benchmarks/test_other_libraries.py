@@ -124,6 +124,7 @@ worker.main()
 """
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_the_benchmark_reports_which_engines_survive_a_kill_and_leaves_nothing(tmp_path, capsys, monkeypatch):
     def start(command, **options):
@@ -145,6 +146,7 @@ def test_the_benchmark_reports_which_engines_survive_a_kill_and_leaves_nothing(t
     assert not list(shared.iterdir())
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_engines_take_turns_with_a_plain_loop_and_a_slowed_worker_takes_its_time():
     slow = peers.task(engine_table.BY_NAME["persyn"], result_tables.SLOW, "200k", 10)
@@ -160,6 +162,7 @@ def test_engines_take_turns_with_a_plain_loop_and_a_slowed_worker_takes_its_time
     assert np.diff(job_result.steps[1][:, 0]).min() >= slept
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_an_engine_that_cannot_be_imported_is_reported():
     task = peers.task(engine_table.BY_NAME["none"], result_tables.PLAIN, "200k", 10)
@@ -169,6 +172,7 @@ def test_an_engine_that_cannot_be_imported_is_reported():
     assert job_result.outcome == job_processes.FAILED and "imported" in job_result.message
 
 
+@pytest.mark.nightly
 @pytest.mark.slow  # tests/benchmarks/test_benchmarks.py interrupts another benchmark
 def test_ctrl_c_ends_workers_and_gives_the_shared_memory_back(tmp_path):
     command = ["-m", "benchmarks.other_libraries", "--engines", "gosgd", "--models", "200k", "--steps", "10000"]

@@ -8,6 +8,7 @@ import pytest
 from benchmarks.accuracy import outer_rules
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_ddp_and_both_rules_train_and_differ(tmp_path, capsys):
     outer_rules.main(["--quick", "--json", str(tmp_path / "out.json")])

@@ -7,6 +7,7 @@ import pytest
 from benchmarks.scripts import collectives
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.usefixtures("forked_launchers")
 def test_both_launchers_time_an_all_reduce(tmp_path):

@@ -28,6 +28,7 @@ print("batches: equal")
 """
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_forked_workers_sleep_by_the_sample_and_one_is_killed_once(tmp_path):
     (tmp_path / "launcher.py").write_text(FORKING_LAUNCHER)

@@ -38,6 +38,7 @@ def test_every_recipe_is_made_of_jobs(name, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", recipe.names())
+@pytest.mark.in_ci("comparison_digits", "figure_a_2", "table_5_1")
 def test_a_recipe_runs_and_is_presented(name, tmp_path, capsys):
     thesis.main([name, "--scale", "smoke", "--out", str(tmp_path)])
     said = capsys.readouterr().err
@@ -157,6 +158,7 @@ def test_all_names_are_listed(words, capsys):
     assert [line.split()[0] for line in capsys.readouterr().out.splitlines()] == recipe.names()
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_the_kept_results_are_made_again_at_their_scale(tmp_path, capsys, monkeypatch):
     monkeypatch.setattr(thesis, "RESULTS", tmp_path)

@@ -49,6 +49,7 @@ def quick(trial, folder, *arguments):
     return json.loads((folder / "out.json").read_text())
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_engines_train_and_a_second_start_uses_the_saved_runs(trial, tmp_path):
     document = quick(trial, tmp_path, "--phase", "tune")
@@ -73,6 +74,7 @@ def test_engines_train_and_a_second_start_uses_the_saved_runs(trial, tmp_path):
     assert (tmp_path / "a.png").stat().st_size > 0
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.skipif(bool(why_no_network()), reason=why_no_network())
 def test_real_processes_have_the_losses_of_the_simulation(trial, tmp_path):
@@ -148,6 +150,7 @@ def test_streaming_diloco_rounds_to_8_bits_and_waits_only_for_a_link_that_is_too
     assert streaming_diloco.simulate(eager.but(options=options | {"period": 13})).seconds == 6
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_a_killed_gossip_worker_is_missing_until_its_restart(trial):
     outcome = own_methods.simulate(trial.but(scenario="killed", engine="gosgd", options={"rho": 0.1}, steps=125))

@@ -52,6 +52,7 @@ def computed(workers, step):
     ("split", "largest_pass", "parts"),
     [("equal", None, [8, 8, 8]), ([5, 2, 1], 4, [15, 6, 3]), ([0, 1, 1], 5, [0, 12, 12]), ("auto", None, None)],
 )
+@pytest.mark.in_ci("split2-*", "auto-*")
 def test_any_split_gives_the_weights_of_one_process(team, split, largest_pass, parts):
     job = team(3, PATIENT | {"split": split})
     assert_like(job.ask("train", 12, largest_pass), one_process(12))
@@ -75,6 +76,7 @@ def test_one_worker_trains_alone(team):
 @pytest.mark.slow
 @pytest.mark.parametrize("victim", [0, 2])
 @pytest.mark.parametrize("moment", ["computes", "has the sum", "commits", "has stepped"])
+@pytest.mark.in_ci("computes-0", "has the sum-2", "commits-0")
 def test_the_survivors_compute_the_samples_of_a_dead_worker_and_no_others_again(team, moment, victim):
     job = team(3, PATIENT | {"split": "equal"})
     job.workers[victim].ask("plan", 4, moment, "SIGKILL")

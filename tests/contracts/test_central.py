@@ -291,6 +291,7 @@ def test_a_resumed_run_replays_from_the_central_variable_it_resumed_with(team, t
 
 @pytest.mark.slow
 @pytest.mark.parametrize("row", ["easgd_async", "downpour", "easgd_hosts", "downpour_hosts"])
+@pytest.mark.in_ci("easgd_async", "downpour_hosts")
 def test_a_run_whose_server_and_workers_are_killed_ends_where_its_matrices_say(team, tmp_path, row):
     """The server is killed twice, the second time with a worker that restarts before the server."""
     method, hosts, options = RECORDED[row]

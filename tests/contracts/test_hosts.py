@@ -56,6 +56,7 @@ def runs(members, seconds, pause_s=0.001):
 
 
 @pytest.mark.slow
+@pytest.mark.in_ci("mixed*")
 def test_messages_pass_in_order_and_the_ledger_holds_at_every_instant(hosts):
     job = hosts(3)
     here, there, beside = job.found()
@@ -111,6 +112,7 @@ def test_nobody_waits_for_a_member_elsewhere_that_stands_still(hosts):
 
 
 @pytest.mark.slow
+@pytest.mark.in_ci("mixed*")
 def test_a_death_is_proven_by_those_who_share_the_host_and_mail_returns(hosts):
     job = hosts(3)
     _, there, beside = job.found()
@@ -134,6 +136,7 @@ def test_a_death_is_proven_by_those_who_share_the_host_and_mail_returns(hosts):
 
 
 @pytest.mark.slow
+@pytest.mark.in_ci("hosts*")
 def test_a_host_that_is_gone_is_out_of_reach_until_a_newer_member_tells_what_was_read(hosts):
     job = hosts(3, where=[0, 0, 1], capacity=3)
     here, beside, there = job.found()
@@ -157,6 +160,7 @@ def test_a_host_that_is_gone_is_out_of_reach_until_a_newer_member_tells_what_was
 
 
 @pytest.mark.slow
+@pytest.mark.in_ci("hosts*")
 def test_mail_to_a_host_whose_memory_is_gone_is_never_merged_twice(hosts):
     job = hosts(2, hosts=3, where=[0, 1])
     here, there = job.found()
@@ -179,6 +183,7 @@ def test_mail_to_a_host_whose_memory_is_gone_is_never_merged_twice(hosts):
 @pytest.mark.parametrize("hosts", [Hosts, MixedHosts], ids=lambda kind: kind.kind, indirect=True)
 @pytest.mark.parametrize("seconds", [7.0, *map(float, os.environ.get("GOSGD_CUTS_S", "").split())])
 @pytest.mark.slow
+@pytest.mark.in_ci("7.0-hosts")
 def test_parts_heal_by_themselves_after_a_link_was_cut(hosts, seconds):
     with network(2) as net:
         job = hosts(3, net=net)

@@ -102,6 +102,7 @@ WAYS = [
 @pytest.mark.filterwarnings("ignore:The .grad attribute")  # the compiler hides it unless warnings are errors
 @pytest.mark.parametrize("name", KINDS)
 @pytest.mark.parametrize("way", WAYS)
+@pytest.mark.in_ci("compiled-shade", "compiled-vcl", "compiled-manual")
 def test_penalties_gradients_and_state_are_those_of_the_plain_model(name, way):
     for got, expected in zip(three_passes(name, way), three_passes(name, Way()), strict=True):
         assert got.dtype == torch.float32

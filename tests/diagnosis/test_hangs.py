@@ -148,6 +148,7 @@ def test_a_host_that_no_longer_answers_is_named_with_its_address(node):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("machines", [1, 2])
+@pytest.mark.in_ci("2")
 def test_nodes_name_each_others_ranks_and_end_a_deadlock_together(node, machines):
     troubles = "stuck=3", "lone_reduce=6"
     with node(0, 0, *troubles) as first:

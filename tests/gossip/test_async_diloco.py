@@ -68,6 +68,7 @@ def few_looks(monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("late_events", [False, True])
+@pytest.mark.in_ci("False")
 def test_the_model_moves_by_one_update_for_each_step_of_the_job_whatever_the_speeds(monkeypatch, late_events):
     if late_events:  # as on a GPU
         monkeypatch.setattr(copying, "backend_for", late_backend)
@@ -283,6 +284,7 @@ def test_a_worker_trains_on_with_its_own_base_while_the_only_one_that_could_repl
 
 @pytest.mark.slow
 @pytest.mark.parametrize("both_yield", [False, True])
+@pytest.mark.in_ci("True")
 def test_workers_that_were_split_for_long_go_on_with_one_base(monkeypatch, both_yield):
     monkeypatch.setattr(shared_base, "_SMALLEST_LOG", 0)
     if both_yield:

@@ -49,6 +49,7 @@ def explore(scenario, process=Process):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SCENARIOS)
+@pytest.mark.in_ci("two, *", "two and a joiner", "three, from*", "three, two*", "three, a crash*")
 def test_every_living_member_applies_every_step_once(name):
     assert len(explore(SCENARIOS[name]).actions) > 1
 

@@ -135,6 +135,7 @@ def test_schedulers_and_checkpoints_see_the_learning_rate_of_the_script():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("timing", "rho", "blocks"), [("cpu", 1, 1), ("never-waits", "auto", 8)])
+@pytest.mark.in_ci("never-waits-*")
 def test_the_consensus_moves_as_far_over_a_slow_link(timing, rho, blocks):
     """Without compensation it moves about half as far. The margin is wide, because the clock is the real one."""
     pytest.importorskip("nixl", reason="nixl is not installed")

@@ -49,6 +49,7 @@ def test_a_model_of_float16_is_merged_as_it_is():
 @pytest.mark.filterwarnings("ignore:.torch.jit.script_method. is deprecated")  # torch's compiler imports it
 @pytest.mark.parametrize("compile_after", [PAYS_OFF, pytest.param(0, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("wire_dtype", [torch.float32, torch.int8])
+@pytest.mark.in_ci("wire_dtype1-*")
 def test_a_write_measures_every_parameter_of_its_block_and_no_buffer(wire_dtype, compile_after, caplog, monkeypatch):
     for module in ("copying", "int8_rounding"):
         monkeypatch.setattr(f"gosgd.gossip.queue.{module}._SMALL", 1)

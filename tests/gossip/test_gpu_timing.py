@@ -28,6 +28,7 @@ def run(timing, rho, blocks=1, bus="pcie", simulated_bytes=100e6):
 @pytest.mark.parametrize("blocks", [1, 8])
 @pytest.mark.parametrize("rho", [0.1, 1, "auto"])
 @pytest.mark.parametrize("timing", TIMINGS)
+@pytest.mark.in_ci("*-auto-1", "never-waits-0.1-8")
 def test_the_consensus_moves_as_far_as_with_ddp(timing, rho, blocks):
     assert run(timing, rho, blocks).move == pytest.approx(1, abs=0.045)
 
@@ -49,6 +50,7 @@ def test_the_consensus_moves_as_far_with_unequal_workers(timing, peers):
 @pytest.mark.slow
 @pytest.mark.parametrize("bus", BUSES)
 @pytest.mark.parametrize("timing", GPU_TIMINGS)
+@pytest.mark.in_ci("*-pcie")
 def test_the_exchange_does_not_leave_the_gpu_idle(timing, bus):
     assert run(timing, "auto", 8, bus).idle < 0.01
 
@@ -109,6 +111,7 @@ def test_a_gpu_reports_diverged_weights_two_steps_after_it_was_asked_to_measure_
     assert 10 < diverged <= 12
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_a_network_learns_as_well_on_a_busy_gpu_as_on_a_cpu():
     """The labels come from a fixed network. Without compensation, the loss on the GPU is far higher."""

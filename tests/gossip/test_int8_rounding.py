@@ -63,6 +63,7 @@ def test_a_weight_that_is_not_finite_shows_in_its_group_and_in_no_other(value):
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.torch.jit.script_method. is deprecated")  # torch's compiler imports it
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.in_ci("dtype0")
 def test_the_compiled_kernels_round_without_bias_and_merge_like_the_uncompiled_ones(dtype, caplog, monkeypatch):
     monkeypatch.setattr("gosgd.gossip.queue.int8_rounding._SMALL", 1)
     weights = (normal(1100) * torch.logspace(-30, 30, 1100).unsqueeze(1)).to(dtype)

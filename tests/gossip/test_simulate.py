@@ -224,6 +224,7 @@ def test_before_gradient_takes_the_elastic_move_at_the_weights_before_the_update
     ],
     ids=lambda config: config.method,
 )
+@pytest.mark.in_ci("*-queued")
 def test_the_cost_of_an_event_does_not_depend_on_the_number_of_workers(config, delivery):
     """Function calls and memory of the same number of steps with 100 and with a million workers."""
     calls, memory = [], []

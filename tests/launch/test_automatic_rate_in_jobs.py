@@ -15,6 +15,7 @@ LINE = r"rho auto: \S+ messages per step, limited by the (cost of a message|numb
 
 @pytest.mark.slow
 @pytest.mark.parametrize("shard", [1, 2])
+@pytest.mark.in_ci("2")
 def test_a_job_says_once_what_limits_its_rate_and_records_the_rate(job, capsys, shard):
     (job / "slowly").touch()  # no worker makes all steps before another has made its first
     given = ["exchange.rho=auto", "train.steps=80", "train.stop=each", "run.log_every=10", f"train.shard={shard}"]

@@ -113,6 +113,7 @@ def test_a_language_model_with_muon_is_that_of_one_process(job):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("option", ["train.precision=fp16", "train.compile=true"])
+@pytest.mark.in_ci("train.precision=fp16")
 def test_loss_scaling_and_compilation_work_on_workers_with_and_without_samples(job, option):
     found = train(job, "small.yaml", "split", option, "train.steps=10", RATIO, "--workers=3", "data.batch_size=8")
     same_precision = [option] if "precision" in option else []
@@ -168,6 +169,7 @@ def test_a_stream_is_read_in_whole_batches_also_after_a_resume(job, monkeypatch)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("loader_workers", [0, 1])
+@pytest.mark.in_ci("0")
 def test_a_worker_reads_only_its_own_samples_of_a_dataset(job, loader_workers):
     (job / "more_parts.py").write_text(MORE_PARTS)
     settings = [f"data={{name: 'more_parts:logged', loader_workers: {loader_workers}}}", "train.steps=40"]

@@ -40,6 +40,7 @@ run: {workers: 8, log_every: 10, eval_every: 25, tensorboard: false}
 """
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_eight_workers_survive_fifteen_faults_and_keep_their_mass(tmp_path, monkeypatch, capsys):
     """The faults begin while workers start, end while they leave, and also hit restarted workers."""

@@ -312,6 +312,7 @@ def points():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["fork", "spawn"])
+@pytest.mark.in_ci("fork")
 def test_programs_that_the_users_code_starts_get_the_users_python_path(job, monkeypatch, method):
     monkeypatch.setenv(METHOD, method)
     (job / "parts.py").write_text(PARTS + SETTINGS)

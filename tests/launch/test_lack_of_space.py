@@ -76,6 +76,7 @@ def run(folder, arguments, variables, program=gosgd):
     ],
     ids=["run", "run under torchrun", "attach under torchrun", "attach", "train under torchrun", "train with a server"],
 )
+@pytest.mark.in_ci("run", "attach", "train with a server")
 def test_weights_that_do_not_fit_into_dev_shm_go_to_the_temporary_directory(job, program, arguments, model):
     if subprocess.run(["unshare", "--mount", "true"], capture_output=True, check=False).returncode:
         pytest.skip("another /dev/shm takes root")

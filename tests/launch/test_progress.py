@@ -55,6 +55,7 @@ def test_the_line_has_the_mean_training_loss_of_this_job(job, capsys, monkeypatc
         "train.replicate=2",
     ],
 )
+@pytest.mark.in_ci("*gosgd", "*fully_sync*")
 def test_the_loss_before_the_first_step_is_that_of_the_initial_weights(job, capsys, override):
     run = read("small.yaml", []).config
     data = datasets.build(run.data)

@@ -122,6 +122,7 @@ def test_replicated_workers_average_gradients_and_buffers_under_torchrun(job):
         "{method: downpour}",
     ],
 )
+@pytest.mark.in_ci("*gosgd*")
 def test_the_processes_of_a_worker_compute_with_the_same_weights(job, exchange):
     (job / "own_models.py").write_text(MODELS)
     given = ["model.name=own_models:Recorded", f"exchange={exchange}", "regularizers=[{name: vcl}, {name: shade}]"]

@@ -148,6 +148,7 @@ def test_a_worker_that_died_before_its_first_line_is_in_the_plot_of_faults(finis
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["report.html", "report-mass.png"])
+@pytest.mark.in_ci("report-mass.png")
 def test_links_in_the_run_of_another_user_are_not_followed(finished, tmp_path, capsys, name):
     shutil.copytree(finished[0], tmp_path / "theirs", ignore=shutil.ignore_patterns("report*"))
     (tmp_path / "mine").write_text("mine")

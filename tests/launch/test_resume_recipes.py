@@ -77,6 +77,7 @@ PREPARATIONS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("recipe", recipes())
+@pytest.mark.in_ci("digits", "gpt", "finetune")
 def test_a_recipe_is_resumed_by_its_own_command_line(recipe, capsys, request):
     def train(steps):
         """Return the messages of one start."""

@@ -55,6 +55,7 @@ def test_a_killed_worker_returns_and_the_trainer_completes_its_epochs(job, launc
     assert (job / "returned").exists()
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("trainer", TRAINERS)
 def test_a_trainer_completes_its_epochs_under_torchrun(job, launch, trainer):
     launch("torchrun", SCRIPT, trainer)
@@ -62,6 +63,7 @@ def test_a_trainer_completes_its_epochs_under_torchrun(job, launch, trainer):
 
 
 @pytest.mark.parametrize("steps", ["total", "each"])
+@pytest.mark.in_ci("total")
 def test_a_stopped_trainer_saves_and_loses_no_step(job, launch, steps):
     launch("gosgd", "--grace=300", SCRIPT, "transformers", steps, "stop")
     assert not results(job)

@@ -165,6 +165,7 @@ elif epoch == 1:
 """
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_a_worker_that_joins_takes_samples_and_saves_nothing(job):
     write_script(job, during=GUEST)
@@ -200,6 +201,7 @@ def test_a_host_that_joins_takes_samples(tmp_path, host, address):
 @pytest.mark.slow
 @needs_nixl
 @pytest.mark.parametrize("victim", [None, 0])
+@pytest.mark.in_ci("0")
 def test_two_hosts_under_torchrun_share_samples_collectives_and_the_consensus(job, host, address, victim):
     write_script(job, during=f"if rank == {victim} and epoch == 1 and once('killed'):\n    os.kill(os.getpid(), 9)")
 

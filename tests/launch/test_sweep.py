@@ -160,6 +160,7 @@ def kill_the_launcher(job, process):
         pytest.param(kill_the_launcher, marks=pytest.mark.nightly),
     ],
 )
+@pytest.mark.in_ci("kill_the_sweep")
 def test_an_interrupted_sweep_continues_to_the_weights_of_gosgd_train(job, interrupt):
     (job / "slowly").touch()
     with start_sweep(*LONG, "seed=0,1", "--parallel", "1") as process:

@@ -205,6 +205,7 @@ def test_the_collective_methods_train_across_hosts(job, cluster, exchange):
     assert summary["accuracy"] > 0.15
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @needs_network
 def test_hosts_that_divide_a_batch_survive_a_kill_and_end_with_the_weights_of_one_process(job, cluster):
@@ -291,6 +292,7 @@ def kill_the_server(hosts, net, own):
     ids=["downpour", "easgd"],
 )
 @pytest.mark.slow
+@pytest.mark.in_ci("downpour")
 def test_three_hosts_train_with_a_server_on_the_first_and_no_move_is_lost_or_made_twice(
     job, cluster, exchange, befalls, moves, steps
 ):

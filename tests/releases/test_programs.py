@@ -63,6 +63,7 @@ def results(folder):
         ("gosgd", "0.4.0/train_gpt2.py", "out/model.safetensors"),
     ],
 )
+@pytest.mark.in_ci("torchrun-*", "*/my_script.py-*", "gosgd-0.2.0/library_use*", "gosgd-0.4.0/train_lightning*")
 def test_a_program_of_the_manual_learns_and_saves(tmp_path, launch, launcher, name, saved):
     output = launch(launcher, name)
     if "gpt2" in name:  # an untrained model has 5.5

@@ -62,6 +62,7 @@ def test_the_final_model_is_loaded(name):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.in_ci("8fae1bd", "8466932")
 def test_a_run_is_analysed_with_its_checkpoints(release, capsys):
     pytest.importorskip("matplotlib")
     run = copy_of(f"{release}/gosgd")

@@ -71,6 +71,7 @@ def test_a_death_ends_a_script_without_ddp(run):
         slow("die=1:14 late two_updates"),
     ],
 )
+@pytest.mark.in_ci("*logs", "*two_models", "*unused", "*prefetcher", "* gather*", "*two_updates")
 def test_the_others_wait_for_a_dead_rank_and_end_with_the_result_of_torchrun(run, with_torchrun, traits):
     train(run, traits)
     with run.output_on_failure():
@@ -91,6 +92,7 @@ def test_three_ranks_wait_for_two_that_die_together(run, with_torchrun):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("traits", ["die=0:14", "die=1:14 accumulate=2 two_models batch_norm epochs=4"])
+@pytest.mark.in_ci("*two_models*")
 def test_a_rank_that_is_not_waited_for_takes_the_whole_state_of_the_others(run, with_torchrun, traits):
     train(run, f"{traits} wait=17", ["--wait-for-restart", "0"])
     with run.output_on_failure():

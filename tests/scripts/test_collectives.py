@@ -46,6 +46,7 @@ def check_same(run, expected, names):
 
 
 @pytest.mark.parametrize(("place", "ranks"), [("epoch", 2), ("step", 3)])
+@pytest.mark.in_ci("step-3")
 def test_every_operation_has_the_results_of_torchrun_to_the_bit(run, under_torchrun, place, ranks):
     run.under_gosgd(ALL, [place], options=["--workers", str(ranks)])
     check_same(run, under_torchrun(ranks), [])
@@ -64,6 +65,7 @@ def in_threes(place, death, names):
         *in_threes("step", "2:during", [*NEED_A_RANK, "checkpoints"]),
     ],
 )
+@pytest.mark.in_ci("epoch-all_reduce-*", "epoch-batch_isend*", "step-broadcast-*")
 def test_operations_wait_for_the_restart_of_a_rank(run, under_torchrun, place, death, names):
     run.under_gosgd(ALL, [place, *names], options=["--workers", "3"], DEATH=death)
     assert len(list(run.work.glob("died-*"))) == len(names)

@@ -25,6 +25,21 @@ NEED_EQUAL_PARTS = {"loop_gan"}
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=() if name in QUICK else pytest.mark.slow) for name in CASES]
 )
+@pytest.mark.in_ci(
+    "loop_one_cycle",
+    "loop_logged_loss",
+    "loop_gan",
+    "loop_collectives",
+    "loop_plateau",
+    "loop_snapshot",
+    "loop_folds",
+    "loop_rate_by_hand",
+    "loop_counter_evaluates",
+    "loop_stream",
+    "trainer_early_stopping",
+    "lightning_intervals",
+    "old_*",
+)
 def test_same_results_as_ddp(name, run, with_ddp):
     case, ddp = CASES[name], with_ddp(name)
     gives_lead = case.steps == BY_SPEED and not case.meets_inside_epoch
@@ -42,6 +57,16 @@ def test_same_results_as_ddp(name, run, with_ddp):
 @pytest.mark.parametrize(
     "name",
     [pytest.param(name, marks=() if name in QUICK else pytest.mark.slow) for name in CASES if "old_" not in name],
+)
+@pytest.mark.in_ci(
+    "loop_warmup_and_scaler",
+    "loop_gan",
+    "loop_collectives",
+    "loop_folds",
+    "loop_stream",
+    "loop_accumulation",
+    "trainer_early_stopping",
+    "lightning_intervals",
 )
 def test_same_models_as_ddp_with_balanced_sync(name, run, with_ddp):
     case, ddp = CASES[name], with_ddp(name)

@@ -45,6 +45,7 @@ def train(run, kind, faults, options=(), code=0):
 
 
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.in_ci("loader", "trainer")
 def test_kills_at_any_moment_leave_no_trace(run, check_result, kind):
     faults = "1:KILL:forward:7 0:KILL:backward:14 1:KILL:evaluation:20 0:KILL:save:40 1:KILL:update:54 0:KILL:log:60"
     train(run, kind, faults)
@@ -53,6 +54,7 @@ def test_kills_at_any_moment_leave_no_trace(run, check_result, kind):
 
 
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.in_ci("own_batches", "lightning")
 def test_a_stop_and_the_death_of_all_leave_no_trace(run, check_result, kind):
     faults = "0:TERM:backward:28 1:TERM:backward:28 1:KILL:repeats:5 0:KILL:update:66 1:KILL:update:66"
     train(run, kind, faults)
@@ -63,6 +65,7 @@ def test_a_stop_and_the_death_of_all_leave_no_trace(run, check_result, kind):
 
 
 @pytest.mark.parametrize("kind", ["accelerate", "lightning"])
+@pytest.mark.in_ci("accelerate")
 def test_an_evaluation_through_ddp_that_a_resume_computes_has_the_buffers_of_rank_0(run, check_result, kind):
     train(run, kind, "0:KILL:evaluation:60 1:TERM:evaluation:60")
     assert "the script repeats 30 steps" in run.output
@@ -76,6 +79,7 @@ def test_a_checkpoint_from_before_the_update_of_a_moving_average_counts_it_once(
 
 
 @pytest.mark.parametrize("kind", ["own_batches", "trainer"])
+@pytest.mark.in_ci("own_batches")
 def test_a_resume_of_a_finished_job_keeps_its_files(run, kind, monkeypatch):
     """The weights of the best epoch are no longer kept, and the Trainer has loaded them into its model."""
     monkeypatch.setenv("EPOCHS", "6")

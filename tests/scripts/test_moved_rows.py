@@ -115,6 +115,7 @@ def test_all_ranks_start_again_if_the_script_has_clipped_a_gradient_with_moved_r
 
 @pytest.mark.slow
 @pytest.mark.parametrize("order", ["inside", "outside"])
+@pytest.mark.in_ci("outside")
 def test_moved_rows_run_compiled(tmp_path_factory, with_libraries, order):
     ddp, run = both_runs(tmp_path_factory, with_libraries, "../moved/compiled", [order])
     torch.testing.assert_close(result(run)["weights"], result(ddp)["weights"])
@@ -144,6 +145,7 @@ def test_a_fixed_split_holds_from_the_first_step(run, with_torchrun, traits):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("traits", "tolerance"), [("scaler", 1e-4), ("hook=fp16", 0.01), ("autocast", 0.05)])
+@pytest.mark.in_ci("autocast*", "scaler*")
 def test_rows_move_in_low_precision(run, with_torchrun, traits, tolerance):
     train(run, traits, THREE_TO_ONE)
     check_same_files(run, with_torchrun(traits), tolerance)
@@ -224,6 +226,7 @@ def test_a_worker_that_joins_computes_rows_and_the_result_stays_that_of_torchrun
         slow("die=1:15 in=backward"),
     ],
 )
+@pytest.mark.in_ci("die=1:15", "*two_models")
 def test_no_gradient_is_lost_or_counted_twice_if_a_rank_dies_with_moved_rows(run, with_torchrun, death):
     """The first of the two accumulated passes has moved its rows before. The whole batch never fits on rank 1."""
     train(run, f"{death} accumulate=2 memory=16,8", THREE_TO_ONE)

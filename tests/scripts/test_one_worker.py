@@ -19,6 +19,7 @@ def train(run, words, options=()):
 
 
 @pytest.mark.parametrize("library", LIBRARIES)
+@pytest.mark.in_ci("transformers")
 def test_the_model_is_that_of_torchrun(run, tmp_path_factory, with_libraries, library):
     alone = Run(tmp_path_factory.mktemp("torchrun"), with_libraries)
     alone.under_torchrun(SCRIPT, [library], ranks=1)

@@ -33,6 +33,7 @@ def test_a_static_graph_needs_steps_of_its_own_before_a_restarted_rank_sums_agai
 
 
 @pytest.mark.parametrize("library", ["accelerate", "lightning"])
+@pytest.mark.in_ci("accelerate")
 def test_a_library_that_names_its_checkpoints_itself_is_resumed(run, tmp_path_factory, with_libraries, library):
     ddp = Run(tmp_path_factory.mktemp("torchrun"), with_libraries)
     ddp.under_torchrun(SCRIPT, [library])

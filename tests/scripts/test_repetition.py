@@ -60,6 +60,7 @@ def test_repeated_steps_load_no_batches_and_compute_no_passes_and_no_evaluations
     ],
     ids=["values that cross steps", "loads and graphs", "compiled", "too large to record"],
 )
+@pytest.mark.in_ci("values that*", "loads and*", "too large*")
 def test_a_script_that_needs_more_than_small_values_is_exact_too(run, check_exact, traits):
     train(run, traits)
     check_exact(traits)

@@ -74,6 +74,7 @@ def test_one_group_of_two_processes_is_ddp(run, with_ddp):
 
 @pytest.mark.parametrize("death", ["", "0:2:2", "3:2:2"], ids=["alive", "first rank dies", "last rank dies"])
 @pytest.mark.slow
+@pytest.mark.in_ci("first rank dies")
 def test_two_groups_of_two_processes_have_the_results_of_four_ranks(run, tmp_path, with_libraries, death):
     (tmp_path / "ddp").mkdir()
     ddp = Run(tmp_path / "ddp", with_libraries)

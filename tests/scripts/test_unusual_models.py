@@ -32,6 +32,7 @@ def test_a_communication_hook_serves_within_a_group_and_is_otherwise_reported(ru
 
 
 @pytest.mark.parametrize("size", [1, 2])
+@pytest.mark.in_ci("1")
 def test_a_compiled_step_of_the_optimizer_traces_no_exchange(run, size):
     run.under_gosgd(SCRIPT, ["compiled step"], options=["--workers", str(2 // size), "--group-size", str(size)])
     first, second = results(run)

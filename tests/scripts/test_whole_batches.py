@@ -71,6 +71,7 @@ def test_batches_stay_with_their_ranks_once_the_model_calls_a_collective_operati
 
 
 @pytest.mark.parametrize("rank", [0, 1], ids=["helper", "owner"])
+@pytest.mark.in_ci("helper")
 def test_no_batch_is_lost_or_counted_twice_if_a_rank_dies_after_they_have_moved(run, check_result, rank):
     train(run, f"die={rank}:4", TWO_TO_ONE)
     check_result("", ["model"])

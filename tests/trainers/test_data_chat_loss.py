@@ -232,6 +232,7 @@ def test_the_comparison_prints_its_counts(capsys):
     assert "1 template, 14 forms, 0 cases wrong without a message" in capsys.readouterr().out
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_each_difference_from_trl_has_a_reason_for_all_its_templates():

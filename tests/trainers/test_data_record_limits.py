@@ -49,6 +49,7 @@ def peak_of(function):
     ],
     ids=["line", "entry with line breaks", "cell with line breaks", "table"],
 )
+@pytest.mark.in_ci("line", "table")
 def test_a_record_of_3_gb_is_refused_before_it_is_read(data, name, start, repeated):
     ten_megabytes = gzip.compress(repeated * (10**7 // len(repeated)))
     # A reader that reached the end would report a damaged file.

@@ -59,6 +59,7 @@ def test_gradients_agree_with_finite_differences():
 @pytest.mark.slow
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.parametrize("name", WITH_ACTIVATION)
+@pytest.mark.in_ci("*-shape0")
 def test_maxmin_has_the_parameters_of_its_relu_twin(name, shape):
     assert count(name, shape, activation="maxmin") == pytest.approx(count(name, shape), rel=0.02)
 

@@ -132,6 +132,7 @@ JOBS = {
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("job", JOBS)
+@pytest.mark.in_ci("shards-lora-bfloat16", "persyn")
 def test_two_workers_leave_a_better_model_for_transformers(job, request):
     small = ["model.path=tiny", "train.steps=6", "optimizer.lr=1e-2", "run.dir=run", "run.tensorboard=false"]
     command = ["train", "finetune", *small, *JOBS[job]]

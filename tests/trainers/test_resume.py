@@ -160,6 +160,7 @@ def test_a_worker_that_restarts_in_two_jobs_of_a_run_reads_other_samples_each_ti
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS)
+@pytest.mark.in_ci("gosgd", "easgd", "downpour")
 def test_checkpoints_do_not_change_the_training(source, method):
     exchange = f"exchange={METHODS[method].replace('n_push: 1', 'n_push: 5')}"
     whole, _ = alone(source, "whole", exchange)
