@@ -20,7 +20,7 @@ _FROM_LOADER = "\nOriginal Traceback (most recent call last):\n"
 _FRAME = re.compile(r'^  File "(.+)", line (\d+), in ', re.MULTILINE)
 
 
-class Origin(Enum):
+class CodeOrigin(Enum):
     """Whose code a file has."""
 
     USER = auto()
@@ -30,16 +30,16 @@ class Origin(Enum):
 
 
 @functools.cache
-def origin_of(filename: str) -> Origin:
+def origin_of(filename: str) -> CodeOrigin:
     """Return whose code a frame with this file name runs."""
     if filename.startswith("<"):  # the import system, or generated code
-        return Origin.PYTHON
+        return CodeOrigin.PYTHON
     file = Path(filename).resolve()
     if _OURS & {*file.parents}:
-        return Origin.GOSGD
+        return CodeOrigin.GOSGD
     if _INSTALLED & {*file.parts}:
-        return Origin.LIBRARY
-    return Origin.PYTHON if _PYTHON & {*file.parents} else Origin.USER
+        return CodeOrigin.LIBRARY
+    return CodeOrigin.PYTHON if _PYTHON & {*file.parents} else CodeOrigin.USER
 
 
 def is_mistake(error: BaseException) -> bool:
@@ -71,8 +71,8 @@ def _location(error: BaseException) -> str:
     if _FROM_LOADER in str(error):
         frames += _FRAME.findall(str(error))
     for name, line in reversed(frames):
-        if origin_of(name) is Origin.GOSGD:
+        if origin_of(name) is CodeOrigin.GOSGD:
             return ""
-        if origin_of(name) is Origin.USER:
+        if origin_of(name) is CodeOrigin.USER:
             return f" ({name}, line {line})"
     return ""

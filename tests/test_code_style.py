@@ -6,6 +6,7 @@ import re
 import shutil
 import subprocess
 import sys
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -59,6 +60,15 @@ def test_code_in_the_process_of_a_script_names_the_device_of_every_new_tensor() 
         and not any(keyword.arg in ("device", None) for keyword in node.keywords)
     ]
     assert unnamed == []
+
+
+def test_no_class_of_the_script_layer_shares_its_name_with_another_one() -> None:
+    def classes_in(*folders: str) -> list[str]:
+        texts = (path.read_text() for folder in folders for path in (ROOT / folder).rglob("*.py"))
+        return [name for text in texts for name in re.findall(r"^ *class (\w+)[(:]", text, re.MULTILINE)]
+
+    counts = Counter(classes_in("configs", "gossip", "launch", "regularizers", "trainers"))
+    assert [name for name in classes_in("trainers/user_scripts") if counts[name] > 1] == []
 
 
 def test_the_oldest_versions_that_are_tested_are_the_lower_bounds() -> None:

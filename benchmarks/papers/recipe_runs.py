@@ -25,7 +25,7 @@ from gosgd.configs.yaml_document import parse
 from gosgd.launch.supervisor.fork_server import ForkServer
 from gosgd.launch.tools.sweep.checks import check_runs
 from gosgd.launch.tools.sweep.combinations import Combination, merged
-from gosgd.launch.tools.sweep.folder import Entry, SweepFolder
+from gosgd.launch.tools.sweep.folder import SweepEntry, SweepFolder
 from gosgd.launch.tools.sweep.runs import SweepRun
 from gosgd.launch.tools.sweep.scheduler import Machine, Scheduler
 from gosgd.trainers.config import Run
@@ -190,7 +190,9 @@ def _combination(task: Task, measure: str, place: Workplace) -> Combination:
     return Combination(task.name, validate(place.folder, text, document, Run))
 
 
-def _train(tasks: list[Task], entries: list[Entry], measure: str, place: Workplace, fork_server: ForkServer) -> None:
+def _train(
+    tasks: list[Task], entries: list[SweepEntry], measure: str, place: Workplace, fork_server: ForkServer
+) -> None:
     machine = Machine.here()
     try:
         runs = check_runs(entries, len(machine.gpus))

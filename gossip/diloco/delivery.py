@@ -20,7 +20,7 @@ from torch import Event
 
 from gosgd.gossip.diloco import records
 from gosgd.gossip.diloco.packet_log import PacketLog
-from gosgd.gossip.diloco.records import BaseBlock, Count, Need, Origin, Packet, Record, Report
+from gosgd.gossip.diloco.records import BaseBlock, BlockReport, Count, Need, Packet, PacketOrigin, Record
 from gosgd.gossip.membership.member import Member
 from gosgd.gossip.queue.channels import Bytes, Channel, Channels, seconds_per_byte
 from gosgd.gossip.transports.base import Transport
@@ -78,14 +78,14 @@ class _View:
         due: whether this member has made a packet since then, or may want something else from the peer.
     """
 
-    theirs: Report | None = None
-    ours: Report | None = None
-    sent: dict[Origin, int] = field(default_factory=dict)
+    theirs: BlockReport | None = None
+    ours: BlockReport | None = None
+    sent: dict[PacketOrigin, int] = field(default_factory=dict)
     served: int = -1
     additions: int = 0
     due: bool = False
 
-    def has(self, origin: Origin) -> int:
+    def has(self, origin: PacketOrigin) -> int:
         """Return the number of packets of an origin that the peer has, or that are on their way to it."""
         return max(self.sent.get(origin, 0), 0 if self.theirs is None else self.theirs.added(origin))
 
@@ -106,7 +106,7 @@ class _Partner:
     last_fragment: int | None = None
     silent_at: int | None = None
 
-    def reports(self) -> Iterator[Report]:
+    def reports(self) -> Iterator[BlockReport]:
         return (view.theirs for view in self.views if view.theirs is not None)
 
     def is_complete(self) -> bool:
@@ -222,7 +222,7 @@ class Delivery:
         if isinstance(record, Packet):
             if self._add(record) and record.block == 0:
                 self.packets_received += 1
-        elif isinstance(record, Report):
+        elif isinstance(record, BlockReport):
             self._take_report(peer.member, record)
         else:
             self._take_base(record)
@@ -234,7 +234,7 @@ class Delivery:
             self._change(packet.block)
         return is_next
 
-    def _take_report(self, member: Member, report: Report) -> None:
+    def _take_report(self, member: Member, report: BlockReport) -> None:
         view = self._partner(member).views[report.block]
         new_edition = view.theirs is None or view.theirs.edition != report.edition
         if new_edition:
@@ -299,8 +299,8 @@ class Delivery:
         for block in range(len(self.logs)):
             self._change(block, report=True)
 
-    def _origin(self, block: int) -> Origin:
-        return Origin(*self._me, self.logs[block].edition)
+    def _origin(self, block: int) -> PacketOrigin:
+        return PacketOrigin(*self._me, self.logs[block].edition)
 
     # ---- sending
 
@@ -334,7 +334,7 @@ class Delivery:
             return True  # the peer may have to pass on the packets of a new origin
         return log.additions - view.additions >= max(_FEWEST_ADDITIONS, _REPORT_ROUNDS * (len(self._partners) + 1))
 
-    def _report(self, block: int, receiver: Member) -> Report:
+    def _report(self, block: int, receiver: Member) -> BlockReport:
         log = self.logs[block]
         counts = {}
         if log.present:
@@ -345,9 +345,9 @@ class Delivery:
             need = Need.NOTHING  # the transfer of a whole base can take longer than others could keep their packets
         else:
             need = Need.BASE if receiver == self.sponsor else Need.KEEP
-        return Report(block, log.edition, need, self.complete, self.closed, counts)
+        return BlockReport(block, log.edition, need, self.complete, self.closed, counts)
 
-    def _sends_itself(self, origin: Origin, block: int) -> bool:
+    def _sends_itself(self, origin: PacketOrigin, block: int) -> bool:
         """Return whether this member gets the packets of an origin without the help of others."""
         partner = self._partners.get(origin.member)
         if partner is None:
@@ -377,7 +377,7 @@ class Delivery:
 
     # ---- getting the base
 
-    def _lacks_dropped(self, report: Report) -> bool:
+    def _lacks_dropped(self, report: BlockReport) -> bool:
         """Return whether the sender of a report has dropped a packet that this member lacks."""
         log = self.logs[report.block]
         return log.present and any(count.dropped > log.stream(origin).added for origin, count in report.counts.items())
@@ -385,7 +385,7 @@ class Delivery:
     def _peer_lacks_dropped(self, view: _View, block: int) -> bool:
         return any(stream.dropped > view.has(origin) for origin, stream in self.logs[block].streams.items())
 
-    def _differences(self, report: Report) -> tuple[int, int]:
+    def _differences(self, report: BlockReport) -> tuple[int, int]:
         """Return the numbers of packets that only this member has added, and that only the sender of a report has."""
         log = self.logs[report.block]
         gaps = [log.stream(origin).added - report.added(origin) for origin in {*log.streams, *report.counts}]

@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 
-from gosgd.gossip.diloco.records import Origin
+from gosgd.gossip.diloco.records import PacketOrigin
 from gosgd.gossip.queue.channels import Bytes
 
 _WORD = 1 << 32
@@ -39,20 +39,20 @@ class PacketLog:
         limit: bytes of packets that are kept at most.
 
     Attributes:
-        edition: see `Origin`.
+        edition: see `PacketOrigin`.
         present: whether the member has this block of the base. If not, the streams are those of its earlier base.
         additions: number of packets added so far.
     """
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
-        self.streams: dict[Origin, Stream] = {}
+        self.streams: dict[PacketOrigin, Stream] = {}
         self.edition = 0
         self.present = False
         self.additions = 0
         self.kept_bytes = 0
 
-    def stream(self, origin: Origin) -> Stream:
+    def stream(self, origin: PacketOrigin) -> Stream:
         """Return the packets of an origin, which is known from now on."""
         if origin not in self.streams:
             self.streams[origin] = Stream()
@@ -63,12 +63,12 @@ class PacketLog:
 
         So members that have begun with different weights notice that they lack something that cannot be sent.
         """
-        self.streams = {Origin(_NO_RANK, *divmod(checksum % _WORD**2, _WORD)): Stream(added=1)}
+        self.streams = {PacketOrigin(_NO_RANK, *divmod(checksum % _WORD**2, _WORD)): Stream(added=1)}
         self.kept_bytes = 0
         self.edition += 1
         self.present = True
 
-    def append(self, origin: Origin, number: int, packet: Bytes) -> bool:
+    def append(self, origin: PacketOrigin, number: int, packet: Bytes) -> bool:
         """Keep a packet and return True if it is the next one of its origin. Only then may it be added to the base."""
         stream = self.stream(origin)
         if not self.present or number != stream.added + 1:
@@ -79,14 +79,14 @@ class PacketLog:
         self.additions += 1
         return True
 
-    def count_without_packet(self, origin: Origin) -> None:
+    def count_without_packet(self, origin: PacketOrigin) -> None:
         """Count a change of the base for which there is no packet. Whoever lacks it needs the base."""
         stream = self.stream(origin)
         while stream.kept:
             self._drop(stream)
         stream.added += 1
 
-    def adopt(self, streams: Mapping[Origin, tuple[int, list[Bytes]]]) -> list[Bytes]:
+    def adopt(self, streams: Mapping[PacketOrigin, tuple[int, list[Bytes]]]) -> list[Bytes]:
         """Take over the log of a base that has arrived, and return the kept packets that must be added to that base."""
         earlier = self.streams
         self.streams = {origin: Stream(added, deque(kept)) for origin, (added, kept) in streams.items()}
@@ -99,7 +99,7 @@ class PacketLog:
                 lacking.append(packet)
         return lacking
 
-    def trim(self, everywhere: Callable[[Origin], float]) -> None:
+    def trim(self, everywhere: Callable[[PacketOrigin], float]) -> None:
         """Drop the packets up to the number that all others have of each origin, and more if they exceed the limit."""
         for origin, stream in self.streams.items():
             if stream.kept:

@@ -14,7 +14,7 @@ _COUNT = struct.Struct("<Q")
 _PACKET, _REPORT, _BASE = range(3)
 
 
-class Origin(NamedTuple):
+class PacketOrigin(NamedTuple):
     """A member that numbers its packets of a block from 1. It begins again, in a new *edition*, with each new base."""
 
     rank: int
@@ -58,12 +58,12 @@ class Packet(NamedTuple):
     """A packet with its number."""
 
     block: int
-    origin: Origin
+    origin: PacketOrigin
     number: int
     data: Bytes
 
 
-class Report(NamedTuple):
+class BlockReport(NamedTuple):
     """The state of one block at a member. A later report replaces an earlier one.
 
     Attributes:
@@ -77,9 +77,9 @@ class Report(NamedTuple):
     need: Need
     complete: bool
     closed: bool
-    counts: dict[Origin, Count]
+    counts: dict[PacketOrigin, Count]
 
-    def added(self, origin: Origin) -> int:
+    def added(self, origin: PacketOrigin) -> int:
         """Return the number of packets of an origin that the base contains."""
         return self.counts[origin].added if origin in self.counts else 0
 
@@ -94,18 +94,18 @@ class BaseBlock(NamedTuple):
 
     block: int
     edition: int
-    streams: dict[Origin, tuple[int, list[Bytes]]]
+    streams: dict[PacketOrigin, tuple[int, list[Bytes]]]
     data: Bytes
 
 
-Record = Packet | Report | BaseBlock
+Record = Packet | BlockReport | BaseBlock
 
 
 def encode(record: Record) -> list[Bytes]:
     """Return the parts of a record: a list of numbers, and then its data, which is not copied."""
     if isinstance(record, Packet):
         return [_pack([_PACKET, record.block, *record.origin, record.number]), record.data]
-    if isinstance(record, Report):
+    if isinstance(record, BlockReport):
         *fields, counts = record
         entries = [number for origin, count in counts.items() for number in (*origin, *count)]
         return [_pack([_REPORT, *fields, len(counts), *entries])]
@@ -132,19 +132,19 @@ def decode(record: bytearray) -> Record:
     del record[: _COUNT.size + 4 * (count + count % 2)]
     kind, block = _next(numbers, 2)
     if kind == _PACKET:
-        return Packet(block, Origin(*_next(numbers, 3)), next(numbers), record)
+        return Packet(block, PacketOrigin(*_next(numbers, 3)), next(numbers), record)
     if kind == _REPORT:
         edition, need, complete, closed, origins = _next(numbers, 5)
         counts = {}
         for _ in range(origins):
-            origin = Origin(*_next(numbers, 3))
+            origin = PacketOrigin(*_next(numbers, 3))
             counts[origin] = Count(next(numbers), next(numbers), bool(next(numbers)))
-        return Report(block, edition, Need(need), bool(complete), bool(closed), counts)
+        return BlockReport(block, edition, Need(need), bool(complete), bool(closed), counts)
     edition, origins = _next(numbers, 2)
-    streams: dict[Origin, tuple[int, list[Bytes]]] = {}
+    streams: dict[PacketOrigin, tuple[int, list[Bytes]]] = {}
     start = 0
     for _ in range(origins):
-        origin = Origin(*_next(numbers, 3))
+        origin = PacketOrigin(*_next(numbers, 3))
         added, kept = _next(numbers, 2)
         streams[origin] = added, []
         for length in _next(numbers, kept):

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from gosgd.configs.support.usable_memory import available_memory, out_of_memory_kills
-from gosgd.configs.user_code_location import Origin, origin_of
+from gosgd.configs.user_code_location import CodeOrigin, origin_of
 from gosgd.gossip.membership.job_directory import JobDirectory
 from gosgd.launch.diagnosis.local_ranks import StackFiles
 from gosgd.launch.diagnosis.rank_state import DiagnosisFiles
@@ -72,7 +72,7 @@ def _describe_fault(dump: str) -> str:
     stacks = dumped_stacks(dump[fatal.end() :])
     current = next((stack for title, stack in stacks.items() if title.startswith("Current")), ())
     # A thread of autograd or of a library has no line of the user, but the main thread has led to its work.
-    is_users = any(origin_of(one.file) is Origin.USER for one in current)
+    is_users = any(origin_of(one.file) is CodeOrigin.USER for one in current)
     stack = current if is_users or not stacks else [*stacks.values()][-1]
     own = in_loader_process(stack)
     if (place := place_in(own, Path.cwd())) is None:

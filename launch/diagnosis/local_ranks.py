@@ -10,7 +10,7 @@ from datetime import datetime
 from pathlib import Path
 
 from gosgd.launch.diagnosis.patience import Patience
-from gosgd.launch.diagnosis.rank_state import DUMP_SIGNAL, Activity, DiagnosisFiles, RankState, Report
+from gosgd.launch.diagnosis.rank_state import DUMP_SIGNAL, Activity, DiagnosisFiles, ProcessReport, RankState
 from gosgd.launch.diagnosis.stacks import Place, Stack, dumped_stacks, format_stack, in_loader_process, place_in
 
 _DUMP_S = 0.5
@@ -67,7 +67,7 @@ class LocalRanks:
                     states[rank] = RankState(rank=rank, pid=pid, activity=activity)
         return list(states.values())
 
-    def _complete(self, report: Report, is_stopped: bool) -> None:
+    def _complete(self, report: ProcessReport, is_stopped: bool) -> None:
         """Add what the process cannot tell by itself."""
         state = report.state
         self._stacks[state.rank] = report.stacks
@@ -84,7 +84,7 @@ class LocalRanks:
         else:
             self._dumped.pop(state.rank, None)
 
-    def _dump_once(self, report: Report, occasion: object) -> Place | None:
+    def _dump_once(self, report: ProcessReport, occasion: object) -> Place | None:
         """Return the line of a process that holds the lock, or of its loader process. Each gets one signal."""
         rank = report.state.rank
         if rank not in self._dumped or self._dumped[rank][0] != occasion:
@@ -93,13 +93,13 @@ class LocalRanks:
         _, place, self._stacks[rank] = self._dumped[rank]
         return place
 
-    def _dump_worker(self, report: Report) -> tuple[Place | None, str]:
+    def _dump_worker(self, report: ProcessReport) -> tuple[Place | None, str]:
         # Linux gives the signal to the thread that is named. In the main thread it could end a system call early.
         stacks = self._dump(report.state.rank, report.thread)
         text = "".join(f"{title}\n{format_stack(stack, self._folder)}" for title, stack in stacks.items())
         return place_in([*stacks.values()][-1], self._folder) if stacks else None, text
 
-    def _dump_loaders(self, report: Report) -> tuple[Place | None, str]:
+    def _dump_loaders(self, report: ProcessReport) -> tuple[Place | None, str]:
         """Look for the first loader process that is in the user's code. The others have done their work."""
         place, text = None, report.stacks
         for pid in children_of(report.state.pid):

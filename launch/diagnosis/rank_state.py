@@ -77,7 +77,7 @@ class RankState(BaseModel):
     findings: list[Finding] = []
 
 
-class Report(BaseModel):
+class ProcessReport(BaseModel):
     """What a process tells its supervisor.
 
     Attributes:
@@ -116,14 +116,16 @@ class DiagnosisFiles:
     def __init__(self, job: JobDirectory) -> None:
         self._folder = job.of_all_shards().path
 
-    def write_report(self, report: Report) -> None:
+    def write_report(self, report: ProcessReport) -> None:
         """Replace the report of a rank."""
         self._write(f"report-{report.state.rank}.json", report.model_dump_json())
 
-    def reports(self) -> list[Report]:
+    def reports(self) -> list[ProcessReport]:
         """Return the last report of each rank."""
         texts = [_read(path) for path in self._folder.glob("report-*.json")]
-        return sorted((Report.model_validate_json(text) for text in texts if text), key=lambda one: one.state.rank)
+        return sorted(
+            (ProcessReport.model_validate_json(text) for text in texts if text), key=lambda one: one.state.rank
+        )
 
     def dump(self, rank: int) -> Path:
         """Return the file to which `faulthandler` appends in the processes of a rank, and the rank its traceback."""

@@ -23,13 +23,13 @@ from typing import Any
 import torch
 
 from gosgd.configs.support.stop_signals import STOP_SIGNALS
-from gosgd.configs.user_code_location import Origin, origin_of
+from gosgd.configs.user_code_location import CodeOrigin, origin_of
 from gosgd.gossip.job import Job
 from gosgd.gossip.store.relayed_store import supervised_hosts
 from gosgd.gossip.store.rendezvous import listening_address
 from gosgd.launch.diagnosis.flight_recorder import FlightRecorder
 from gosgd.launch.diagnosis.patience import Patience
-from gosgd.launch.diagnosis.rank_state import DUMP_SIGNAL, Activity, DiagnosisFiles, RankState, Report
+from gosgd.launch.diagnosis.rank_state import DUMP_SIGNAL, Activity, DiagnosisFiles, ProcessReport, RankState
 from gosgd.launch.diagnosis.stacks import (
     Stack,
     current_stacks,
@@ -102,7 +102,7 @@ class Reporter:
     def note_error(self, error: BaseException, step: object) -> None:
         """Tell the supervisor of the exception that ends this process, so that it notices if that returns."""
         lines = [(one.filename, one.lineno) for one in traceback.extract_tb(error.__traceback__)]
-        of_user = [one for one in lines if origin_of(one[0]) is Origin.USER]
+        of_user = [one for one in lines if origin_of(one[0]) is CodeOrigin.USER]
         self._files.write_error(self._worker, f"{type(error).__name__} at {of_user} in step {step}")
 
     def _run(self) -> None:
@@ -129,7 +129,9 @@ class Reporter:
 
     def _write(self, state: RankState, stacks: str) -> None:
         thread = self._thread.native_id or 0
-        report = Report(state=state, worker=self._worker, group_size=self._group_size, thread=thread, stacks=stacks)
+        report = ProcessReport(
+            state=state, worker=self._worker, group_size=self._group_size, thread=thread, stacks=stacks
+        )
         self._files.write_report(report)
 
     def _watched_thread(self) -> int:
@@ -169,7 +171,11 @@ class Reporter:
             return
         is_in_call = stack[-1].file.endswith(_COLLECTIVES) and ".wait(" in text_of(stack[-1], self._folder)
         # An operation may also run in the background, while the user's code does something else.
-        if "/torch/" in stack[-1].file or origin_of(stack[-1].file) is Origin.GOSGD or self._may_wait_for_gpu(stack):
+        if (
+            "/torch/" in stack[-1].file
+            or origin_of(stack[-1].file) is CodeOrigin.GOSGD
+            or self._may_wait_for_gpu(stack)
+        ):
             state.wait, state.begun = self._recorder.unfinished(is_in_call)
 
     def _activity_at(self, stack: Stack) -> Activity:
@@ -181,7 +187,7 @@ class Reporter:
         if self._may_wait_for_gpu(stack):
             return Activity.WAITS_FOR_GPU
         # Without code of the user, it prepares the data of a YAML job, or waits for the worker that does.
-        return Activity.STANDS if any(origin_of(one.file) is Origin.USER for one in stack) else Activity.WORKS
+        return Activity.STANDS if any(origin_of(one.file) is CodeOrigin.USER for one in stack) else Activity.WORKS
 
     def _is_long_work(self, stack: Stack) -> bool:
         return any(_LONG_FUNCTIONS.search(one.function) or _CHECKPOINTS in one.file for one in stack)
@@ -208,8 +214,8 @@ def _is_in_compiler(stack: Stack) -> bool:
 
 def _is_in_exchange(stack: Stack) -> bool:
     """Return whether a thread runs the code of an exchange method, where all that takes long is a wait."""
-    frames = [one for one in stack if origin_of(one.file) is not Origin.PYTHON]
-    return bool(frames) and origin_of(frames[-1].file) is Origin.GOSGD and "/gossip/" in frames[-1].file
+    frames = [one for one in stack if origin_of(one.file) is not CodeOrigin.PYTHON]
+    return bool(frames) and origin_of(frames[-1].file) is CodeOrigin.GOSGD and "/gossip/" in frames[-1].file
 
 
 def _describe_host(job: Job) -> str:

@@ -11,7 +11,7 @@ from pathlib import Path
 from types import FrameType
 from typing import NamedTuple
 
-from gosgd.configs.user_code_location import Origin, origin_of
+from gosgd.configs.user_code_location import CodeOrigin, origin_of
 
 _DUMPED_FRAME = re.compile(r'^  File "(.+)", line (\d+) in (.+)$', re.MULTILINE)
 _DUMPED_THREAD = re.compile(r"^(?=Current thread |Thread |Stack )", re.MULTILINE)
@@ -19,7 +19,7 @@ _LONGEST_TEXT = 80
 _ENTRIES = ("run_as_worker", "run_in_group")
 
 
-class Frame(NamedTuple):
+class StackFrame(NamedTuple):
     """A line of code that is running."""
 
     file: str
@@ -27,7 +27,7 @@ class Frame(NamedTuple):
     function: str
 
 
-Stack = tuple[Frame, ...]
+Stack = tuple[StackFrame, ...]
 """The innermost frame comes last."""
 
 
@@ -52,7 +52,7 @@ def stack_of(frame: FrameType | None) -> Stack:
     """Return the stack that ends in a frame. Unlike the frames, it keeps no variable of the script alive."""
     frames = []
     while frame is not None:
-        frames.append(Frame(frame.f_code.co_filename, frame.f_lineno or 0, frame.f_code.co_name))
+        frames.append(StackFrame(frame.f_code.co_filename, frame.f_lineno or 0, frame.f_code.co_name))
         frame = frame.f_back
     return _of_worker(frames[::-1])
 
@@ -74,12 +74,12 @@ def dumped_stacks(text: str) -> dict[str, Stack]:
     """Return the stacks that `faulthandler` has written, by their first lines. That of the main thread is the last."""
     stacks = {}
     for part in _DUMPED_THREAD.split(text):
-        if frames := [Frame(file, int(line), function) for file, line, function in _DUMPED_FRAME.findall(part)]:
+        if frames := [StackFrame(file, int(line), function) for file, line, function in _DUMPED_FRAME.findall(part)]:
             stacks[part.partition("\n")[0]] = _of_worker(frames[::-1])
     return stacks
 
 
-def _of_worker(frames: Sequence[Frame]) -> Stack:
+def _of_worker(frames: Sequence[StackFrame]) -> Stack:
     """Drop the frames that a worker has inherited from the launcher, of which it is a fork."""
     first = max((index for index, one in enumerate(frames) if one.function in _ENTRIES), default=0)
     return tuple(frames[first:])
@@ -98,16 +98,16 @@ def format_stack(stack: Stack, folder: Path) -> str:
     )
 
 
-def text_of(frame: Frame, folder: Path) -> str:
+def text_of(frame: StackFrame, folder: Path) -> str:
     """Return the source code of a frame. `folder` is the working directory in which the process has started."""
     return linecache.getline(str(folder / frame.file), frame.line).strip()
 
 
 def place_in(stack: Stack, folder: Path) -> Place | None:
     """Return the innermost line of the user's code. Without one, a library other than torch or gosgd stands for it."""
-    of_user = [one for one in stack if origin_of(one.file) is Origin.USER]
-    of_libraries = [one for one in stack if origin_of(one.file) is Origin.LIBRARY and "/torch/" not in one.file]
-    of_gosgd = [one for one in stack if origin_of(one.file) is Origin.GOSGD]
+    of_user = [one for one in stack if origin_of(one.file) is CodeOrigin.USER]
+    of_libraries = [one for one in stack if origin_of(one.file) is CodeOrigin.LIBRARY and "/torch/" not in one.file]
+    of_gosgd = [one for one in stack if origin_of(one.file) is CodeOrigin.GOSGD]
     frames = of_user[-2:] or of_libraries[-1:] or of_gosgd[-1:]
     if not frames:
         return None
@@ -118,15 +118,15 @@ def place_in(stack: Stack, folder: Path) -> Place | None:
     return Place(position, text, caller if caller != position else "")
 
 
-def _position(frame: Frame, folder: Path) -> str:
+def _position(frame: StackFrame, folder: Path) -> str:
     path = folder / frame.file
-    is_near = path.is_relative_to(folder) and origin_of(frame.file) is Origin.USER
+    is_near = path.is_relative_to(folder) and origin_of(frame.file) is CodeOrigin.USER
     return f"{path.relative_to(folder) if is_near else Path(*path.parts[-2:])}:{frame.line}"
 
 
 def usual_stack(samples: Sequence[Stack]) -> Stack:
     """Return the outer frames that most samples of a running thread share, and the most frequent frame below them."""
-    usual: list[Frame] = []
+    usual: list[StackFrame] = []
     remaining = list(samples)
     while 2 * len(remaining) > len(samples):
         depth = len(usual)

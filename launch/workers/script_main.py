@@ -108,7 +108,7 @@ def _prepare_process(worker: ScriptWorker, options: ScriptOptions) -> None:
         environment["LOCAL_RANK"] = str(int(environment["LOCAL_RANK"]) % devices)
     else:
         environment.setdefault("ACCELERATE_USE_CPU", "true")  # otherwise each process would train alone
-        if ranks.is_guest:
+        if ranks.is_extra_worker:
             environment["LOCAL_RANK"] = str(min(ranks.visible_rank, int(environment["LOCAL_WORLD_SIZE"]) - 1))
     torch.default_generator.seed()  # forked processes would all draw the same numbers
     if isinstance(sys.stdout, io.TextIOWrapper):

@@ -110,7 +110,7 @@ class ScriptReporter(Reporter):
     def _add_progress(self, state: RankState) -> None:
         script, ranks = self._script, self._ranks
         state.progress = (self._updates, *ranks.own.position) if not self._has_ended else self._progress
-        state.catches_up = script.repeats or not ranks.own.in_step
+        state.catches_up = script.replays or not ranks.own.in_step
         state.epochs = script.strategy.epochs
         state.findings = [*filter(None, [self._losses.finding]), *script.strategy.findings]
 

@@ -1,19 +1,19 @@
 """The account with which a script's job ends."""
 
-from gosgd.trainers.user_scripts.synchronous.balancing.account import Account
-from gosgd.trainers.user_scripts.synchronous.step.reports import Report
+from gosgd.trainers.user_scripts.synchronous.balancing.account import JobStatistics
+from gosgd.trainers.user_scripts.synchronous.step.reports import StepReport
 
 
 def add_steps(account, count, parts, link_s=0.0):
     """Each rank has 32 samples, and needs 10 ms for any part and 1 or 5 ms for each row in it."""
     seconds = {rank: 0.01 + size * (0.001, 0.005)[rank] for rank, size in parts.items()}
-    reports = {rank: Report(own, max(seconds.values()) + link_s, samples=32) for rank, own in seconds.items()}
+    reports = {rank: StepReport(own, max(seconds.values()) + link_s, samples=32) for rank, own in seconds.items()}
     for _ in range(count):
-        account.add(reports, {rank: size / 32 for rank, size in parts.items()}, founders=2)
+        account.add(reports, {rank: size / 32 for rank, size in parts.items()}, initial_ranks=2)
 
 
 def test_the_time_under_torchrun_needs_equal_steps_before_and_between_those_with_moved_rows():
-    account = Account()
+    account = JobStatistics()
     for ending in (
         "50 timed steps took 3.6 s",
         "100 timed steps took 7.2 s; torchrun would need about 17.0 s for them",
@@ -24,7 +24,7 @@ def test_the_time_under_torchrun_needs_equal_steps_before_and_between_those_with
 
 
 def test_the_time_under_torchrun_is_left_out_if_the_equal_steps_disagree():
-    account = Account()
+    account = JobStatistics()
     for link_s in (0.05, 0.0):
         add_steps(account, 4, {0: 32, 1: 32}, link_s)
         add_steps(account, 46, {0: 54, 1: 10})
@@ -32,7 +32,7 @@ def test_the_time_under_torchrun_is_left_out_if_the_equal_steps_disagree():
 
 
 def test_the_time_of_the_link_is_judged_only_after_a_while():
-    account = Account()
+    account = JobStatistics()
     add_steps(account, 5, {0: 32, 1: 32}, link_s=0.17)
     assert account.link_fraction == 0
     add_steps(account, 45, {0: 32, 1: 32}, link_s=0.17)
@@ -41,8 +41,8 @@ def test_the_time_of_the_link_is_judged_only_after_a_while():
 
 def test_no_gain_is_claimed_if_no_row_has_moved():
     """The steps of two ranks do not begin together, so the work of one can be longer than the step of the other."""
-    account = Account()
-    early, late = Report(0.03, 0.03, samples=32), Report(0.02, 0.02, samples=32)
+    account = JobStatistics()
+    early, late = StepReport(0.03, 0.03, samples=32), StepReport(0.02, 0.02, samples=32)
     for _ in range(100):
-        account.add({0: early, 1: late}, {0: 1, 1: 1}, founders=2)
+        account.add({0: early, 1: late}, {0: 1, 1: 1}, initial_ranks=2)
     assert account.lines()[-1] == "100 timed steps took 2.0 s"

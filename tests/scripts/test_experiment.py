@@ -12,7 +12,7 @@ from torch import nn
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.batches import guesses
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.computation import Computation, PartGuard
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.experiment import Experiment, Trial, run_trial
-from gosgd.trainers.user_scripts.synchronous.balancing.rows.joining import Kind, Rule
+from gosgd.trainers.user_scripts.synchronous.balancing.rows.joining import JoinKind, JoinRule
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.obstacle import NotDivisibleError
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.sketches import sketch_rows
 
@@ -43,7 +43,7 @@ def test_no_copy_of_the_logits_is_kept():
 )
 def test_the_rows_of_a_large_output_are_found_although_all_its_sizes_are_multiples_of_them(finish, dim):
     finding = finding_for(finish)
-    assert finding.rules == [Rule(Kind.ROWS, dim)] and finding.sizes == {0: 4 * ROWS * TOKENS * VOCABULARY}
+    assert finding.rules == [JoinRule(JoinKind.ROWS, dim)] and finding.sizes == {0: 4 * ROWS * TOKENS * VOCABULARY}
 
 
 def test_a_small_term_of_other_rows_shows_in_a_large_output():
@@ -75,7 +75,7 @@ def test_no_row_moves_with_autocast_to_float16_around_or_inside_the_model():
         finding_for(torch.tanh)
     with pytest.raises(NotDivisibleError, match="overflows depend on the parts"):
         finding_for(torch.autocast("cpu", torch.float16)(torch.tanh))
-    assert finding_for(torch.autocast("cpu", torch.bfloat16)(torch.tanh)).rules == [Rule(Kind.ROWS)]
+    assert finding_for(torch.autocast("cpu", torch.bfloat16)(torch.tanh)).rules == [JoinRule(JoinKind.ROWS)]
 
 
 @pytest.mark.parametrize("draw", [random.random, np.random.rand, lambda: torch.rand(1), None])

@@ -64,7 +64,7 @@ def test_a_job_without_its_journal_survives_a_death_and_a_stop_and_says_what_is_
 @pytest.mark.parametrize(
     ("kind", "method"),
     [
-        ("bug", "module_state.ModuleState._read_versions"),
+        ("bug", "module_state.ModuleSnapshot._read_versions"),
         nightly("disk", "helper.Helper._compute"),
         nightly("memory", "helper.Helper._answer_rows"),
         nightly("memory", "remote_part.RemotePart.attach"),

@@ -134,7 +134,7 @@ def test_a_record_goes_to_the_shared_memory_if_the_disk_fills_up_while_it_is_wri
 def test_a_journal_is_given_up_at_its_largest_size(tmp_path, monkeypatch, caplog):
     monkeypatch.setattr("gosgd.trainers.user_scripts.journal.journal._MOST_BYTES", 2**20)
     board, own = Board(tmp_path / "board"), SimpleNamespace(position=Position(1, 0, 0))
-    journal = Journal(SimpleNamespace(board=board, rank=0, is_guest=False, own=own))
+    journal = Journal(SimpleNamespace(board=board, rank=0, is_extra_worker=False, own=own))
     for tick in range(30):
         journal.add(journal.key("value"), Entry(None, [random.randbytes(100_000)]))
         journal.cut(tick)

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from gosgd.trainers.user_scripts.synchronous.balancing.division import Division
-from gosgd.trainers.user_scripts.synchronous.step.reports import Report
+from gosgd.trainers.user_scripts.synchronous.step.reports import StepReport
 
 ROWS = 32
 
@@ -18,7 +18,7 @@ def simulate(steps, computation, loading=lambda step, rank: 0.0, noise=0.0, seed
     `computation` returns the seconds of each rank for its own batch in a step. `moving_s` is added if rows move.
     """
     ranks, draws, moved, total_s = range(len(computation(0))), random.Random(seed), [], 0.0
-    division = Division(SimpleNamespace(rank=0, size=len(ranks), is_guest=False), "auto", say=print)
+    division = Division(SimpleNamespace(rank=0, size=len(ranks), is_extra_worker=False), "auto", log=print)
     for step in range(steps):
         division.begin_step(ranks, may_move=True)
         plan, has_moved = division.plan, bool(division.plan.transfers)
@@ -26,7 +26,7 @@ def simulate(steps, computation, loading=lambda step, rank: 0.0, noise=0.0, seed
         times = computation(step)
         seconds = [loading(step, rank) + times[rank] * parts[rank] * draws.lognormvariate(0, noise) for rank in ranks]
         step_s = max(seconds) + has_moved * moving_s
-        common = Report(0.0, step_s, ROWS, ROWS, has_moved, setup_s=setup_s)
+        common = StepReport(0.0, step_s, ROWS, ROWS, has_moved, setup_s=setup_s)
         division.add_reports(
             {rank: common._replace(seconds=seconds[rank], data_s=loading(step, rank)) for rank in ranks}
         )

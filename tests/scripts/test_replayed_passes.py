@@ -8,10 +8,10 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from gosgd.trainers.user_scripts.journal.calls import Calls
-from gosgd.trainers.user_scripts.journal.journal import tick_of_step, tick_of_sum
+from gosgd.trainers.user_scripts.journal.calls import CallRecorder
+from gosgd.trainers.user_scripts.journal.journal import tick_of_all_reduce, tick_of_step
 from gosgd.trainers.user_scripts.journal.layouts import Layouts
-from gosgd.trainers.user_scripts.journal.recorder import Recorder
+from gosgd.trainers.user_scripts.journal.recorder import JournalRecorder
 from gosgd.trainers.user_scripts.ranks.board import Board
 from gosgd.trainers.user_scripts.synchronous.restart.positions import FIRST_POSITION
 from gosgd.trainers.user_scripts.synchronous.restart.state_machine import StateMachine
@@ -20,18 +20,18 @@ from gosgd.trainers.user_scripts.synchronous.step.models import DDPModel
 
 def output_of_first_step(board, module, is_restarted):
     ranks = SimpleNamespace(
-        board=board, rank=0, is_guest=False, own=SimpleNamespace(position=FIRST_POSITION.for_status())
+        board=board, rank=0, is_extra_worker=False, own=SimpleNamespace(position=FIRST_POSITION.for_status())
     )
     machine = StateMachine(starts_late=is_restarted)
-    recorder = Recorder(ranks, machine, print)
+    recorder = JournalRecorder(ranks, machine, print)
     machine.on_training_start(FIRST_POSITION)
     machine.on_step_start()
     if is_restarted:
-        recorder.journal.begin_to_repeat()
+        recorder.journal.begin_replay()
         machine.on_peer_state(updates=1, is_of_step_start=False)
     recorder.journal.cut(tick_of_step(0))
-    output = Calls(recorder, Layouts(recorder), lambda: True).of_module(module)(torch.ones(3))
-    recorder.journal.cut(tick_of_sum(0))
+    output = CallRecorder(recorder, Layouts(recorder), lambda: True).of_module(module)(torch.ones(3))
+    recorder.journal.cut(tick_of_all_reduce(0))
     return output.item()
 
 

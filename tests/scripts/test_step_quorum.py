@@ -7,7 +7,7 @@ import pytest
 from gosgd.gossip.membership.failure_detector import Liveness
 from gosgd.trainers.user_scripts.ranks.board import Board
 from gosgd.trainers.user_scripts.ranks.status import Status
-from gosgd.trainers.user_scripts.synchronous.step.step_group import Seat, StepGroup
+from gosgd.trainers.user_scripts.synchronous.step.step_group import GroupMember, StepGroup
 
 
 @pytest.mark.parametrize("liveness", Liveness)
@@ -21,5 +21,5 @@ def test_rank_1_goes_on_alone_only_if_rank_0_cannot_be_training(tmp_path, livene
     )
     group = StepGroup(ranks)
     group.attach(SimpleNamespace(on_minority=lambda missing: None), report=bytes)
-    group.members = {0: Seat(0), 1: Seat(0)}
+    group.members = {0: GroupMember(0), 1: GroupMember(0)}
     assert group._has_quorum([1]) == (liveness in (Liveness.FROZEN, Liveness.ENDED))

@@ -20,9 +20,9 @@ import torch.distributed as dist
 
 from gosgd.gossip.job import Job
 from gosgd.trainers.user_scripts.call_places import place_of
-from gosgd.trainers.user_scripts.collectives.call import Call
-from gosgd.trainers.user_scripts.collectives.messages import Message
-from gosgd.trainers.user_scripts.collectives.operations import GroupState, Operation, ScriptWork
+from gosgd.trainers.user_scripts.collectives.call import CollectiveCall
+from gosgd.trainers.user_scripts.collectives.messages import PointToPoint
+from gosgd.trainers.user_scripts.collectives.operations import CollectiveWork, GroupState, ScriptWork
 from gosgd.trainers.user_scripts.collectives.script_collectives import ScriptCollectives
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.ranks.status import Position
@@ -90,9 +90,9 @@ class ScriptProcess:
         _forget_process()
 
     @property
-    def repeats(self) -> bool:
+    def replays(self) -> bool:
         """Whether the script is replaying work that this job, or the one that it resumes, has already done."""
-        return self.ranks.repeats or self.strategy.repeats_earlier_job or self.strategy.repeats_journal
+        return self.ranks.replays or self.strategy.replays_earlier_job or self.strategy.replays_journal
 
     def suspend_strategy(self, exit_code: int) -> None:
         """Leave the rest of an interrupted script to torch, because its worker is no longer in the job."""
@@ -165,7 +165,7 @@ class ScriptProcess:
 
     def after_save(self, file: os.stat_result) -> None:
         """Remember the position at which `torch.save` has written a file."""
-        if self.strategy.is_training and not self.repeats:
+        if self.strategy.is_training and not self.replays:
             self.ranks.board.put(_file_record(file), pickle.dumps(self.ranks.own.position))
 
     def after_load(self, file: os.stat_result) -> None:
@@ -175,7 +175,7 @@ class ScriptProcess:
 
     # ---- collective operations
 
-    def begin_operation(self, group: GroupState, call: Call, frame: FrameType) -> dist.Work:
+    def begin_operation(self, group: GroupState, call: CollectiveCall, frame: FrameType) -> dist.Work:
         """Begin an operation of torch.distributed.
 
         Raises:
@@ -189,7 +189,7 @@ class ScriptProcess:
         if len(group.members) == 1:
             call.deliver(call.alone(1))
             return ScriptWork(call)
-        if self.strategy.repeat_operation(group, call, frame):
+        if self.strategy.replay_operation(group, call, frame):
             return ScriptWork(call)
         situation = self.strategy.situation_of(call, frame)
         if situation is None:  # the other ranks are at other steps
@@ -199,7 +199,7 @@ class ScriptProcess:
                 self.collectives.reduce_latest(group, call, place_of(frame)) if is_reduction else call.alone(size)
             )
             return ScriptWork(call)
-        return (Message if call.name in ("send", "recv") else Operation)(group, call, situation)
+        return (PointToPoint if call.name in ("send", "recv") else CollectiveWork)(group, call, situation)
 
 
 def _file_record(file: os.stat_result) -> str:

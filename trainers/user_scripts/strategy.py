@@ -15,7 +15,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.optim import Optimizer
 
-from gosgd.trainers.user_scripts.collectives.call import Call
+from gosgd.trainers.user_scripts.collectives.call import CollectiveCall
 from gosgd.trainers.user_scripts.collectives.operations import GroupState, Situation
 from gosgd.trainers.user_scripts.health.findings import Finding
 from gosgd.trainers.user_scripts.watched_pass import Batch, WatchedPass
@@ -70,7 +70,7 @@ class Strategy:
         return False
 
     @property
-    def repeats_earlier_job(self) -> bool:
+    def replays_earlier_job(self) -> bool:
         """Whether this rank has done all that the script does here, in the job that this one resumes."""
         return False
 
@@ -84,7 +84,7 @@ class Strategy:
         return updates
 
     @property
-    def repeats_journal(self) -> bool:
+    def replays_journal(self) -> bool:
         """Whether an earlier process of this rank has done all that the script does here, and has recorded it."""
         return False
 
@@ -184,15 +184,15 @@ class Strategy:
 
     # ---- collective operations
 
-    def operation_of_ddp(self, group: GroupState, call: Call) -> dist.Work | None:
+    def operation_of_ddp(self, group: GroupState, call: CollectiveCall) -> dist.Work | None:
         """Begin an operation if it is one of DDP's own, and otherwise return None."""
         return None
 
-    def repeat_operation(self, group: GroupState, call: Call, frame: FrameType) -> bool:
+    def replay_operation(self, group: GroupState, call: CollectiveCall, frame: FrameType) -> bool:
         """Give the script the results that an operation has had before, and return whether there are any."""
         return False
 
-    def situation_of(self, call: Call, frame: FrameType) -> Situation | None:
+    def situation_of(self, call: CollectiveCall, frame: FrameType) -> Situation | None:
         """Return where the script calls a collective operation, or None if the other ranks are at other batches."""
         return Situation()
 

@@ -80,7 +80,7 @@ class ScriptWorker(ScriptProcess):
         if self._synchronous is not None:
             torch_training.patch_calls()
             patch_constructors()
-            if not ranks.is_guest:
+            if not ranks.is_extra_worker:
                 self.logs.follow()
                 patch_loggers(self.logs)
                 if self.is_continuation:
@@ -133,8 +133,10 @@ class ScriptWorker(ScriptProcess):
     def _update_protection(self) -> None:
         ranks = self.ranks
         # Until a worker has joined, its model may be another one or untrained.
-        is_new_guest = ranks.is_guest and not ranks.own.has_weights and (self._protection or not self._has_exchange)
-        protects = self.repeats or is_new_guest
+        is_new_worker = (
+            ranks.is_extra_worker and not ranks.own.has_weights and (self._protection or not self._has_exchange)
+        )
+        protects = self.replays or is_new_worker
         if protects and self._protection is None:
             self._protection = FileProtection(self.logs, self._is_before_training, self._before_new_file)
         elif not protects and self._protection is not None:
@@ -180,7 +182,7 @@ class ScriptWorker(ScriptProcess):
 
     def note_evaluation(self, step: int, figures: Mapping[str, float], is_final: bool) -> None:
         first = min(self.job.local_ranks) if self.job.elastic else 0
-        writes = self.ranks.rank == first * self.ranks.group.size and not self.ranks.repeats
+        writes = self.ranks.rank == first * self.ranks.group.size and not self.ranks.replays
         self._files.records.note_evaluation(step, figures, is_final, writes)
 
     # ---- the end of the script

@@ -14,7 +14,7 @@ from gosgd.launch.programs.load_config import import_custom_components
 from gosgd.launch.programs.resources import Resources, cpus_of, memory_of
 from gosgd.launch.programs.yaml_plan import build_components, make_plan
 from gosgd.launch.tools.sweep.combinations import errors_of_run
-from gosgd.launch.tools.sweep.folder import Entry
+from gosgd.launch.tools.sweep.folder import SweepEntry
 from gosgd.launch.tools.sweep.runs import SweepRun, identity
 from gosgd.trainers.config import Run
 
@@ -26,7 +26,7 @@ class CheckedRun(NamedTuple):
     needs: Resources
 
 
-def check_runs(entries: Sequence[Entry], most_gpus: int, on_this_host: bool = True) -> list[CheckedRun]:
+def check_runs(entries: Sequence[SweepEntry], most_gpus: int, on_this_host: bool = True) -> list[CheckedRun]:
     """Build the data and the model of each run that has no result.
 
     Args:
@@ -57,7 +57,7 @@ def _checked_settings(run: Run) -> str:
     return identity(run)
 
 
-def _check(entry: Entry, most_gpus: int, on_this_host: bool, printed: set[str]) -> Resources:
+def _check(entry: SweepEntry, most_gpus: int, on_this_host: bool, printed: set[str]) -> Resources:
     run = entry.loaded.config
     gpus = _gpus_of(run, most_gpus)
     import_custom_components(entry.loaded)

@@ -14,7 +14,7 @@ from gosgd.launch.supervisor.fork_server import ForkServer
 from gosgd.launch.tools.sweep.checks import check_runs
 from gosgd.launch.tools.sweep.combinations import combinations
 from gosgd.launch.tools.sweep.comparison import update_comparison
-from gosgd.launch.tools.sweep.folder import Entry, SweepFolder
+from gosgd.launch.tools.sweep.folder import SweepEntry, SweepFolder
 from gosgd.launch.tools.sweep.runs import State
 from gosgd.launch.tools.sweep.scheduler import Machine, Scheduler
 from gosgd.trainers.data.summary_line import counted, listed
@@ -39,7 +39,7 @@ def run_here(given: Namespace) -> int:
     return 128 + interrupted if interrupted else code
 
 
-def plan(given: Namespace) -> tuple[SweepFolder, list[Entry]]:
+def plan(given: Namespace) -> tuple[SweepFolder, list[SweepEntry]]:
     """Return the folder and the runs of a command line."""
     workers = [] if given.workers is None else [f"run.workers={given.workers}"]
     wanted = combinations(given.config, [*given.overrides, *workers])
@@ -47,14 +47,14 @@ def plan(given: Namespace) -> tuple[SweepFolder, list[Entry]]:
     return folder, folder.assign(wanted, given.ignore_changed_files)
 
 
-def list_runs(folder: SweepFolder, entries: Sequence[Entry]) -> int:
+def list_runs(folder: SweepFolder, entries: Sequence[SweepEntry]) -> int:
     """Print each run with its state."""
     print(table([(entry.run.name, entry.run.state().value) for entry in entries], left=2))
     print(_describe(folder, entries))
     return DONE
 
 
-def compare(folder: SweepFolder, entries: Sequence[Entry]) -> int:
+def compare(folder: SweepFolder, entries: Sequence[SweepEntry]) -> int:
     """Write and print the comparison. The exit code is 0 only if every run has finished."""
     print(update_comparison(folder.path))
     print(f"\n{_describe(folder, entries)}\n{folder.path / 'runs.csv'}\n{folder.path / 'report.html'}", flush=True)
@@ -69,7 +69,7 @@ def compare(folder: SweepFolder, entries: Sequence[Entry]) -> int:
     return DONE if set(states.values()) == {State.FINISHED} else FAILED
 
 
-def _describe(folder: SweepFolder, entries: Sequence[Entry]) -> str:
+def _describe(folder: SweepFolder, entries: Sequence[SweepEntry]) -> str:
     counts = Counter(entry.run.state() for entry in entries)
     states = ", ".join(f"{counts[state]} {state.value}" for state in State if counts[state])
     return f"{counted(len(entries), 'run')} in {folder.path}: {states}"

@@ -34,7 +34,7 @@ _INDEX = "sweep.json"
 _RESERVED = (_INDEX, JOBS, RESOLVED, "runs.csv", "groups.csv", "report.html", "slurm.sh")
 
 
-class Entry(NamedTuple):
+class SweepEntry(NamedTuple):
     """A combination with its run.
 
     Attributes:
@@ -79,7 +79,7 @@ class SweepFolder:
         names |= {path.stem for path in self.path.glob(f"{JOBS}/*.yaml")}
         return [SweepRun(self.path, name) for name in sorted(names)]
 
-    def assign(self, combinations: Sequence[Combination], ignore_changed_files: bool = False) -> list[Entry]:
+    def assign(self, combinations: Sequence[Combination], ignore_changed_files: bool = False) -> list[SweepEntry]:
         """Give each combination the run that has its configuration, or else a new one. Nothing is written."""
         stored = self._runs_by_identity()
         taken = {*_RESERVED, *(run.name for run in self.runs()), *(path.name for path in self.path.glob("*"))}
@@ -101,7 +101,7 @@ class SweepFolder:
                 taken.add(run.name)
                 candidates.append(run)
             config = with_directory(config, str(run.directory.path.absolute()))
-            entries.append(Entry(combination, run, dataclasses.replace(combination.loaded, config=config)))
+            entries.append(SweepEntry(combination, run, dataclasses.replace(combination.loaded, config=config)))
         if outdated:
             say(
                 f"{counted(len(outdated), 'run')} must train again after a change of"
@@ -120,7 +120,7 @@ class SweepFolder:
         return found
 
     @contextlib.contextmanager
-    def prepared(self, entries: Sequence[Entry]) -> Iterator[None]:
+    def prepared(self, entries: Sequence[SweepEntry]) -> Iterator[None]:
         """Write the configurations and the list of the runs, and keep other sweeps out until the end of the block.
 
         Raises:
@@ -162,12 +162,12 @@ def _free_name(name: str, taken: set[str]) -> str:
     return next(one for one in itertools.chain([name], numbered) if one not in taken)
 
 
-def _has_lost_its_name(entry: Entry) -> bool:
+def _has_lost_its_name(entry: SweepEntry) -> bool:
     """Return whether another command has used the name of a new run while this one checked its configurations."""
     return entry.run.job_file.exists() and identity(entry.run.config()) != identity(entry.loaded.config)
 
 
-def _listing(entry: Entry) -> Settings:
+def _listing(entry: SweepEntry) -> Settings:
     return {
         "name": entry.run.name,
         "variant": entry.combination.variant,

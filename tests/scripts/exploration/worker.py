@@ -1,4 +1,4 @@
-"""Connects a script of scripts.py to the real `Member`, as strategy.py and passes.py connect one that uses torch."""
+"""Connects a script of scripts.py to a `ScriptMember`, as strategy.py and passes.py connect one that uses torch."""
 
 import dataclasses
 import sys
@@ -10,19 +10,19 @@ import torch
 from exploration.host import SimulatedRanks
 from exploration.scripts import Model, mix
 from gosgd.trainers.user_scripts.collectives.call import Needs
-from gosgd.trainers.user_scripts.collectives.operations import Operation, Situation
+from gosgd.trainers.user_scripts.collectives.operations import CollectiveWork, Situation
 from gosgd.trainers.user_scripts.collectives.script_collectives import ScriptCollectives
 from gosgd.trainers.user_scripts.files.job_marks import Stopped
 from gosgd.trainers.user_scripts.journal.frames import Entry
-from gosgd.trainers.user_scripts.journal.journal import tick_of_step, tick_of_sum
-from gosgd.trainers.user_scripts.journal.operations import Operations
-from gosgd.trainers.user_scripts.journal.recorder import Recorder
+from gosgd.trainers.user_scripts.journal.journal import tick_of_all_reduce, tick_of_step
+from gosgd.trainers.user_scripts.journal.operations import CollectiveRecorder
+from gosgd.trainers.user_scripts.journal.recorder import JournalRecorder
 from gosgd.trainers.user_scripts.journal.store import Archive
 from gosgd.trainers.user_scripts.ranks.status import END, START, Position
 from gosgd.trainers.user_scripts.synchronous.balancing.division import Division
 from gosgd.trainers.user_scripts.synchronous.balancing.step_clock import StepClock
 from gosgd.trainers.user_scripts.synchronous.restart.context import RankContext
-from gosgd.trainers.user_scripts.synchronous.restart.member import Member
+from gosgd.trainers.user_scripts.synchronous.restart.member import ScriptMember
 from gosgd.trainers.user_scripts.synchronous.restart.state_machine import Role, StateMachine
 from gosgd.trainers.user_scripts.synchronous.step.step_group import StepGroup, sum_of
 
@@ -61,9 +61,9 @@ class NumberReplay:
 
     def __init__(self, ranks, machine, models):
         self._models = models
-        self.recorder = Recorder(ranks, machine, nothing)
+        self.recorder = JournalRecorder(ranks, machine, nothing)
         self.journal, self.unwatched = self.recorder.journal, self.recorder.unwatched
-        self.operations = Operations(self.recorder)
+        self.operations = CollectiveRecorder(self.recorder)
 
     def begin_step(self):
         self.journal.cut(tick_of_step(self.journal.position))
@@ -76,7 +76,7 @@ class NumberReplay:
         self.recorder.has_stale_weights = False
 
     def end(self):
-        self.journal.end_repetition()
+        self.journal.end_replay()
         self.journal.forget()
         return ""
 
@@ -179,7 +179,9 @@ class Worker:
         )
         handlers = SimpleNamespace(were_called=False, script_has_time=False, call_script=nothing)
         handlers.install = lambda handler: setattr(process, "handler", handler)
-        self._member = Member(context, SimpleNamespace(collectives=self._collectives, own_checkpoint=None), handlers)
+        self._member = ScriptMember(
+            context, SimpleNamespace(collectives=self._collectives, own_checkpoint=None), handlers
+        )
         ranks.while_waiting = self._member.while_waiting
 
     def run(self):
@@ -226,12 +228,12 @@ class Worker:
                 if machine.role is Role.REJOINING:
                     member.joining.rejoin_pending_all_reduce()
                 self._group.begin_gradients(sum_of(gradient), True, nothing)
-                journal.cut(tick_of_sum(journal.position))
+                journal.cut(tick_of_all_reduce(journal.position))
                 self._group.finish()
             machine.on_all_reduce()
             self._models.are_warm = True
-        elif journal.repeats:
-            journal.cut(tick_of_sum(journal.position))
+        elif journal.replays:
+            journal.cut(tick_of_all_reduce(journal.position))
         member.end_backward()
         if machine.trains:
             member.read_reports()
@@ -249,7 +251,7 @@ class Worker:
         call.options.asyncOp = False
         if not self._replay.operations.answer(self._world, call, sys._getframe(), is_watched=True):
             self._member.joining.check_membership()
-            Operation(
+            CollectiveWork(
                 self._world, call, Situation(machine.is_in_step, machine.is_member, waits_for_restart=True)
             ).wait()
         return tensor.item()
@@ -264,7 +266,7 @@ class Worker:
         self._process.event("a save")
         self.use_model(reads=self._ranks.rank == 0)
         files = self._job.disk.files
-        is_protected = self._ranks.repeats or self._machine.repeats_earlier_job or self._journal.repeats
+        is_protected = self._ranks.replays or self._machine.replays_earlier_job or self._journal.replays
         if self._ranks.rank or (is_protected and name in files):
             return
         if is_protected:

@@ -28,7 +28,7 @@ class Needs(Enum):
 
 
 @dataclass(slots=True)
-class Call:
+class CollectiveCall:
     """A call of a method of a process group.
 
     Attributes:
@@ -108,7 +108,7 @@ class Call:
             self.on_delivery = None  # it refers to this call, whose tensors would live until a garbage collection
             on_delivery(values)
 
-    def among(self, present: Sequence[int]) -> Call:
+    def among(self, present: Sequence[int]) -> CollectiveCall:
         """Return the call for a group of some ranks, which are given by their numbers in the script's group."""
         if self.name == "reduce":  # a root that is missing gets the result after its restart
             options = dist.AllreduceOptions()

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from torch import Tensor
 
 from gosgd.configs.support.errors import UserError
-from gosgd.trainers.user_scripts.ranks.board import LARGE_BYTES, Change
+from gosgd.trainers.user_scripts.ranks.board import LARGE_BYTES, RecordChange
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.ranks.status import START, Position
 from gosgd.trainers.user_scripts.ranks.tensor_records import decode, encode
@@ -22,7 +22,7 @@ _ON_DEVICE_BYTES = 2**14
 """A larger result is held in host memory. For a smaller one, the copy would only add a wait for the device."""
 
 
-class Result(NamedTuple):
+class KeptResult(NamedTuple):
     """The result of one operation.
 
     Attributes:
@@ -43,9 +43,9 @@ class _Queue:
     def __init__(self, capacity: int, smallest: int) -> None:
         self._room = capacity
         self._smallest = smallest
-        self.results: deque[tuple[Result, int]] = deque()
+        self.results: deque[tuple[KeptResult, int]] = deque()
 
-    def add(self, result: Result, size: int) -> list[Result]:
+    def add(self, result: KeptResult, size: int) -> list[KeptResult]:
         """Add a result, and return those that no longer fit."""
         size = max(size, self._smallest)
         self.results.append((result, size))
@@ -57,7 +57,7 @@ class _Queue:
             dropped.append(oldest)
         return dropped
 
-    def drop_before(self, position: Position) -> list[Result]:
+    def drop_before(self, position: Position) -> list[KeptResult]:
         """Remove and return the results of earlier positions, up to the first of a `send` or `recv`."""
         dropped = []
         while self.results and self.results[0][0].position < position and self.results[0][0].name.startswith("result-"):
@@ -81,7 +81,7 @@ class KeptResults:
         self._held = _Queue(*_IN_STEPS)
         self._written = {True: _Queue(*_IN_STEPS), False: _Queue(*_ELSEWHERE)}
 
-    def hold(self, result: Result) -> None:
+    def hold(self, result: KeptResult) -> None:
         """Keep a result in this process's memory, until `publish` writes it to the board."""
         if result.values is not None and _size(result) > _ON_DEVICE_BYTES:
             result = result._replace(values=[value.cpu() for value in result.values])
@@ -90,7 +90,7 @@ class KeptResults:
             self._ranks.own.holds_results = True
             self._ranks.announce()
 
-    def _reuse(self, dropped: Sequence[Result]) -> None:
+    def _reuse(self, dropped: Sequence[KeptResult]) -> None:
         if dropped:
             values = (value for one in dropped for value in one.values or ())
             self.spare = [
@@ -113,7 +113,7 @@ class KeptResults:
             self._ranks.own.holds_results = False
             self._ranks.announce()
 
-    def write(self, result: Result, is_in_step: bool, is_news: bool = False) -> None:
+    def write(self, result: KeptResult, is_in_step: bool, is_news: bool = False) -> None:
         """Write a result, and remove old ones.
 
         Args:
@@ -131,7 +131,7 @@ class KeptResults:
             return
         if is_news or size <= LARGE_BYTES or self._ranks.is_elastic:
             # Every rank sends it, so that no host sees a rank go on before it has the result.
-            self._board.on_change(result.name, Change.PUT)
+            self._board.on_change(result.name, RecordChange.PUT)
         if is_own and result.position != START:
             for dropped in self._written[is_in_step].add(result._replace(values=None), size):
                 self._board.remove(dropped.name)
@@ -145,5 +145,5 @@ class KeptResults:
         return about, values if is_kept else None
 
 
-def _size(result: Result) -> int:
+def _size(result: KeptResult) -> int:
     return sum(value.numel() * value.element_size() for value in result.values or ())

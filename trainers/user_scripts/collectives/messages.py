@@ -14,18 +14,18 @@ import torch.distributed as dist
 from torch import Tensor
 
 from gosgd.gossip.synchronous.group import GroupBrokenError
-from gosgd.trainers.user_scripts.collectives.call import CPU, Call
-from gosgd.trainers.user_scripts.collectives.kept_results import Result
+from gosgd.trainers.user_scripts.collectives.call import CPU, CollectiveCall
+from gosgd.trainers.user_scripts.collectives.kept_results import KeptResult
 from gosgd.trainers.user_scripts.collectives.operations import (
     GroupState,
     ScriptWork,
     Situation,
     check_patience,
 )
-from gosgd.trainers.user_scripts.collectives.roll_call import Entry, LostRankError, Team
+from gosgd.trainers.user_scripts.collectives.roll_call import LostRankError, RollCallEntry, Team
 
 
-class Message(ScriptWork):
+class PointToPoint(ScriptWork):
     """A `send` or `recv` of the script, which the constructor starts.
 
     It uses the team of the last collective operation if that has both ranks. After a restart of one of them, the two
@@ -35,7 +35,7 @@ class Message(ScriptWork):
         LostRankError: also in `wait`.
     """
 
-    def __init__(self, group: GroupState, call: Call, situation: Situation) -> None:
+    def __init__(self, group: GroupState, call: CollectiveCall, situation: Situation) -> None:
         super().__init__(call)
         self._group, self._ranks = group, group.ranks
         self._is_in_step = situation.is_in_step
@@ -45,19 +45,19 @@ class Message(ScriptWork):
         own, kind = self._ranks.own, f"{call.name}-{self._peer}"
         name = f"message-{group.name}-{own.position}-{self._ranks.visible_rank}-{kind}-{group.counts[kind]}"
         group.counts[kind] += 1
-        self._result = Result(name, own.position, None, None)
+        self._result = KeptResult(name, own.position, None, None)
         self._waiting = self._ranks.waits.begin_message(call.name, self._ranks.rank, self._peer, own.position)
-        if not self._repeat():
+        if not self._replay():
             group.results.write(self._result._replace(name=f"{name}-begun"), self._is_in_step)
             self._start()
 
-    def _repeat(self) -> bool:
+    def _replay(self) -> bool:
         """In a replay, deliver the earlier result of this call. Return whether no real transfer is needed."""
         ranks, call = self._ranks, self.call
-        if not (ranks.own.generation or ranks.is_guest):
+        if not (ranks.own.generation or ranks.is_extra_worker):
             return False
         source, values = self._group.results.read(self._result.name) or (self._peer, None)
-        has_no_effect = ranks.repeats or ranks.is_guest
+        has_no_effect = ranks.replays or ranks.is_extra_worker
         if values is None and has_no_effect and (self._is_in_step or call.name == "send"):
             values = list(call.alone(1))
         if values is not None:
@@ -92,7 +92,7 @@ class Message(ScriptWork):
             if team is not None and not team.is_closed and team.has(peer, status):
                 return team
         both = sorted([(peer, status), (ranks.rank, ranks.own)], key=lambda one: one[0])
-        entries = {rank: Entry(one.generation, one.host) for rank, one in both}
+        entries = {rank: RollCallEntry(one.generation, one.host) for rank, one in both}
         name = f"pair-{group.name}-" + "-".join(f"{rank}.{one.generation}" for rank, one in both)
         team = group.roll_calls.teams[f"with {peer}"] = Team(ranks, name, entries, group.timeout_s)
         ranks.board.put(f"{name}-{ranks.rank}")

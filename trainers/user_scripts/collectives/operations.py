@@ -7,7 +7,7 @@ An operation gets its result in the first of these ways that is open:
    `balanced_sync` the journal has answered all but the last of these before they get here);
 3. after a *roll call*, on a real group of the ranks that are there.
 
-Otherwise there is no result. `Operation._do_without` says what happens then.
+Otherwise there is no result. `CollectiveWork._do_without` says what happens then.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ from torch.futures import Future
 from gosgd.configs.support.errors import UserError
 from gosgd.gossip.synchronous.group import GroupBrokenError, text_of
 from gosgd.trainers.user_scripts import deviations
-from gosgd.trainers.user_scripts.collectives.call import CPU, Call, Needs, Restore
-from gosgd.trainers.user_scripts.collectives.kept_results import KeptResults, Result
+from gosgd.trainers.user_scripts.collectives.call import CPU, CollectiveCall, Needs, Restore
+from gosgd.trainers.user_scripts.collectives.kept_results import KeptResult, KeptResults
 from gosgd.trainers.user_scripts.collectives.plain_groups import plain_group
 from gosgd.trainers.user_scripts.collectives.roll_call import Invitation, LostRankError, RollCalls, Team
 from gosgd.trainers.user_scripts.ranks.ranks import RESTART_S, Presence, Ranks
@@ -89,7 +89,7 @@ class GroupState:
         self.uses_gpus = uses_gpus
         self.roll_calls = RollCalls(ranks, timeout_s)
         self.direct: dict[str, tuple[Team, int]] = {}
-        self.pending: list[Operation] = []
+        self.pending: list[CollectiveWork] = []
         self.options: Any = None
         self.plain: dist.ProcessGroup | None = None
         self.warned: set[tuple[Any, ...]] = set()
@@ -103,19 +103,19 @@ class GroupState:
             self._position, self._counts = self.ranks.own.position, Counter()
         return self._counts
 
-    def count_operation(self, call: Call) -> tuple[str, Waiting]:
+    def count_operation(self, call: CollectiveCall) -> tuple[str, Waiting]:
         """Return the name of the next collective operation, which is the same on all ranks, and its wait."""
         counts = self.counts
         counts["collective"] += 1
         waiting = self.ranks.waits.begin(call.name, self.members, self.name, self._position)
         return f"{self.name}-{self._position}-{counts['collective'] - 1}", waiting
 
-    def pass_operation(self, call: Call, values: Sequence[Tensor] | None) -> None:
+    def pass_operation(self, call: CollectiveCall, values: Sequence[Tensor] | None) -> None:
         """Count an operation that the journal has answered. With its `values`, keep them for ranks that wait in it."""
         name, _ = self.count_operation(call)
         if values is not None:
             self.results.write(
-                Result(f"result-{name}", self._position, call.name, values), is_in_step=True, is_news=True
+                KeptResult(f"result-{name}", self._position, call.name, values), is_in_step=True, is_news=True
             )
 
     def warn_once(self, key: tuple[Any, ...], message: str) -> None:
@@ -128,7 +128,7 @@ class GroupState:
 class ScriptWork(dist.Work):
     """The part of torch's `Work` that scripts use. This one is complete when it is made."""
 
-    def __init__(self, call: Call) -> None:
+    def __init__(self, call: CollectiveCall) -> None:
         super().__init__()
         self.call = call
 
@@ -152,7 +152,7 @@ class ScriptWork(dist.Work):
         return future
 
 
-class Operation(ScriptWork):
+class CollectiveWork(ScriptWork):
     """A collective operation, which begins when it is made.
 
     Raises:
@@ -160,7 +160,7 @@ class Operation(ScriptWork):
         UserError: the ranks call different operations.
     """
 
-    def __init__(self, group: GroupState, call: Call, situation: Situation) -> None:
+    def __init__(self, group: GroupState, call: CollectiveCall, situation: Situation) -> None:
         super().__init__(call)
         self._group, self._situation = group, situation
         self._ranks = group.ranks
@@ -169,7 +169,7 @@ class Operation(ScriptWork):
         self._began_at = time.monotonic()
         self._device = call.device if group.uses_gpus else CPU
         self._attempts: Iterator[Team] | None = None
-        self._running: tuple[Team, Call, dist.Work, list[Tensor]] | None = None
+        self._running: tuple[Team, CollectiveCall, dist.Work, list[Tensor]] | None = None
         self._restore: Restore | None = None
         team, training = group.direct.get(self._device.type, (None, 0))
         if team is None or team.is_closed or training != position.training or not self._start(team, call):
@@ -216,7 +216,7 @@ class Operation(ScriptWork):
 
     # ---- on a real group
 
-    def _start(self, team: Team, call: Call) -> bool:
+    def _start(self, team: Team, call: CollectiveCall) -> bool:
         """Return whether the real operation has begun. torch raises the errors of wrong arguments here."""
         try:
             work, values = self._launch(team, call)
@@ -228,7 +228,7 @@ class Operation(ScriptWork):
         self._running = team, call, work, values
         return True
 
-    def _launch(self, team: Team, call: Call) -> tuple[dist.Work, list[Tensor]]:
+    def _launch(self, team: Team, call: CollectiveCall) -> tuple[dist.Work, list[Tensor]]:
         """Begin the operation on copies, or in place if the GPU has no room for them."""
         with contextlib.suppress(torch.OutOfMemoryError):
             return call.start(team.process_group, team.device_for(self._device), self._group.results.spare)
@@ -263,7 +263,7 @@ class Operation(ScriptWork):
             self._running = None
             self._deliver(call, values, team.ranks)
 
-    def _needs_confirmation(self, team: Team, call: Call) -> bool:
+    def _needs_confirmation(self, team: Team, call: CollectiveCall) -> bool:
         """Return whether the end of the operation here says too little.
 
         A sender's part ends before the receiver has kept its result, which no other rank could give it. An operation of
@@ -271,18 +271,18 @@ class Operation(ScriptWork):
         """
         return not call.is_common or team.device_for(self._device) != CPU
 
-    def _confirm(self, team: Team, call: Call, values: Sequence[Tensor]) -> None:
+    def _confirm(self, team: Team, call: CollectiveCall, values: Sequence[Tensor]) -> None:
         """Wait until the operation has succeeded on all ranks, and each has kept a result that is only its own."""
         if team.device_for(self._device) != CPU:
             team.group.barrier()
         if call.is_common:
             return
         if call.delivers and values:
-            own = Result(f"result-{self._name}-{self._ranks.rank}", self._position, call.name, values)
+            own = KeptResult(f"result-{self._name}-{self._ranks.rank}", self._position, call.name, values)
             self._group.results.write(own, self._situation.is_in_step)
         team.group.barrier()
 
-    def _deliver(self, call: Call, values: Sequence[Tensor], present: Sequence[int]) -> None:
+    def _deliver(self, call: CollectiveCall, values: Sequence[Tensor], present: Sequence[int]) -> None:
         """Give the script the results of the ranks that are present, and keep them."""
         group, is_in_step = self._group, self._situation.is_in_step
         is_whole = len(present) == len(group.members)
@@ -291,10 +291,10 @@ class Operation(ScriptWork):
             self._ranks.before_missing_part()
             self._warn_of_missing(present)
         call.deliver(values)
-        common = Result(f"result-{self._name}", self._position, call.name, values if call.is_common else None)
+        common = KeptResult(f"result-{self._name}", self._position, call.name, values if call.is_common else None)
         if not is_in_step or self._attempts is not None:
             group.results.write(common, is_in_step, is_news=not is_whole)
-        elif self._ranks.has_guests:  # they need it to make their step
+        elif self._ranks.has_extra_workers:  # they need it to make their step
             group.results.publish()
             group.results.write(common, is_in_step, is_news=True)
         else:
@@ -326,7 +326,9 @@ class Operation(ScriptWork):
             invitation = Invitation(
                 name, subject, about, self._device, candidates, self._awaits, self._is_done, group.options
             )
-            self._attempts = iter(()) if ranks.is_guest or ranks.repeats else group.roll_calls.attempts(invitation)
+            self._attempts = (
+                iter(()) if ranks.is_extra_worker or ranks.replays else group.roll_calls.attempts(invitation)
+            )
         for team in self._attempts:
             self._enter(team)
             is_whole = team.ranks == group.members
@@ -340,11 +342,13 @@ class Operation(ScriptWork):
                 return
         ranks.wait(self._is_done)
         self._check_ended_ranks()
-        self._repeat()
+        self._replay()
 
     def _check_ended_ranks(self) -> None:
         """With synchronous steps, a rank that never calls the operation is a mistake of the script, and no fault."""
-        is_strict = self._situation.waits_for_restart and self._situation.is_lockstep and not self._ranks.is_guest
+        is_strict = (
+            self._situation.waits_for_restart and self._situation.is_lockstep and not self._ranks.is_extra_worker
+        )
         if is_strict and (rank := self._ranks.ended_without(self._waiting.wait)) is not None:
             raise LostRankError(
                 f"torch.distributed.{self.call.name} has no right result without rank {rank}, whose script has ended;"
@@ -408,14 +412,16 @@ class Operation(ScriptWork):
         if any(status.holds_results for status in living):  # they will publish them when they miss this rank
             return False
         has_passed = any(status and status.position > self._position for status in others.values())
-        is_left_alone = ranks.is_guest and all(ranks.presence(*other) is Presence.ABSENT for other in others.items())
-        # A guest always repeats. Before the training it may be ahead of the founders, or of their records on its host.
-        may_be_early = ranks.is_guest and self._position == START
-        return has_passed or (ranks.repeats and not may_be_early) or is_left_alone
+        is_left_alone = ranks.is_extra_worker and all(
+            ranks.presence(*other) is Presence.ABSENT for other in others.items()
+        )
+        # An extra worker always replays. Before the training it may be ahead of the others, or of their records.
+        may_be_early = ranks.is_extra_worker and self._position == START
+        return has_passed or (ranks.replays and not may_be_early) or is_left_alone
 
     # ---- without a real group
 
-    def _repeat(self) -> None:
+    def _replay(self) -> None:
         """Give the script the result that the other ranks or its predecessor have got."""
         group, ranks, call = self._group, self._ranks, self.call
         name = f"result-{self._name}"
@@ -439,7 +445,7 @@ class Operation(ScriptWork):
     def _do_without(self) -> None:
         """Go on without a result where that cannot change the job's, and otherwise raise a `LostRankError`."""
         group, ranks, call, situation = self._group, self._ranks, self.call, self._situation
-        has_no_effect = ranks.repeats or ranks.is_guest
+        has_no_effect = ranks.replays or ranks.is_extra_worker
         is_harmless = has_no_effect and (situation.is_in_step or call.needs is Needs.SOURCE)
         if not (is_harmless or call.needs is Needs.ANY or situation.is_for_log):
             raise LostRankError(
@@ -449,7 +455,7 @@ class Operation(ScriptWork):
         call.deliver(call.alone(len(group.members)))
         if not has_no_effect:
             self._warn_of_missing([ranks.rank])
-        elif not situation.is_for_log and not ranks.is_guest:
+        elif not situation.is_for_log and not ranks.is_extra_worker:
             group.warn_once(
                 ("repeated",),
                 f"the restarted rank {ranks.rank} repeats torch.distributed.{call.name} with its own values, because"
@@ -467,7 +473,7 @@ def check_patience(ranks: Ranks, operation: str, rank: int, status: Status | Non
         raise LostRankError(f"torch.distributed.{operation} has waited for rank {rank} until its timeout")
 
 
-def _timeout_of(call: Call) -> float:
+def _timeout_of(call: CollectiveCall) -> float:
     """Return the seconds that the script has given to a single call, or 0."""
     return max(0.0, float(call.options.timeout.total_seconds()))
 

@@ -35,7 +35,7 @@ class LostRankError(RuntimeError):
     """An operation has no right result, and will not get one."""
 
 
-class Entry(NamedTuple):
+class RollCallEntry(NamedTuple):
     """What a rank tells the others in a roll call.
 
     Attributes:
@@ -61,7 +61,7 @@ class Team:
         operations: that this process has begun.
     """
 
-    def __init__(self, ranks: Ranks, name: str, entries: Mapping[int, Entry], timeout_s: float) -> None:
+    def __init__(self, ranks: Ranks, name: str, entries: Mapping[int, RollCallEntry], timeout_s: float) -> None:
         self._ranks = ranks
         self.name = name
         self.entries = entries
@@ -228,14 +228,14 @@ class RollCalls:
             if failures[processes] == _ATTEMPTS and not invitation.is_done():
                 raise LostRankError(f"{invitation.subject} has failed: {team.failure}")
 
-    def _agree(self, name: str, invitation: Invitation) -> dict[int, Entry] | None:
+    def _agree(self, name: str, invitation: Invitation) -> dict[int, RollCallEntry] | None:
         """Return the members of an attempt, or None if the operation is done."""
         ranks, board = self._ranks, self._board
         if invitation.is_done():
             return None
         team = self.teams.get(invitation.device.type)
         kept = None if team is None or team.is_closed else (team.name, team.operations)
-        own = Entry(ranks.own.generation, ranks.own.host, invitation.about, kept)
+        own = RollCallEntry(ranks.own.generation, ranks.own.host, invitation.about, kept)
         self._put(f"{name}-{ranks.rank}.{own.generation}", pickle.dumps(own))
         ranks.wait(lambda: board.has(name) or invitation.is_done() or self._decide(name, invitation))
         record = board.get(name)
@@ -256,7 +256,7 @@ class RollCalls:
         self._put(name, pickle.dumps(entries))
         return True
 
-    def _await_outcome(self, name: str, entries: Mapping[int, Entry], invitation: Invitation) -> None:
+    def _await_outcome(self, name: str, entries: Mapping[int, RollCallEntry], invitation: Invitation) -> None:
         """Wait while other processes make an attempt."""
         ranks = self._ranks
 
@@ -268,7 +268,7 @@ class RollCalls:
             lambda: invitation.is_done() or self._board.has(f"{name}-failed") or not any(map(is_at_work, entries))
         )
 
-    def _team_of(self, name: str, entries: dict[int, Entry], invitation: Invitation) -> Team:
+    def _team_of(self, name: str, entries: dict[int, RollCallEntry], invitation: Invitation) -> Team:
         """Return the team of some members. It is closed if they could not connect."""
         team = self.teams.get(invitation.device.type)
         if team is not None:

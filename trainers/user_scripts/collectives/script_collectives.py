@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from gosgd.trainers.user_scripts.collectives.call import Call, Reduction
+from gosgd.trainers.user_scripts.collectives.call import CollectiveCall, Reduction
 from gosgd.trainers.user_scripts.collectives.kept_results import KeptResults
 from gosgd.trainers.user_scripts.collectives.operations import GroupState
 from gosgd.trainers.user_scripts.ranks.ranks import Presence, Ranks
@@ -99,8 +99,8 @@ class ScriptCollectives:
             return run()
         name = f"{kind}-{ranks.own.position}-{ranks.visible_rank}-{counts[kind]}"
         counts[kind] += 1
-        record = ranks.board.get(name) if ranks.own.generation or ranks.is_guest else None
-        if record is None and not (ranks.repeats or ranks.is_guest):
+        record = ranks.board.get(name) if ranks.own.generation or ranks.is_extra_worker else None
+        if record is None and not (ranks.replays or ranks.is_extra_worker):
             before = {key: group.counts["collective"] for key, group in self._groups.items()}
             result = run()
             made = {key: self._groups[key].counts["collective"] - count for key, count in before.items()}
@@ -111,12 +111,12 @@ class ScriptCollectives:
             self._groups[key].counts["collective"] += made[key]
         return repeat(result)
 
-    def reduce_latest(self, group: GroupState, call: Call, place: int) -> Sequence[Tensor]:
+    def reduce_latest(self, group: GroupState, call: CollectiveCall, place: int) -> Sequence[Tensor]:
         """Publish this rank's inputs, and reduce them with the last ones of the others from the same place."""
         ranks, board = self._ranks, self._ranks.board
         prefix = f"latest-{place}-{group.name}"
         results = own = [tensor.detach().cpu() for tensor in call.inputs]
-        if not ranks.is_guest:
+        if not ranks.is_extra_worker:
             board.replace(f"{prefix}-{ranks.rank}", *encode(None, own)[1])
         for rank in set(group.members) - {ranks.visible_rank}:
             record = board.get(f"{prefix}-{rank}")

@@ -16,7 +16,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch._C import _distributed_c10d as c10d
 
-from gosgd.trainers.user_scripts.collectives.call import CPU, Call, Needs
+from gosgd.trainers.user_scripts.collectives.call import CPU, CollectiveCall, Needs
 
 BACKEND = "gosgd"
 
@@ -40,13 +40,13 @@ _ALL_TO_ALL_SINGLE = _method("all_to_all_single", "alltoall_base")
 
 
 class ScriptGroup(dist.ProcessGroup):
-    """Describes each call of torch as a `Call`. The names of the methods are those that torch uses.
+    """Describes each call of torch as a `CollectiveCall`. The names of the methods are those that torch uses.
 
     Args:
         begin: starts an operation.
     """
 
-    def __init__(self, rank: int, size: int, begin: Callable[[Call], dist.Work]) -> None:
+    def __init__(self, rank: int, size: int, begin: Callable[[CollectiveCall], dist.Work]) -> None:
         super().__init__(rank, size)  # type: ignore[call-arg, arg-type, unused-ignore]
         self._begin = begin
         self._name = ""
@@ -61,7 +61,7 @@ class ScriptGroup(dist.ProcessGroup):
             options.timeout, options.asyncOp = opts.timeout, opts.asyncOp
             if opts.device is not None and opts.device.type != "cpu":
                 torch.accelerator.synchronize(opts.device)  # as NCCL does
-        return self._begin(Call("barrier", "barrier", (), options, (), (), Needs.ANY, True))
+        return self._begin(CollectiveCall("barrier", "barrier", (), options, (), (), Needs.ANY, True))
 
     def monitored_barrier(self, timeout: timedelta, wait_all_ranks: bool = False) -> None:
         options = c10d.BarrierOptions()
@@ -74,18 +74,22 @@ class ScriptGroup(dist.ProcessGroup):
         if not isinstance(options := opts, dist.AllreduceOptions):
             options = dist.AllreduceOptions()
             options.reduceOp = dist.ReduceOp.SUM if opts is None else opts
-        return self._begin(Call("all_reduce", "allreduce", (tensors,), options, tensors, tensors, Needs.ANY, True))
+        return self._begin(
+            CollectiveCall("all_reduce", "allreduce", (tensors,), options, tensors, tensors, Needs.ANY, True)
+        )
 
     def allreduce_coalesced(self, tensors: Any, opts: Any) -> Any:
         method = "allreduce_coalesced"
-        return self._begin(Call("all_reduce", method, (tensors,), opts, tensors, tensors, Needs.ANY, True))
+        return self._begin(CollectiveCall("all_reduce", method, (tensors,), opts, tensors, tensors, Needs.ANY, True))
 
     def reduce(self, tensors: Any, opts: Any) -> Any:
         is_root = self.rank() == opts.rootRank
-        return self._begin(Call("reduce", "reduce", (tensors,), opts, tensors, tensors, Needs.ANY, delivers=is_root))
+        return self._begin(
+            CollectiveCall("reduce", "reduce", (tensors,), opts, tensors, tensors, Needs.ANY, delivers=is_root)
+        )
 
     def broadcast(self, tensors: Any, opts: Any, name: str = "broadcast") -> Any:
-        return self._begin(Call(name, "broadcast", (tensors,), opts, tensors, tensors, Needs.SOURCE, True))
+        return self._begin(CollectiveCall(name, "broadcast", (tensors,), opts, tensors, tensors, Needs.SOURCE, True))
 
     def broadcast_objects(self, objects: list[Any], source: int) -> None:
         """Do what `broadcast_object_list` does, except that a restarted source gets the objects of its predecessor."""
@@ -108,7 +112,7 @@ class ScriptGroup(dist.ProcessGroup):
 
     def _gather_for_all(self, method: str, arguments: Any, opts: Any, inputs: Any, results: Any) -> Any:
         options = c10d.AllgatherOptions() if opts is None else opts
-        return self._begin(Call("all_gather", method, arguments, options, inputs, results, is_common=True))
+        return self._begin(CollectiveCall("all_gather", method, arguments, options, inputs, results, is_common=True))
 
     def allgather(self, outputs: Any, inputs: Any, opts: Any = None) -> Any:
         return self._gather_for_all("allgather", (outputs, inputs), opts, inputs, outputs[0])
@@ -124,30 +128,38 @@ class ScriptGroup(dist.ProcessGroup):
         return self._gather_for_all(_GATHER_SEVERAL, (outputs, inputs), opts, inputs, outputs)
 
     def gather(self, outputs: Any, inputs: Any, opts: Any) -> Any:
-        return self._begin(Call("gather", "gather", (outputs, inputs), opts, inputs, outputs[0] if outputs else ()))
+        return self._begin(
+            CollectiveCall("gather", "gather", (outputs, inputs), opts, inputs, outputs[0] if outputs else ())
+        )
 
     def gather_single(self, output: Tensor, tensor: Tensor, opts: Any) -> Any:
         outputs = [list(output.view(self.size(), *tensor.shape))] if self.rank() == opts.rootRank else []
         return self.gather(outputs, [tensor], opts)
 
     def scatter(self, outputs: Any, inputs: Any, opts: Any) -> Any:
-        return self._begin(Call("scatter", "scatter", (outputs, inputs), opts, inputs[0] if inputs else (), outputs))
+        return self._begin(
+            CollectiveCall("scatter", "scatter", (outputs, inputs), opts, inputs[0] if inputs else (), outputs)
+        )
 
     def reduce_scatter(self, outputs: Any, inputs: Any, opts: Any) -> Any:
-        return self._begin(Call("reduce_scatter", "reduce_scatter", (outputs, inputs), opts, inputs[0], outputs))
+        return self._begin(
+            CollectiveCall("reduce_scatter", "reduce_scatter", (outputs, inputs), opts, inputs[0], outputs)
+        )
 
     def reduce_scatter_single(self, output: Tensor, tensor: Tensor, opts: Any) -> Any:
-        return self._begin(Call("reduce_scatter", _SCATTER_SINGLE, (output, tensor), opts, [tensor], [output]))
+        return self._begin(
+            CollectiveCall("reduce_scatter", _SCATTER_SINGLE, (output, tensor), opts, [tensor], [output])
+        )
 
     def reduce_scatter_single_coalesced(self, outputs: Any, inputs: Any, opts: Any) -> Any:
-        return self._begin(Call("reduce_scatter", _SCATTER_SEVERAL, (outputs, inputs), opts, inputs, outputs))
+        return self._begin(CollectiveCall("reduce_scatter", _SCATTER_SEVERAL, (outputs, inputs), opts, inputs, outputs))
 
     def alltoall(self, outputs: Any, inputs: Any, opts: Any) -> Any:
-        return self._begin(Call("all_to_all", "alltoall", (outputs, inputs), opts, inputs, outputs))
+        return self._begin(CollectiveCall("all_to_all", "alltoall", (outputs, inputs), opts, inputs, outputs))
 
     def all_to_all_single(self, output: Tensor, tensor: Tensor, got: Any, sent: Any, opts: Any) -> Any:
         arguments = output, tensor, got, sent
-        return self._begin(Call("all_to_all", _ALL_TO_ALL_SINGLE, arguments, opts, [tensor], [output]))
+        return self._begin(CollectiveCall("all_to_all", _ALL_TO_ALL_SINGLE, arguments, opts, [tensor], [output]))
 
     _allgather_base = all_gather_single
     allgather_into_tensor_coalesced = all_gather_single_coalesced
@@ -158,13 +170,13 @@ class ScriptGroup(dist.ProcessGroup):
     # ---- messages between two ranks; the tag takes the place of the options
 
     def send(self, tensors: Any, destination: int, tag: int) -> Any:
-        return self._begin(Call("send", "send", (tensors, destination), tag, tensors, ()))
+        return self._begin(CollectiveCall("send", "send", (tensors, destination), tag, tensors, ()))
 
     def recv(self, tensors: Any, source: int, tag: int) -> Any:
-        return self._begin(Call("recv", "recv", (tensors, source), tag, (), tensors))
+        return self._begin(CollectiveCall("recv", "recv", (tensors, source), tag, (), tensors))
 
     def recv_anysource(self, tensors: Any, tag: int) -> Any:
-        return self._begin(Call("recv", "recv_anysource", (tensors,), tag, (), tensors))
+        return self._begin(CollectiveCall("recv", "recv_anysource", (tensors,), tag, (), tensors))
 
     # ---- what the base class keeps in backends that this group does not have
 

@@ -69,7 +69,7 @@ class ReplicaWatch:
                 self._compare(waits=True)
 
     def _sketch(self, step: int) -> None:
-        if step == self._step or self.findings or self._ranks.size == 1 or self._ranks.is_guest:
+        if step == self._step or self.findings or self._ranks.size == 1 or self._ranks.is_extra_worker:
             return
         by_device: dict[torch.device, dict[str, Tensor]] = defaultdict(dict)
         for name, weights in _named_weights(self._models()).items():

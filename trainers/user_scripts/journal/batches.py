@@ -18,9 +18,9 @@ from torch.utils.data import DataLoader
 
 from gosgd.trainers.user_scripts.journal.frames import OPEN, Entry, Key
 from gosgd.trainers.user_scripts.journal.layouts import MISSING, Layouts, without_values
-from gosgd.trainers.user_scripts.journal.loader_processes import Delivery, Order
+from gosgd.trainers.user_scripts.journal.loader_processes import BatchRequest, LoadedBatch
 from gosgd.trainers.user_scripts.journal.places import place_of_call
-from gosgd.trainers.user_scripts.journal.recorder import Recorder
+from gosgd.trainers.user_scripts.journal.recorder import JournalRecorder
 from gosgd.trainers.user_scripts.journal.stand_ins import Origin
 from gosgd.trainers.user_scripts.watched_pass import Batch, WatchedPass
 
@@ -44,7 +44,7 @@ class SkippingPass(WatchedPass):
     """
 
     def __init__(
-        self, batches: Batches, sampler: Iterable[Batch], samples: int | None, loader: Any, place: str
+        self, batches: BatchRecorder, sampler: Iterable[Batch], samples: int | None, loader: Any, place: str
     ) -> None:
         super().__init__(sampler, samples)
         self._batches = batches
@@ -85,7 +85,7 @@ class SkippingPass(WatchedPass):
         self._given += 1
 
 
-class Batches:
+class BatchRecorder:
     """Follows the loaders of a script, and finds that of the training.
 
     Args:
@@ -95,7 +95,7 @@ class Batches:
         current: the pass of the current or last batch of the training.
     """
 
-    def __init__(self, recorder: Recorder, layouts: Layouts, is_far: Callable[[], bool]) -> None:
+    def __init__(self, recorder: JournalRecorder, layouts: Layouts, is_far: Callable[[], bool]) -> None:
         self._recorder = recorder
         self._journal = recorder.journal
         self._layouts = layouts
@@ -122,7 +122,7 @@ class Batches:
         If `position` is given, the entry is that of this position.
         """
         key = self._recorder.key_of_call(frame, "pass")
-        self._recorder.follow_generators_for_good(key if position is None else key._replace(position=position))
+        self._recorder.follow_generators_permanently(key if position is None else key._replace(position=position))
 
     def new_pass(self, sampler: Iterable[Batch], samples: int | None, loader: Any, frame: FrameType) -> SkippingPass:
         """Return the iterator over the batch sampler of a loader."""
@@ -154,16 +154,16 @@ class Batches:
 
     # ---- batches
 
-    def order(self, loader_pass: SkippingPass, indices: Batch) -> Order:
+    def order(self, loader_pass: SkippingPass, indices: Batch) -> BatchRequest:
         """Return the indices of a batch for a loader process, in a replay with the recorded generator states."""
         name = f"{loader_pass.place} {zlib.crc32(repr(indices).encode()):x}"
-        return Order(indices, name, self._journal.find_ahead(name))
+        return BatchRequest(indices, name, self._journal.find_ahead(name))
 
     def next_batch(self, loader_pass: SkippingPass, load: Callable[[], Any]) -> Any:
         """Return the next batch of a pass, or a stand-in for it."""
         if threading.get_ident() != self._thread:
             batch = load()
-            return batch.batch if isinstance(batch, Delivery) else batch
+            return batch.batch if isinstance(batch, LoadedBatch) else batch
         recorder, journal, place = self._recorder, self._journal, loader_pass.place
         with recorder.unwatched:
             key = journal.key(place)
@@ -173,7 +173,7 @@ class Batches:
             if recorder.loop.is_followed:
                 recorder.follow_generators(key.beside("before"))
             batch = load()
-            if isinstance(batch, Delivery):
+            if isinstance(batch, LoadedBatch):
                 with recorder.safeguard:
                     journal.add_passing(Key(key.position, batch.name), batch.generators)
                 batch = batch.batch
@@ -185,7 +185,7 @@ class Batches:
     def _note(self, key: Key, place: str, batch: Any) -> None:
         layouts, journal = self._layouts, self._journal
         layout = layouts.take_apart(place, batch)
-        if not journal.repeats:
+        if not journal.replays:
             journal.add(key, layouts.entry_of(layout))
         if self._recorder.loop.is_behind:
             layouts.learn(place, layout)

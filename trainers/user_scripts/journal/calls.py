@@ -17,7 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 from gosgd.trainers.user_scripts.batch_contents import tensors_in
 from gosgd.trainers.user_scripts.journal.frames import OPEN, Entry, Key, describe, tensor_of
 from gosgd.trainers.user_scripts.journal.layouts import MISSING, Layouts, without_values
-from gosgd.trainers.user_scripts.journal.recorder import Recorder, is_tracing
+from gosgd.trainers.user_scripts.journal.recorder import JournalRecorder, is_tracing
 from gosgd.trainers.user_scripts.journal.stand_ins import SMALL, Origin, is_hollow, is_plain
 
 HELD_BYTES = 2**17
@@ -25,7 +25,7 @@ HELD_BYTES = 2**17
 _SAMPLED_INPUTS = 32
 
 
-class _Kind(Enum):
+class _ModuleKind(Enum):
     """How the journal treats the calls of a module."""
 
     WATCHED = auto()
@@ -37,8 +37,8 @@ class _Kind(Enum):
     """The module calls a DDP, so it runs in a replay too, and only its outputs are recorded."""
 
 
-class Call:
-    """A call between `Calls.begin` and `Calls.end`.
+class ModuleCall:
+    """A call between `CallRecorder.begin` and `CallRecorder.end`.
 
     Attributes:
         output: takes the place of the call, unless it is `MISSING`.
@@ -59,21 +59,21 @@ class Call:
         self.module: tuple[nn.Module, dict[tuple[str, str], Tensor]] | None = None
 
 
-class Calls:
+class CallRecorder:
     """Records the outputs of the script's outermost calls of modules, and skips these calls in a replay.
 
     Args:
         is_near: returns whether the script may prepare a step that will be real.
     """
 
-    def __init__(self, recorder: Recorder, layouts: Layouts, is_near: Callable[[], bool]) -> None:
+    def __init__(self, recorder: JournalRecorder, layouts: Layouts, is_near: Callable[[], bool]) -> None:
         self._recorder = recorder
         self._journal = recorder.journal
         self._stand_ins = recorder.stand_ins
         self._loop = recorder.loop
         self._layouts = layouts
         self._is_near = is_near
-        self._kinds: dict[int, _Kind] = {}
+        self._kinds: dict[int, _ModuleKind] = {}
         self._begun = 0
         self._last: dict[Any, Entry] = {}
         self._weights: dict[Hashable, list[weakref.ref[Tensor]]] = {}
@@ -87,15 +87,15 @@ class Calls:
             kind = self._kinds[id(module)] = _kind_of(module)
             weakref.finalize(module, self._kinds.pop, id(module), None)
         # Lightning logs in the steps to which it redirects DDP's call.
-        if kind is _Kind.WATCHED or getattr(vars(module).get("forward"), "__name__", "") == "wrapped_forward":
+        if kind is _ModuleKind.WATCHED or getattr(vars(module).get("forward"), "__name__", "") == "wrapped_forward":
             return None
         return functools.partial(self._call_module, module, kind)
 
-    def _call_module(self, module: Any, kind: _Kind, /, *arguments: Any, **options: Any) -> Any:
+    def _call_module(self, module: Any, kind: _ModuleKind, /, *arguments: Any, **options: Any) -> Any:
         with self._recorder.unwatched:
-            if kind is _Kind.IS_DDP or is_tracing():
+            if kind is _ModuleKind.IS_DDP or is_tracing():
                 return module._call_impl(*arguments, **options)
-            if kind is _Kind.MADE:
+            if kind is _ModuleKind.MADE:
                 return self.call_unskipped(module._call_impl, arguments, options)
             inputs, is_pass = (arguments, options), not self._loop.has_updated
             call = self.begin(module, inputs, is_pass) if self._loop.is_followed else None
@@ -107,7 +107,7 @@ class Calls:
                 return output
             finally:
                 if self._begun != begun:  # it has called a DDP that is not among its children
-                    self._kinds[id(module)] = _Kind.MADE
+                    self._kinds[id(module)] = _ModuleKind.MADE
                 if call is not None:
                     self.end(call, output)
 
@@ -123,7 +123,7 @@ class Calls:
                 recorder.on_use(False)
             output = self._run(function, arguments, options)
             if self._loop.is_followed and not is_tracing():
-                call = Call(None, self._key("function"), [], is_pass=False)
+                call = ModuleCall(None, self._key("function"), [], is_pass=False)
                 call.origin = Origin.OWN if recorder.has_stale_weights else origin
                 self._look_up(call, may_borrow=self._loop.is_in_step)
                 self.end(call, output)
@@ -143,7 +143,7 @@ class Calls:
         with self._recorder.unwatched:
             if is_tracing():
                 return run()
-            call = Call(name, self._key(name), [], is_pass=False)
+            call = ModuleCall(name, self._key(name), [], is_pass=False)
             if not self._loop.trains:
                 call.origin = Origin.COMMON
                 self._look_up(call, may_borrow=True)
@@ -159,26 +159,26 @@ class Calls:
     def _key(self, name: str) -> Key:
         return self._recorder.key_of_call(sys._getframe(), name)
 
-    def begin(self, module: nn.Module, inputs: Any, is_pass: bool) -> Call:
+    def begin(self, module: nn.Module, inputs: Any, is_pass: bool) -> ModuleCall:
         """Begin a module's call.
 
         If a replay can skip it, set the result's `output` from the journal. `is_pass` tells whether the call belongs to
         a training step.
         """
         recorder, loop, tensors = self._recorder, self._loop, tensors_in(inputs)
-        call = Call(id(module), self._key("module"), [list(one.shape) for one in tensors[:2]], is_pass)
+        call = ModuleCall(id(module), self._key("module"), [list(one.shape) for one in tensors[:2]], is_pass)
         self._begun += 1
         if is_pass:
             with recorder.safeguard:
                 self._follow_inputs(call.key, tensors)
-        if not self._stand_ins and not self._journal.repeats:
+        if not self._stand_ins and not self._journal.replays:
             return call
         is_stale = bool(self._stand_ins.origin(weights := self._some_weights(module)))
         if is_stale and not is_pass and not loop.trains and self._needs_weights():
             recorder.on_use(False)
             is_stale = bool(self._stand_ins.origin(weights))
         call.origin = Origin.OWN if is_stale or self._stand_ins.origin(tensors) else Origin.NOTHING
-        if not loop.is_behind and not self._journal.repeats and (is_pass or loop.trains) and call.origin:
+        if not loop.is_behind and not self._journal.replays and (is_pass or loop.trains) and call.origin:
             recorder.name_line()
             self._stand_ins.clear([*tensors, *module.parameters()])
             call.origin = Origin.NOTHING
@@ -211,13 +211,13 @@ class Calls:
     def _needs_weights(self) -> bool:
         return self._recorder.is_before_last_step or self._journal.is_incomplete
 
-    def _look_up(self, call: Call, may_borrow: bool) -> None:
+    def _look_up(self, call: ModuleCall, may_borrow: bool) -> None:
         call.entry = self._journal.find(call.key)
         call.is_own = call.entry is not None
         if call.entry is None and may_borrow and call.origin:
             call.entry = self._recorder.borrow(call.key, call.origin, call.is_pass)
 
-    def _skip(self, call: Call) -> Any:
+    def _skip(self, call: ModuleCall) -> Any:
         """Build the output of a skipped call from its entry.
 
         Runs of gosgd 0.4.0 have no journal, and get the shapes of an earlier call.
@@ -227,14 +227,14 @@ class Calls:
             call.output = self._layouts.build(call.owner, entry, call.origin or Origin.OWN, call.shapes)
         return call.output
 
-    def end(self, call: Call, output: Any) -> None:
+    def end(self, call: ModuleCall, output: Any) -> None:
         """Record the output of a call that has run, or restore its values. It is `MISSING` after an error."""
         self._recorder.is_discarded = False
         if output is not MISSING:
             with self._recorder.safeguard:
                 self._follow_output(call, output)
 
-    def _follow_output(self, call: Call, output: Any) -> None:
+    def _follow_output(self, call: ModuleCall, output: Any) -> None:
         recorder, journal, layouts = self._recorder, self._journal, self._layouts
         layout = layouts.take_apart(call.owner, output)
         if not self._loop.trains:
@@ -248,7 +248,7 @@ class Calls:
                 self._stand_ins.mark(new.values() if call.origin else (), Origin.OWN)
             if journal.end == OPEN:
                 self._last[_alike(call)] = without_values(layouts.entry_of(layout, call.shapes))
-        if not journal.repeats and not call.origin:
+        if not journal.replays and not call.origin:
             journal.add(call.key, layouts.entry_of(layout, call.shapes))
             if call.is_pass and any(SMALL < one.numel() <= HELD_BYTES // one.dtype.itemsize for one in layout.tensors):
                 journal.hold(call.key, layouts.entry_of(layout, call.shapes, room=HELD_BYTES))
@@ -259,7 +259,7 @@ class Calls:
         """Record a sample of a pass's inputs. At the end of a replay, warn if they differ from the recorded ones."""
         journal, key = self._journal, key.beside("before")
         entry = journal.find_recent(key)
-        if (journal.repeats and entry is None) or not tensors or not is_plain(first := tensors[0]) or not first.dim():
+        if (journal.replays and entry is None) or not tensors or not is_plain(first := tensors[0]) or not first.dim():
             return
         if not first.is_contiguous() or self._stand_ins.origin([first]):
             return
@@ -287,7 +287,7 @@ def _dense(value: Any) -> Any:
     return value.contiguous() if is_plain(value) and is_hollow(value) else value
 
 
-def _alike(call: Call) -> Any:
+def _alike(call: ModuleCall) -> Any:
     return call.owner, torch.is_grad_enabled(), repr(call.shapes)
 
 
@@ -297,9 +297,9 @@ def _is_close(sample: Tensor, entry: Entry) -> bool:
     return describe(sample) == entry.about and torch.allclose(sample.cpu(), earlier, 1e-2, 1e-3, equal_nan=True)
 
 
-def _kind_of(module: nn.Module) -> _Kind:
+def _kind_of(module: nn.Module) -> _ModuleKind:
     if isinstance(uncompiled := getattr(module, "_orig_mod", module), DistributedDataParallel):
-        return _Kind.WATCHED if hasattr(uncompiled.module, "training_step") else _Kind.IS_DDP
+        return _ModuleKind.WATCHED if hasattr(uncompiled.module, "training_step") else _ModuleKind.IS_DDP
     if any(isinstance(one, DistributedDataParallel) for one in module.modules()):
-        return _Kind.MADE
-    return _Kind.WATCHED if next(module.parameters(), None) is None else _Kind.SKIPPED
+        return _ModuleKind.MADE
+    return _ModuleKind.WATCHED if next(module.parameters(), None) is None else _ModuleKind.SKIPPED

@@ -48,7 +48,7 @@ def tick_of_step(position: int) -> int:
     return 2 * position
 
 
-def tick_of_sum(position: int) -> int:
+def tick_of_all_reduce(position: int) -> int:
     """Return the tick of the backward pass that begins at a position."""
     return 2 * position + 1
 
@@ -76,7 +76,7 @@ class _Cut:
         self.events: dict[Any, Any] = {}
 
 
-class _Reader:
+class _EntryReader:
     """Goes through the lasting entries of a rank, and has only those near the current position in memory.
 
     Attributes:
@@ -115,7 +115,7 @@ class Journal:
 
     Attributes:
         end: the tick up to which an earlier process has recorded.
-        repeats: whether the script has not come that far. It then adds nothing.
+        replays: whether the script has not come that far. It then adds nothing.
         horizon: the tick from which on all ranks of a resumed job work together again.
         on_overflow: is called when a large value does not fit.
         has_failed: whether it has been given up, and writes nothing.
@@ -124,8 +124,8 @@ class Journal:
     def __init__(self, ranks: Ranks) -> None:
         self._ranks = ranks
         self._store = Store(ranks.board, ranks.rank)
-        self._reader = _Reader(self._store)
-        self._peers: dict[int, _Reader] = {}
+        self._reader = _EntryReader(self._store)
+        self._peers: dict[int, _EntryReader] = {}
         self._recent: dict[Key, Entry] = {}
         self._open = _Cut()
         self._unwritten: deque[_Cut] = deque()
@@ -136,7 +136,7 @@ class Journal:
         self._last_step = self._published = 0
         self.tick = self.end = OPEN
         self.horizon = END
-        self.repeats = False
+        self.replays = False
         self.has_failed = self._store.has_failed()
         self._safeguard = Safeguard(self.give_up)
         self.on_overflow: Callable[[], None] = lambda: None
@@ -156,22 +156,22 @@ class Journal:
 
     # ---- repeating
 
-    def begin_to_repeat(self, horizon: int = END) -> None:
+    def begin_replay(self, horizon: int = END) -> None:
         """Begin a replay: load what earlier processes of this rank have recorded, up to the tick `horizon`."""
         self._ranks.board.fetch(journal_prefix(self._ranks.rank))
         self.end, self.horizon = min(self._store.end(), horizon), horizon
-        self.repeats = self.end != OPEN
-        self._reader = _Reader(self._store)
+        self.replays = self.end != OPEN
+        self._reader = _EntryReader(self._store)
         frames = (*self._store.passing(), *self._store.held())
         steps = [_position_of(frame.tick) for frame in frames if _begins_step(frame.tick) and frame.tick <= self.end]
         self._last_step = max(steps, default=0)
         self._recent = {key: entry for frame in sorted(frames) for key, entry in frame.entries()}
-        if self.repeats:
+        if self.replays:
             self._open = _Cut()
 
-    def end_repetition(self) -> None:
+    def end_replay(self) -> None:
         """End the replay, and ignore what an earlier process has recorded after the current cut."""
-        self.repeats, self.end = False, min(self.end, self.tick)
+        self.replays, self.end = False, min(self.end, self.tick)
 
     def note_left_behind(self) -> None:
         """Mark the current cut as the end of this rank's own entries, because the job has gone on without it."""
@@ -179,7 +179,7 @@ class Journal:
 
     def forget(self) -> None:
         """Free all that only a replay needs."""
-        self._reader, self._peers, self._recent, self.horizon = _Reader(self._store), {}, {}, END
+        self._reader, self._peers, self._recent, self.horizon = _EntryReader(self._store), {}, {}, END
 
     @property
     def is_resumed(self) -> bool:
@@ -198,11 +198,11 @@ class Journal:
 
     def find(self, key: Key) -> Entry | None:
         """Return the recorded entry with a key, or None if there is none or this is no replay."""
-        return (self._recent.get(key) or self._reader.find(key)) if self.repeats else None
+        return (self._recent.get(key) or self._reader.find(key)) if self.replays else None
 
     def find_recent(self, key: Key) -> Entry | None:
         """Return a passing or held entry like `find`."""
-        return self._recent.get(key) if self.repeats else None
+        return self._recent.get(key) if self.replays else None
 
     def find_ahead(self, name: str) -> Entry | None:
         """Return the first passing entry with a name that is not of an earlier position."""
@@ -249,14 +249,14 @@ class Journal:
         ranks.wait(is_decided)
         return found[0] if found else None
 
-    def _readers(self) -> Iterator[tuple[int, _Reader]]:
+    def _readers(self) -> Iterator[tuple[int, _EntryReader]]:
         ranks = self._ranks
         if not self.is_past_end:
             yield ranks.rank, self._reader
         for rank in range(ranks.size):
             if rank != ranks.rank:
                 if rank not in self._peers:
-                    self._peers[rank] = _Reader(Store(ranks.board, rank))
+                    self._peers[rank] = _EntryReader(Store(ranks.board, rank))
                 yield rank, self._peers[rank]
 
     @property
@@ -268,18 +268,18 @@ class Journal:
 
     def add(self, key: Key, entry: Entry) -> None:
         """Add an entry that stays for the whole job. A replay adds nothing."""
-        if not self.repeats:
+        if not self.replays:
             self._open.lasting.append((key, entry))
 
     def add_passing(self, key: Key, entry: Entry) -> None:
         """Add an entry that only a replay of the last steps needs."""
-        if not self.repeats:
+        if not self.replays:
             self._open.passing.append((key, entry))
 
     def hold(self, key: Key, entry: Entry) -> None:
         """Add a large entry that stays for a few cuts. It replaces unwritten ones of earlier positions."""
         held = self._open.held
-        if not self.repeats:
+        if not self.replays:
             if held and next(iter(held)).position != key.position:
                 held.clear()
             held[key] = entry
@@ -324,8 +324,8 @@ class Journal:
     def cut(self, tick: int) -> None:
         """Write the entries since the last cut. In a replay, check instead whether the recorded ones end here."""
         self.tick = tick
-        if self.repeats:
-            self.repeats = tick < self.end
+        if self.replays:
+            self.replays = tick < self.end
             return
         if _begins_step(tick):
             self._room = min(LARGE_BYTES, self._room + BYTES_PER_STEP)
@@ -365,7 +365,7 @@ class Journal:
                 elif not event.query():
                     return
             self._unwritten.popleft()
-            if self._ranks.is_guest:  # it is never restarted
+            if self._ranks.is_extra_worker:  # it is never restarted
                 continue
             if (number := self._number) is None:
                 number = self._store.continue_writing()

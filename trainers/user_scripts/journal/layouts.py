@@ -15,7 +15,7 @@ from torch import Tensor
 
 from gosgd.trainers.user_scripts.batch_contents import tensors_in
 from gosgd.trainers.user_scripts.journal.frames import Entry, describe, dtype_of, tensor_of
-from gosgd.trainers.user_scripts.journal.recorder import Recorder
+from gosgd.trainers.user_scripts.journal.recorder import JournalRecorder
 from gosgd.trainers.user_scripts.journal.stand_ins import SMALL, Origin, is_plain
 from gosgd.trainers.user_scripts.trees import Tree
 
@@ -26,7 +26,7 @@ _LONGEST_SKELETON, _MOST_LEAVES, _MOST_TEMPLATES = 2**14, 2**10, 2**10
 _TENSOR, _UNKNOWN = 0, -1
 
 
-class Layout(NamedTuple):
+class TreeLayout(NamedTuple):
     """An object as its leaves and a checksum of its structure, which is `_UNKNOWN` if it cannot be rebuilt."""
 
     structure: int
@@ -41,20 +41,20 @@ class Layout(NamedTuple):
 class Layouts:
     """The structures that this process has seen, each for its *owner*, such as a module."""
 
-    def __init__(self, recorder: Recorder) -> None:
+    def __init__(self, recorder: JournalRecorder) -> None:
         self._journal = recorder.journal
         self._stand_ins = recorder.stand_ins
-        self._templates: dict[tuple[Hashable, int], Layout] = {}
+        self._templates: dict[tuple[Hashable, int], TreeLayout] = {}
         self._unwieldy: set[Hashable] = set()
-        self._outlines: dict[Hashable, Layout] = {}
+        self._outlines: dict[Hashable, TreeLayout] = {}
 
-    def take_apart(self, owner: Hashable, value: Any) -> Layout:
+    def take_apart(self, owner: Hashable, value: Any) -> TreeLayout:
         """Return the layout of an object."""
         if isinstance(value, Tensor):
-            return Layout(_TENSOR if value.layout is torch.strided else _UNKNOWN, [value])
+            return TreeLayout(_TENSOR if value.layout is torch.strided else _UNKNOWN, [value])
         outline, tensors = _outline_of(value)
         if (known := self._outlines.get(outline)) is not None:
-            return Layout(known.structure, tensors, known.tree)
+            return TreeLayout(known.structure, tensors, known.tree)
         if owner not in self._unwieldy:
             try:
                 tree = Tree(value)
@@ -63,12 +63,12 @@ class Layouts:
             if tree is not None and _is_handy(tree):
                 structure = zlib.crc32(tree.skeleton) or 1
                 if outline is not None and len(self._outlines) < _MOST_TEMPLATES:
-                    self._outlines[outline] = Layout(structure, [], tree.with_leaves([]))
-                return Layout(structure, tree.leaves, tree)
+                    self._outlines[outline] = TreeLayout(structure, [], tree.with_leaves([]))
+                return TreeLayout(structure, tree.leaves, tree)
             self._unwieldy.add(owner)
-        return Layout(_UNKNOWN, tensors_in(value))
+        return TreeLayout(_UNKNOWN, tensors_in(value))
 
-    def entry_of(self, layout: Layout, inputs: Any = None, room: int = 0) -> Entry:
+    def entry_of(self, layout: TreeLayout, inputs: Any = None, room: int = 0) -> Entry:
         """Return the entry with the small tensors of an object, and with larger ones of `room` bytes in all."""
         leaves: list[Any] = []
         parts = []
@@ -84,7 +84,7 @@ class Layouts:
             leaves.append([*describe(leaf), int(leaf.requires_grad), int(has_values)])
         return Entry([layout.structure, inputs, leaves], parts)
 
-    def learn(self, owner: Hashable, layout: Layout) -> None:
+    def learn(self, owner: Hashable, layout: TreeLayout) -> None:
         """Keep the structure of an object, without its tensors."""
         if layout.structure == _UNKNOWN or (owner, layout.structure) in self._templates:
             return
@@ -92,7 +92,7 @@ class Layouts:
             self._templates.clear()
         devices = [leaf.device if isinstance(leaf, Tensor) else None for leaf in layout.leaves]
         tree = layout.tree and layout.tree.with_leaves([])
-        self._templates[owner, layout.structure] = Layout(layout.structure, devices, tree)
+        self._templates[owner, layout.structure] = TreeLayout(layout.structure, devices, tree)
 
     def build(self, owner: Hashable, entry: Entry, origin: Origin, inputs: Any = None) -> Any:
         """Return the object of an entry with stand-ins for the tensors that it lacks, or `MISSING`."""
@@ -114,7 +114,7 @@ class Layouts:
                 leaves.append(tensor.requires_grad_().clone() if has_graph else tensor)
         return leaves[0] if template.tree is None else template.tree.build(leaves)
 
-    def restore(self, layout: Layout, entry: Entry | None, origin: Origin) -> None:
+    def restore(self, layout: TreeLayout, entry: Entry | None, origin: Origin) -> None:
         """Copy an entry's recorded values into an object's tensors, and mark the other tensors with `origin`."""
         if origin:
             self._stand_ins.mark(layout.leaves, origin)

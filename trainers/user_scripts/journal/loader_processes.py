@@ -13,7 +13,7 @@ from gosgd.trainers.user_scripts.journal.frames import Entry
 from gosgd.trainers.user_scripts.journal.generators import Generators
 
 
-class Order(NamedTuple):
+class BatchRequest(NamedTuple):
     """The indices of a batch on their way to a loader process.
 
     Attributes:
@@ -29,7 +29,7 @@ class Order(NamedTuple):
         return _arrive, tuple(self)
 
 
-class Delivery:
+class LoadedBatch:
     """A batch from a loader process, with the generator states before it was loaded.
 
     torch calls `pin_memory` on a class that it does not know.
@@ -40,17 +40,17 @@ class Delivery:
         self.name = name
         self.generators = generators
 
-    def pin_memory(self) -> Delivery:
+    def pin_memory(self) -> LoadedBatch:
         from torch.utils.data._utils.pin_memory import pin_memory
 
         self.batch = pin_memory(self.batch)  # type: ignore[no-untyped-call, unused-ignore]
         return self
 
 
-def _arrive(*fields: Any) -> Order:
+def _arrive(*fields: Any) -> BatchRequest:
     """Patch torch's fetcher in the loader process that unpickles a request. A spawned one has no patches yet."""
     _patch_fetcher()
-    return Order(*fields)
+    return BatchRequest(*fields)
 
 
 @functools.cache
@@ -59,9 +59,9 @@ def _patch_fetcher() -> None:
 
     @wrap("torch", _MapDatasetFetcher, "fetch")
     def fetch(original: Callable[..., Any], fetcher: Any, order: Any) -> Any:
-        if not isinstance(order, Order):
+        if not isinstance(order, BatchRequest):
             return original(fetcher, order)
         if order.generators is not None:
             generators.write(order.generators)
         before = generators.read()
-        return Delivery(original(fetcher, order.indices), order.name, before)
+        return LoadedBatch(original(fetcher, order.indices), order.name, before)

@@ -8,15 +8,15 @@ from types import FrameType
 
 from torch import Tensor
 
-from gosgd.trainers.user_scripts.collectives.call import Call
+from gosgd.trainers.user_scripts.collectives.call import CollectiveCall
 from gosgd.trainers.user_scripts.collectives.operations import GroupState
 from gosgd.trainers.user_scripts.journal.frames import Entry, Key, describe, tensor_of
 from gosgd.trainers.user_scripts.journal.journal import BYTES_PER_STEP
-from gosgd.trainers.user_scripts.journal.recorder import Recorder
+from gosgd.trainers.user_scripts.journal.recorder import JournalRecorder
 from gosgd.trainers.user_scripts.journal.stand_ins import SMALL, Origin, is_hollow, is_plain
 
 
-class Operations:
+class CollectiveRecorder:
     """Records the results of the script's collective operations, and delivers them again in a replay.
 
     Attributes:
@@ -24,14 +24,14 @@ class Operations:
         on_begin: is called with the key of each operation.
     """
 
-    def __init__(self, recorder: Recorder) -> None:
+    def __init__(self, recorder: JournalRecorder) -> None:
         self._recorder = recorder
         self._journal = recorder.journal
         self._stand_ins = recorder.stand_ins
         self.awaited: Key | None = None
         self.on_begin: Callable[[Key], None] = lambda key: None
 
-    def answer(self, group: GroupState, call: Call, frame: FrameType, is_watched: bool) -> bool:
+    def answer(self, group: GroupState, call: CollectiveCall, frame: FrameType, is_watched: bool) -> bool:
         """Give the script the earlier results and return True, or prepare to record those that it will get."""
         recorder, journal = self._recorder, self._journal
         if recorder.is_discarded:
@@ -43,7 +43,7 @@ class Operations:
         self.on_begin(key)
         entry = journal.find(key)
         is_passed = recorder.loop.is_behind and journal.tick < journal.horizon
-        if entry is None and is_passed and (call.is_common or group.ranks.is_guest):
+        if entry is None and is_passed and (call.is_common or group.ranks.is_extra_worker):
             entry = (journal.find_elsewhere(key) or (None, None))[1]
         if entry is not None and self._deliver(group, call, entry):
             return True
@@ -55,7 +55,7 @@ class Operations:
         call.on_delivery = functools.partial(self._record, key, call)
         return False
 
-    def _deliver(self, group: GroupState, call: Call, entry: Entry) -> bool:
+    def _deliver(self, group: GroupState, call: CollectiveCall, entry: Entry) -> bool:
         if entry.about is None:
             self._deliver_stand_ins(call)
             group.pass_operation(call, None)
@@ -71,12 +71,12 @@ class Operations:
         group.pass_operation(call, values if self._journal.to_last_step <= 0 and call.is_common else None)
         return True
 
-    def _deliver_stand_ins(self, call: Call) -> None:
+    def _deliver_stand_ins(self, call: CollectiveCall) -> None:
         if call.delivers and call.results and not any(map(is_hollow, call.results)):
             call.deliver(call.alone(1))
         self._stand_ins.mark(call.results, Origin.OWN)
 
-    def _record(self, key: Key, call: Call, values: Sequence[Tensor]) -> None:
+    def _record(self, key: Key, call: CollectiveCall, values: Sequence[Tensor]) -> None:
         journal, self.awaited = self._journal, None
         with self._recorder.unwatched, self._recorder.safeguard:
             for result in call.results if call.delivers else ():

@@ -23,7 +23,7 @@ from gosgd.trainers.user_scripts.safeguard import Safeguard
 _NAMED_LINES = 3
 
 
-class Loop(Protocol):
+class LoopState(Protocol):
     """What the journal needs to know about the script's training loop."""
 
     @property
@@ -96,11 +96,11 @@ class Unwatched:
             self.is_watching = True
 
 
-class Recorder:
+class JournalRecorder:
     """Holds the journal of this process, its stand-ins and its generators, for the classes that record.
 
     Args:
-        say: shows a line on the terminal, and takes its level.
+        log: shows a line on the terminal, and takes its level.
 
     Attributes:
         safeguard: the context of all recording. An error in it ends the journal, unless the script is repeating steps.
@@ -111,15 +111,15 @@ class Recorder:
             script reads them, instead of computing with them.
     """
 
-    def __init__(self, ranks: Ranks, loop: Loop, say: Callable[..., None]) -> None:
+    def __init__(self, ranks: Ranks, loop: LoopState, log: Callable[..., None]) -> None:
         self._ranks = ranks
-        self._say = say
+        self._log = log
         self._named: set[str] = set()
         self._vain: set[str] = set()
         self.loop = loop
         self.journal = Journal(ranks)
         self.safeguard = Safeguard(
-            self.journal.give_up, lambda: not self.journal.repeats and (loop.trains or not loop.is_followed)
+            self.journal.give_up, lambda: not self.journal.replays and (loop.trains or not loop.is_followed)
         )
         self.stand_ins = StandIns()
         self.generators = Generators()
@@ -142,15 +142,15 @@ class Recorder:
 
     def follow_generators(self, key: Key) -> None:
         """Record the states of the generators for the last steps only. In a replay, restore them."""
-        if not self.journal.repeats:
+        if not self.journal.replays:
             with self.safeguard:
                 self.journal.add_passing(key, self.generators.read())
         elif (entry := self.journal.find_recent(key)) is not None:
             self.generators.write(entry)
 
-    def follow_generators_for_good(self, key: Key) -> None:
+    def follow_generators_permanently(self, key: Key) -> None:
         """Record the generators permanently, or restore them, before a draw such as the order of an epoch."""
-        if not self.journal.repeats:
+        if not self.journal.replays:
             with self.safeguard:
                 self.journal.add(key, self.generators.read_changed())
         elif (entry := self.journal.find(key)) is not None:
@@ -159,7 +159,7 @@ class Recorder:
     def borrow(self, key: Key, origin: Origin, is_pass: bool = False) -> Entry | None:
         """Return another rank's entry in place of a missing own one, as for a step that this rank has missed."""
         journal = self.journal
-        has_computed_step = journal.repeats and not (self.borrows or is_pass)
+        has_computed_step = journal.replays and not (self.borrows or is_pass)
         if self.loop.trains or (has_computed_step and origin is Origin.OWN):
             return None
         place = key.name.partition(".")[0]
@@ -170,16 +170,16 @@ class Recorder:
             return None
         if origin is Origin.OWN and found[0] != self._ranks.rank:
             self.borrows |= is_pass
-            if not self._has_borrowed and not self._ranks.is_guest:
+            if not self._has_borrowed and not self._ranks.is_extra_worker:
                 self._has_borrowed = True
-                self._say(
+                self._log(
                     f"rank {self._ranks.rank} has missed some steps; its losses for them are those of rank {found[0]}"
                 )
         return found[1]
 
     def name_line(self, fault: str = "uses a value that it could not restore") -> None:
         """Warn that the script's current line gets another value than it would have without the restart."""
-        if self._ranks.is_guest or self.journal.end == OPEN or len(self._named) >= _NAMED_LINES:
+        if self._ranks.is_extra_worker or self.journal.end == OPEN or len(self._named) >= _NAMED_LINES:
             return  # without a journal, another line has said that nothing is exact
         if (line := line_of_user(sys._getframe())) not in self._named:
             self._named.add(line)

@@ -18,7 +18,7 @@ from torch.utils._pytree import tree_map_only
 
 from gosgd.trainers.user_scripts.journal.frames import Entry, Key, bytes_of, describe, tensor_of
 from gosgd.trainers.user_scripts.journal.places import place_of_value
-from gosgd.trainers.user_scripts.journal.recorder import Recorder, is_tracing
+from gosgd.trainers.user_scripts.journal.recorder import JournalRecorder, is_tracing
 from gosgd.trainers.user_scripts.journal.stand_ins import SMALL, Origin, is_hollow, is_plain
 
 Function = Callable[..., Any]
@@ -75,10 +75,10 @@ def _classify(function: Function) -> tuple[_Kind, str]:
     return _Kind.WRITES if is_in_place and name not in ("__iter__", "__invert__") else _Kind.COMPUTES, name
 
 
-class Values(TorchFunctionMode):
-    """Sees each operation of torch that the script makes outside `Recorder.unwatched`."""
+class ValueRecorder(TorchFunctionMode):
+    """Sees each operation of torch that the script makes outside `JournalRecorder.unwatched`."""
 
-    def __init__(self, recorder: Recorder) -> None:
+    def __init__(self, recorder: JournalRecorder) -> None:
         super().__init__()
         self._recorder = recorder
         self._unwatched = recorder.unwatched
@@ -146,7 +146,7 @@ class Values(TorchFunctionMode):
         if (key := self._key(name)) is not None:
             place = key.name.partition(".")[0]
             if key.position - self._drawn_at.get(place, -_ROUTINE_POSITIONS - 2) > _ROUTINE_POSITIONS:
-                self._recorder.follow_generators_for_good(key)
+                self._recorder.follow_generators_permanently(key)
             self._drawn_at[place] = key.position
 
     # ---- values that reach Python
@@ -165,7 +165,7 @@ class Values(TorchFunctionMode):
                 return tensor_of(entry.about, entry.parts[0])
         elif origin:
             self._recorder.name_line()
-        elif not journal.repeats and (tensor.numel() <= SMALL or journal.has_room(tensor.nbytes)):
+        elif not journal.replays and (tensor.numel() <= SMALL or journal.has_room(tensor.nbytes)):
             journal.add(key, Entry(describe(tensor), [journal.part_of(tensor)]))
         return tensor
 
@@ -262,7 +262,7 @@ class Values(TorchFunctionMode):
                 self._stand_ins.overwrite(result, tensor_of(about, part))
         elif origin:
             self._stand_ins.mark(results, origin)
-        elif not journal.repeats:
+        elif not journal.replays:
             journal.add(key, Entry([describe(one) for one in results], [journal.part_of(one) for one in results]))
 
     def _follow_answer(self, name: str, answer: Any, origin: Origin) -> Any:

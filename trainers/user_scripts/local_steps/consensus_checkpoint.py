@@ -22,7 +22,7 @@ from gosgd.trainers.user_scripts.ranks.status import Position
 _log = logging.getLogger("gosgd")
 
 
-class Saved(NamedTuple):
+class SavedConsensus(NamedTuple):
     """Content of a checkpoint."""
 
     job_step: int
@@ -110,7 +110,7 @@ class ConsensusCheckpoint:
         if about.method == exchange.Options.model_fields["method"].default:
             exchange.options = exchange.options.resumed(state.get("decisions", {}))
 
-    def read(self, exchange: Exchange) -> Saved:
+    def read(self, exchange: Exchange) -> SavedConsensus:
         """Return the content.
 
         Raises:
@@ -122,4 +122,4 @@ class ConsensusCheckpoint:
                 f"got a model with {exchange.flat.dimension:,} trained weights, expected the one in {self.path}, which"
                 f" has {about.dimension:,} in other tensors; start a new run without --resume"
             )
-        return Saved(about.job_step, about.workers, state["vector"], state["further"])
+        return SavedConsensus(about.job_step, about.workers, state["vector"], state["further"])

@@ -14,10 +14,10 @@ from gosgd.trainers.user_scripts.ranks.ranks import RESTART_S, Presence, Ranks
 from gosgd.trainers.user_scripts.ranks.status import Position, Status
 
 
-class Membership(Enum):
+class ExchangeState(Enum):
     """Whether a process takes part in the exchange of weights. docs/inside.md has the diagram."""
 
-    REPEATS = auto()
+    REPLAYS = auto()
     """It has no weights of the job, so its steps have no effect."""
     JOINS = auto()
     """It waits for the weights of a peer."""
@@ -37,7 +37,7 @@ class ExchangeMembership:
         self._ranks = ranks
         self._exchange = exchange
         self.member = exchange.exchange if isinstance(exchange, ReplicatedExchange) else exchange
-        self.state = Membership.REPEATS
+        self.state = ExchangeState.REPLAYS
         self.first_steps = 0
         exchange.defer_start()
 
@@ -52,21 +52,21 @@ class ExchangeMembership:
         def is_interrupted() -> bool:
             ranks.while_waiting()
             with ranks.group.alone():
-                return self.state is Membership.JOINS and is_too_late()
+                return self.state is ExchangeState.JOINS and is_too_late()
 
-        self.state = Membership.JOINS
+        self.state = ExchangeState.JOINS
         try:
             self._exchange.start(self.first_steps, is_interrupted)
             has_joined = ranks.group.agree(lambda: member is not None and member.status.state == State.ACTIVE)
         except JobOverError:
             has_joined = False
-        self.state = Membership.TRAINS if has_joined else Membership.REPEATS
+        self.state = ExchangeState.TRAINS if has_joined else ExchangeState.REPLAYS
         ranks.own.has_weights = has_joined and member is not None
 
     def abandon(self) -> None:
         """Leave at once, so that the others do not wait for this worker at their end."""
         self._exchange.abandon()
-        self.state = Membership.LEFT
+        self.state = ExchangeState.LEFT
         self._ranks.own.in_exchange = self._ranks.own.has_weights = False
         self._ranks.announce()
 
@@ -85,7 +85,7 @@ class ExchangeMembership:
         if not ranks.own.has_weights:
             self.abandon()
         ranks.move_to(end)
-        if member is not None and self.state is not Membership.LEFT:
+        if member is not None and self.state is not ExchangeState.LEFT:
             ranks.wait(lambda: not any(self._is_late(*other, end) for other in ranks.others().items()))
             of_script = state.copy()
             consensus = meeting.read(last_meeting) or of_script

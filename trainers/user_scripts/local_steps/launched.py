@@ -27,7 +27,7 @@ from gosgd.trainers.user_scripts.local_steps.consensus_checkpoint import Consens
 from gosgd.trainers.user_scripts.local_steps.meeting import met_record
 from gosgd.trainers.user_scripts.local_steps.save_at_stop import SaveAtStop
 from gosgd.trainers.user_scripts.local_steps.strategy import LocalSteps
-from gosgd.trainers.user_scripts.local_steps.training import Phase, Progress
+from gosgd.trainers.user_scripts.local_steps.training import EpochPhase, Progress
 from gosgd.trainers.user_scripts.local_steps.trainings import TRAINING_DIRECTORIES, Choices, Trainings
 from gosgd.trainers.user_scripts.local_steps.with_attach import AttachedTraining
 from gosgd.trainers.user_scripts.process import ScriptProcess
@@ -68,8 +68,8 @@ class LaunchedSteps(LocalSteps):
     @property
     def is_outside_steps(self) -> bool:
         training = self.trainings.newest
-        is_between_epochs = training is not None and (training.phase is Phase.OVER or training.meeting.in_model)
-        return is_between_epochs and not self._ranks.repeats
+        is_between_epochs = training is not None and (training.phase is EpochPhase.OVER or training.meeting.in_model)
+        return is_between_epochs and not self._ranks.replays
 
     def close(self) -> None:
         self.trainings.release()

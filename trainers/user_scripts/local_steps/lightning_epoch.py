@@ -151,7 +151,7 @@ class LightningEpoch(TrainerSteps):
             yield self._fetcher
 
     def _log_new_step(self, original: Any) -> None:
-        if (self._has_moved or not self.by_speed) and not self._process.ranks.repeats:
+        if (self._has_moved or not self.by_speed) and not self._process.ranks.replays:
             original()
 
     def _after_training_step(self, update_schedulers: Any, interval: str, update_plateau_schedulers: bool) -> None:

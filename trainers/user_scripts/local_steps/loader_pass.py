@@ -124,7 +124,7 @@ class EarlyOffers:
         ranks = self._ranks
         if (
             loader_pass.handed_over != 1
-            or ranks.is_guest
+            or ranks.is_extra_worker
             or (loader_pass.samples, loader_pass.length) != self._expected
         ):
             return

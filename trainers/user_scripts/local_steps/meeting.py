@@ -80,7 +80,7 @@ class ConsensusMeeting:
         """
         ranks = self._ranks
         position = ranks.own.position
-        is_new = not (ranks.repeats or self._board.has(met_record(position)))
+        is_new = not (ranks.replays or self._board.has(met_record(position)))
         if is_new:
             self._await_others(position, restart_s)
         self.state.find_changes()

@@ -78,7 +78,7 @@ class SharedEpoch:
             self._publish(ranks.visible_rank, own)
         self._own = self._share(ranks.visible_rank) or own
         self.length = len(self._own)
-        self.split = max(1, round(_size(self._own[0]) / _size(own[0]))) if ranks.is_guest else 1
+        self.split = max(1, round(_size(self._own[0]) / _size(own[0]))) if ranks.is_extra_worker else 1
         self._part_size = together * math.ceil(self.length / together / _PARTS)
         self._unseen = dict.fromkeys(range(0, ranks.size, ranks.group.size), math.ceil(self.length / self._part_size))
         if ranks.own.used_in < epoch:
@@ -160,7 +160,7 @@ class SharedEpoch:
         return None if number is None else (number, self._own[number])
 
     def _next_free(self, first: int) -> int | None:
-        if self._ranks.is_guest or self._is_over or self._has_declined:
+        if self._ranks.is_extra_worker or self._is_over or self._has_declined:
             return None
         for number in range(max(first, self._skipped), self.length):
             part = number // self._part_size
@@ -180,7 +180,7 @@ class SharedEpoch:
         part = number // self._part_size
         if part in self._claimed:
             return True
-        if self._ranks.is_guest or number < self._skipped or self.is_over():
+        if self._ranks.is_extra_worker or number < self._skipped or self.is_over():
             return False
         if self._has_declined or (number >= self.reserved and self._declines(held)):
             self._has_declined = True

@@ -64,7 +64,7 @@ class StepMode:
         self.has_been_by_speed = False
         self.batches_per_update = self.accumulation = 1
         self.evaluates_alone = False
-        if ranks.own.generation or ranks.is_guest:
+        if ranks.own.generation or ranks.is_extra_worker:
             if accumulation := ranks.group.agree(lambda: int(self._board.get(f"by-speed-{training}") or 0)):
                 self.choice, self.accumulation, self.has_been_by_speed = Choice.BY_SPEED, accumulation, True
             self.follow_equal()
@@ -99,7 +99,7 @@ class StepMode:
         """Let fast workers make more steps, each of `accumulation` batches."""
         self.choice = Choice.BY_SPEED
         if self._board.put(f"by-speed-{self._training}", str(self.accumulation).encode()):
-            self._say(
+            self._log(
                 f"steps: by speed, {why}; a fast worker takes batches of slower ones, and schedulers follow the job"
             )
         self.follow_equal()
@@ -120,7 +120,7 @@ class StepMode:
         self.choice = Choice.EQUAL
         if self._board.put(f"equal-{self._training}"):
             remedy = f"; for more steps on fast workers, {obstacle.remedy}" if obstacle.remedy else ""
-            self._say(f"steps: equal, because {obstacle.fact}; the job has the pace of its slowest worker{remedy}")
+            self._log(f"steps: equal, because {obstacle.fact}; the job has the pace of its slowest worker{remedy}")
         return True
 
     def meet_or_warn(self, obstacle: Obstacle, consequence: str) -> bool:
@@ -146,7 +146,7 @@ class StepMode:
             )
         if not self._board.put("advised"):
             return
-        self._say("method: the workers make local steps and exchange weights, so the model will differ from DDP's")
+        self._log("method: the workers make local steps and exchange weights, so the model will differ from DDP's")
         advice = "learning rate: each update uses the batch of one worker; begin with DDP's rate"
         if "adam" in type(optimizer).__name__.lower():
             advice += (
@@ -154,8 +154,8 @@ class StepMode:
                 " learns faster; near the highest stable rate it does harm"
             )
         if not has_rate_of_ddp:
-            self._say(advice)
+            self._log(advice)
 
-    def _say(self, line: str) -> None:
+    def _log(self, line: str) -> None:
         if self._is_announced:
             _log.log(NOTE, "%s", line)

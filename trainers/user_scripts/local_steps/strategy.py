@@ -20,7 +20,7 @@ from torch.optim import Optimizer
 from gosgd.configs.support.errors import UserError
 from gosgd.configs.support.patches import warn_if_missing
 from gosgd.trainers.user_scripts.call_places import stack
-from gosgd.trainers.user_scripts.collectives.call import Call
+from gosgd.trainers.user_scripts.collectives.call import CollectiveCall
 from gosgd.trainers.user_scripts.collectives.operations import Situation
 from gosgd.trainers.user_scripts.ddp_setup import is_data_parallel, take_weights_of_rank_0
 from gosgd.trainers.user_scripts.local_steps.lightning_epoch import LightningEpoch
@@ -152,7 +152,7 @@ class LocalSteps(Strategy):
             return Forward()
         if torch.is_grad_enabled():
             trainings.models.note_forward(module)
-            if trainings.newest is None and module.training and not ranks.own.generation and not ranks.is_guest:
+            if trainings.newest is None and module.training and not ranks.own.generation and not ranks.is_extra_worker:
                 trainings.same_samples.compare(inputs)
             if (training := trainings.with_ddp) is not None:
                 training.before_forward(frame)
@@ -235,7 +235,7 @@ class LocalSteps(Strategy):
 
     # ---- collective operations
 
-    def situation_of(self, call: Call, frame: FrameType) -> Situation | None:
+    def situation_of(self, call: CollectiveCall, frame: FrameType) -> Situation | None:
         training = self.trainings.active
         if training is None:
             return Situation()

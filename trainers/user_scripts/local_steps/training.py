@@ -16,7 +16,7 @@ from torch.optim import Optimizer
 from gosgd.configs.support.errors import UserError
 from gosgd.gossip.lifecycle.listener import Listener
 from gosgd.gossip.methods import Exchange
-from gosgd.trainers.user_scripts.collectives.call import Call
+from gosgd.trainers.user_scripts.collectives.call import CollectiveCall
 from gosgd.trainers.user_scripts.collectives.operations import Situation
 from gosgd.trainers.user_scripts.local_steps.divisions import EqualSteps, StepsBySpeed
 from gosgd.trainers.user_scripts.local_steps.loader_pass import LoaderPass
@@ -30,7 +30,7 @@ _SMALL = 16
 """Largest number of elements in a reduction that may return old values of the other ranks."""
 
 
-class Phase(Enum):
+class EpochPhase(Enum):
     """Where the loop of a script is. docs/inside.md has the diagram."""
 
     BETWEEN_EPOCHS = auto()
@@ -73,7 +73,7 @@ class Training(Listener):
         self.number = number
         self.mode = mode
         self.meeting = ConsensusMeeting(ranks, model, member)
-        self.phase = Phase.BETWEEN_EPOCHS
+        self.phase = EpochPhase.BETWEEN_EPOCHS
         self.division = EqualSteps()
         self.current: LoaderPass | None = None
         self._epoch = -1
@@ -90,7 +90,7 @@ class Training(Listener):
 
     def close(self) -> None:
         """Mark the training as over, and close the connections for its consensus."""
-        self.phase = Phase.OVER
+        self.phase = EpochPhase.OVER
         self.meeting.close()
 
     # ---- epochs
@@ -117,7 +117,7 @@ class Training(Listener):
         """Move the schedulers to the end of the epoch, and give the model its consensus."""
         self.meet(END, steps_left)
         self.division.end()
-        self.phase, self.division, self.current = Phase.BETWEEN_EPOCHS, EqualSteps(), None
+        self.phase, self.division, self.current = EpochPhase.BETWEEN_EPOCHS, EqualSteps(), None
 
     def meet(self, step: int, steps_left: int = 0) -> None:
         """Wait until all ranks have reached a step of the current epoch, and give the model their consensus."""
@@ -156,7 +156,7 @@ class Training(Listener):
 
     # ---- collective operations
 
-    def situation_of(self, call: Call, frame: FrameType) -> Situation | None:
+    def situation_of(self, call: CollectiveCall, frame: FrameType) -> Situation | None:
         """Return where the script calls a collective operation, or None if it must not wait for the other ranks.
 
         Raises:
@@ -172,7 +172,7 @@ class Training(Listener):
             self._require_equal_steps(collective_obstacle(call))
         return Situation(True, is_lockstep, is_for_log)
 
-    def _is_for_log(self, call: Call, frame: FrameType) -> bool:
+    def _is_for_log(self, call: CollectiveCall, frame: FrameType) -> bool:
         """Return whether an operation in a step is known to need no other rank."""
         return call.name == "barrier"
 
@@ -184,12 +184,12 @@ class Training(Listener):
             )
 
 
-def is_small_reduction(call: Call) -> bool:
+def is_small_reduction(call: CollectiveCall) -> bool:
     """Return whether an operation sums up a few numbers, such as a loss for the log."""
     return call.reduction is not None and sum(tensor.numel() for tensor in call.inputs) <= _SMALL
 
 
-def collective_obstacle(call: Call) -> Obstacle:
+def collective_obstacle(call: CollectiveCall) -> Obstacle:
     """Return the obstacle of an operation for which all ranks must be at the same step."""
     return Obstacle(f"the loop calls torch.distributed.{call.name} between its steps", "", is_certain=True)
 

@@ -20,7 +20,7 @@ from gosgd.trainers.user_scripts.local_steps.same_samples import SameSamplesChec
 from gosgd.trainers.user_scripts.local_steps.save_at_stop import SaveAtStop
 from gosgd.trainers.user_scripts.local_steps.script_models import ScriptModels
 from gosgd.trainers.user_scripts.local_steps.step_mode import StepMode
-from gosgd.trainers.user_scripts.local_steps.training import Phase, Progress
+from gosgd.trainers.user_scripts.local_steps.training import EpochPhase, Progress
 from gosgd.trainers.user_scripts.local_steps.with_attach import AttachedTraining
 from gosgd.trainers.user_scripts.local_steps.with_ddp import Beginning, DDPTraining
 from gosgd.trainers.user_scripts.process import ScriptProcess
@@ -66,7 +66,7 @@ class Trainings:
     @property
     def active(self) -> DDPTraining | AttachedTraining | None:
         """The training that is in progress."""
-        return None if self.newest is None or self.newest.phase is Phase.OVER else self.newest
+        return None if self.newest is None or self.newest.phase is EpochPhase.OVER else self.newest
 
     @property
     def with_ddp(self) -> DDPTraining | None:

@@ -19,7 +19,7 @@ _AHEAD = 2
 """Number of all-reduces that run while the next bucket is filled."""
 
 
-class Layout(NamedTuple):
+class TensorLayout(NamedTuple):
     """What the other ranks must know about a tensor.
 
     Attributes:
@@ -35,19 +35,19 @@ class Contribution(NamedTuple):
     """The tensors of one rank by their names. With a mass of 0 it only receives."""
 
     mass: int
-    layouts: dict[str, Layout]
+    layouts: dict[str, TensorLayout]
 
     @classmethod
     def of(cls, tensors: Mapping[str, Tensor], mass: int) -> Contribution:
         """Return the contribution of some tensors."""
         layouts = {
-            name: Layout(tensor.shape, tensor.dtype, None if tensor.requires_grad else int(checksum(tensor)))
+            name: TensorLayout(tensor.shape, tensor.dtype, None if tensor.requires_grad else int(checksum(tensor)))
             for name, tensor in (tensors.items() if mass else ())
         }
         return cls(mass, layouts)
 
 
-class _Piece(NamedTuple):
+class _Term(NamedTuple):
     """A part of a tensor, which this rank adds with a factor. It is on the meta device if this rank lacks it."""
 
     values: Tensor
@@ -72,7 +72,7 @@ def weighted_mean(
     if team.group.size == 1:
         return
     device = team.device_for(next(iter(tensors.values())).device)
-    running: deque[tuple[Callable[[], None], Tensor, list[tuple[_Piece, Tensor]]]] = deque()
+    running: deque[tuple[Callable[[], None], Tensor, list[tuple[_Term, Tensor]]]] = deque()
     free: list[Tensor] = []
 
     def complete_oldest() -> None:
@@ -110,7 +110,7 @@ def weighted_mean(
 
 def _pieces(
     contributions: Sequence[Contribution], own: int, tensors: Mapping[str, Tensor]
-) -> Iterator[tuple[torch.dtype, _Piece]]:
+) -> Iterator[tuple[torch.dtype, _Term]]:
     """Yield the pieces of all tensors in the same order on all ranks, each with the type in which it is added."""
     for name in dict.fromkeys(name for one in contributions for name in one.layouts):
         layouts = {index: one.layouts[name] for index, one in enumerate(contributions) if name in one.layouts}
@@ -126,12 +126,12 @@ def _pieces(
         else:
             values, factor = tensor.data, masses.get(own, 0) / sum(masses.values())
             dtype = summation_dtype(first.dtype)
-        yield from ((dtype, _Piece(piece, factor)) for piece in pieces(values))
+        yield from ((dtype, _Term(piece, factor)) for piece in pieces(values))
 
 
-def _buckets(typed: Iterator[tuple[torch.dtype, _Piece]]) -> Iterator[tuple[torch.dtype, list[_Piece]]]:
+def _buckets(typed: Iterator[tuple[torch.dtype, _Term]]) -> Iterator[tuple[torch.dtype, list[_Term]]]:
     """Collect the pieces of each type until they fill a bucket."""
-    buckets: dict[torch.dtype, list[_Piece]] = {}
+    buckets: dict[torch.dtype, list[_Term]] = {}
     sizes: dict[torch.dtype, int] = {}
     for dtype, piece in typed:
         buckets.setdefault(dtype, []).append(piece)

@@ -11,13 +11,13 @@ from torch import nn
 from gosgd.gossip.lifecycle.listener import Listener, StoppedByPeer
 from gosgd.gossip.membership.member import State
 from gosgd.gossip.methods import Exchange
-from gosgd.trainers.user_scripts.collectives.call import Call
+from gosgd.trainers.user_scripts.collectives.call import CollectiveCall
 from gosgd.trainers.user_scripts.collectives.operations import Situation
 from gosgd.trainers.user_scripts.local_steps.divisions import EqualSteps
 from gosgd.trainers.user_scripts.local_steps.loader_pass import LoaderPass
 from gosgd.trainers.user_scripts.local_steps.meeting import met_record
 from gosgd.trainers.user_scripts.local_steps.step_mode import StepMode
-from gosgd.trainers.user_scripts.local_steps.training import Phase, Training
+from gosgd.trainers.user_scripts.local_steps.training import EpochPhase, Training
 from gosgd.trainers.user_scripts.ranks.ranks import Presence, Ranks
 from gosgd.trainers.user_scripts.ranks.status import Position
 
@@ -140,14 +140,14 @@ class AttachedTraining(Training):
             self.mode.accumulation = accumulation
             self.mode.choose_by_speed("because the script has a JobSampler")
             self.mode.note_unequal_steps()
-        self._epoch, self.current, self.phase = max(epoch, self._epoch + 1), loader_pass, Phase.HAS_UPDATED
+        self._epoch, self.current, self.phase = max(epoch, self._epoch + 1), loader_pass, EpochPhase.HAS_UPDATED
         if self.meeting.in_model:
             self.meeting.restore()
         ranks.move_to(Position(self.number, self._epoch, 1))
         self._stop_with_evaluating_rank()
         share = loader_pass.whole_share()
         resumed = f"resumed-{self.number}"
-        if not exchange.status.started and not (ranks.own.generation or ranks.is_guest):
+        if not exchange.status.started and not (ranks.own.generation or ranks.is_extra_worker):
             exchange.start()
         if self._first_step is None and exchange.status.started:
             self._first_step = exchange.view.total_steps(earlier=True) - exchange.view.total_steps()
@@ -210,7 +210,7 @@ class AttachedTraining(Training):
                 for group, rate in zip(fitting[0].param_groups, rates, strict=True):
                     group["lr"] = rate
 
-    def situation_of(self, call: Call, frame: FrameType) -> Situation | None:
+    def situation_of(self, call: CollectiveCall, frame: FrameType) -> Situation | None:
         if self.current is not None and self.current.is_abandoned:
             self.end_epoch()
         return super().situation_of(call, frame)

@@ -19,10 +19,10 @@ from gosgd.configs.support.errors import UserError
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.methods.replicated_exchange import ReplicatedExchange
 from gosgd.trainers.user_scripts.call_places import stack
-from gosgd.trainers.user_scripts.collectives.call import Call
+from gosgd.trainers.user_scripts.collectives.call import CollectiveCall
 from gosgd.trainers.user_scripts.collectives.operations import Situation
 from gosgd.trainers.user_scripts.local_steps.divisions import StepsBySpeed
-from gosgd.trainers.user_scripts.local_steps.exchange_membership import ExchangeMembership, Membership
+from gosgd.trainers.user_scripts.local_steps.exchange_membership import ExchangeMembership, ExchangeState
 from gosgd.trainers.user_scripts.local_steps.exchange_timing import ExchangeTiming
 from gosgd.trainers.user_scripts.local_steps.loader_pass import EarlyOffers, LoaderPass
 from gosgd.trainers.user_scripts.local_steps.loop_source import by_hand
@@ -30,7 +30,7 @@ from gosgd.trainers.user_scripts.local_steps.loops import NO_LOADER, OBSERVED_UP
 from gosgd.trainers.user_scripts.local_steps.shared_epoch import has_plain_indices
 from gosgd.trainers.user_scripts.local_steps.step_mode import Obstacle, StepMode
 from gosgd.trainers.user_scripts.local_steps.training import (
-    Phase,
+    EpochPhase,
     Progress,
     Training,
     collective_obstacle,
@@ -95,7 +95,7 @@ class DDPTraining(Training):
             mode.choose_by_speed("as in the job that this one resumes")
         elif mode.asked == "equal":
             mode.meet_obstacle(Obstacle("you have asked for them", "", is_certain=True))
-        if not ranks.own.generation and not ranks.is_guest:
+        if not ranks.own.generation and not ranks.is_extra_worker:
             self._membership.join(is_too_late=lambda: False)
             ranks.announce()
 
@@ -117,8 +117,8 @@ class DDPTraining(Training):
     def hand_over(self, loader_pass: LoaderPass) -> None:
         """Count a batch. If it seems to begin the next epoch, offer its share, since the first step may take long."""
         self.division.hand_over(loader_pass)
-        may_begin = self.phase is Phase.BETWEEN_EPOCHS and self.mode.by_speed and torch.is_grad_enabled()
-        if may_begin and self._membership.state is Membership.TRAINS:
+        may_begin = self.phase is EpochPhase.BETWEEN_EPOCHS and self.mode.by_speed and torch.is_grad_enabled()
+        if may_begin and self._membership.state is ExchangeState.TRAINS:
             self._offers.offer(Position(self.number, self.loop.next_epoch(loader_pass, self._epoch), 0), loader_pass)
 
     def before_forward(self, frame: FrameType) -> None:
@@ -137,20 +137,20 @@ class DDPTraining(Training):
         if self.meeting.in_model:
             self.meeting.restore()
         self.mode.begin_step()
-        begins_epoch = self.phase is Phase.BETWEEN_EPOCHS
+        begins_epoch = self.phase is EpochPhase.BETWEEN_EPOCHS
         if begins_epoch:
             self._begin_epoch(frame, loader_pass)
-        self.phase = Phase.HAS_GRADIENTS
+        self.phase = EpochPhase.HAS_GRADIENTS
         ranks.own.position = Position(self.number, self._epoch, self.loop.next_step())
         if not self.mode.by_speed or begins_epoch or ranks.own.earlier >= ranks.own.position:
             ranks.announce()  # otherwise the next batch does so
         self._timing.after_backward()
-        if self._membership.state is not Membership.TRAINS:
+        if self._membership.state is not ExchangeState.TRAINS:
             self._catch_up()
         elif self.division.is_over():
             self._drop_gradients()
-        if self.mode.by_speed and not self.loop.is_trainer and ranks.repeats:
-            self._stop_repeating()
+        if self.mode.by_speed and not self.loop.is_trainer and ranks.replays:
+            self._end_replay()
 
     def before_update(self, optimizer: Optimizer) -> None:
         """Check whether the script has set the learning rate itself."""
@@ -163,7 +163,7 @@ class DDPTraining(Training):
             self._optimizers.append(optimizer)
             if (member := self._membership.member) is not None:
                 self.mode.advise(optimizer, has_rate_of_ddp=not member.kind.has_mass)
-            if self._membership.state is not Membership.LEFT:
+            if self._membership.state is not ExchangeState.LEFT:
                 self.exchange.overlap(optimizer)
         self.division.remember_rates([optimizer])
         self._timing.after_update(lambda: self._parameters <= parameters_of(optimizer))
@@ -172,14 +172,14 @@ class DDPTraining(Training):
     def _exchange_weights(self) -> None:
         if self.meeting.in_model:
             self.meeting.restore()
-        if self._membership.state is Membership.TRAINS:
+        if self._membership.state is ExchangeState.TRAINS:
             self.exchange.step()
 
     def count_update(self, frame: FrameType) -> None:
         """Count the first update of an iteration, also if a `GradScaler` has skipped it."""
-        if self.phase is not Phase.HAS_GRADIENTS:
+        if self.phase is not EpochPhase.HAS_GRADIENTS:
             return
-        self.phase = Phase.HAS_UPDATED
+        self.phase = EpochPhase.HAS_UPDATED
         self._updates += 1
         if not self.mode.is_chosen:
             self._observe_update()
@@ -265,7 +265,11 @@ class DDPTraining(Training):
     def before_use(self, frame: FrameType, evaluates: bool) -> None:
         """Give the model the consensus, because the script is about to evaluate, save or load it."""
         self._notice_abandoned_pass()
-        if self.meeting.in_model or self.phase is Phase.BETWEEN_EPOCHS or not self.loop.pauses_at(frame, self._updates):
+        if (
+            self.meeting.in_model
+            or self.phase is EpochPhase.BETWEEN_EPOCHS
+            or not self.loop.pauses_at(frame, self._updates)
+        ):
             return
         obstacle = Obstacle("the loop evaluates or saves between its steps", "do that after each epoch")
         if self.mode.meet_or_warn(obstacle, "it uses the weights of one worker"):
@@ -273,12 +277,12 @@ class DDPTraining(Training):
         else:
             self.mode.evaluates_alone |= evaluates
 
-    def situation_of(self, call: Call, frame: FrameType) -> Situation | None:
+    def situation_of(self, call: CollectiveCall, frame: FrameType) -> Situation | None:
         self._notice_abandoned_pass()
         mode = self.mode
-        if self.meeting.in_model or self.phase is Phase.BETWEEN_EPOCHS:
+        if self.meeting.in_model or self.phase is EpochPhase.BETWEEN_EPOCHS:
             # A replay may reach the first step after an evaluation that the others have made without this rank.
-            counts_tokens = self.ranks.repeats and any(
+            counts_tokens = self.ranks.replays and any(
                 one.f_code.co_name == "get_batch_samples" for one in stack(frame)
             )
             return Situation(is_lockstep=mode.is_equal and self.division.is_lockstep, is_for_log=counts_tokens)
@@ -288,12 +292,12 @@ class DDPTraining(Training):
             mode.meet_obstacle(collective_obstacle(call))
         situation = super().situation_of(call, frame)
         is_new = situation is not None and self.loop.is_new_operation(frame)
-        if situation and is_new and self.phase is Phase.HAS_UPDATED and self._updates > OBSERVED_UPDATES:
+        if situation and is_new and self.phase is EpochPhase.HAS_UPDATED and self._updates > OBSERVED_UPDATES:
             self._load_consensus()  # the loop may have ended
             return situation._replace(is_in_step=False)
         return situation
 
-    def _is_for_log(self, call: Call, frame: FrameType) -> bool:
+    def _is_for_log(self, call: CollectiveCall, frame: FrameType) -> bool:
         if call.name == "all_gather":
             return call.inputs[0].numel() == 1 and self.loop.logs(frame)
         return call.name == "barrier" and self.loop.is_trainer
@@ -302,13 +306,13 @@ class DDPTraining(Training):
 
     def _catch_up(self) -> None:
         ranks, membership = self.ranks, self._membership
-        if self.mode.is_equal and ranks.is_guest:
+        if self.mode.is_equal and ranks.is_extra_worker:
             raise UserError("a worker cannot join a job with equal steps, because it would have no samples of its own")
         if ranks.group.agree(self._has_ended_elsewhere):
             membership.abandon()
-        elif membership.state is not Membership.LEFT and not ranks.group.agree(self._is_behind):
+        elif membership.state is not ExchangeState.LEFT and not ranks.group.agree(self._is_behind):
             membership.join(self._is_behind)
-        if membership.state is Membership.TRAINS:
+        if membership.state is ExchangeState.TRAINS:
             self._drop_gradients()
             # With equal steps it would stop the others at every collective operation until it has caught up.
             ranks.own.in_step |= self.mode.by_speed or not self.loop.communicates
@@ -319,12 +323,12 @@ class DDPTraining(Training):
         if self.mode.by_speed and self.current is not None:
             return self.division.is_over() or self._has_ended_elsewhere()
         position = self.ranks.own.position
-        return self.ranks.repeats or any(other and other.met >= position for other in self.ranks.others().values())
+        return self.ranks.replays or any(other and other.met >= position for other in self.ranks.others().values())
 
     def _has_ended_elsewhere(self) -> bool:
         return any(other and other.position >= self.end_position for other in self.ranks.others().values())
 
-    def _stop_repeating(self) -> None:
+    def _end_replay(self) -> None:
         """End the replay in the epoch in which the predecessor has died, whose remaining batches are unused."""
         own = self.ranks.own
         if own.earlier[:2] == own.position[:2] and own.earlier.step != END:

@@ -84,11 +84,11 @@ def _one_device_for_each_worker(package: Any, accelerator: Any) -> dict[str, Any
         def validate_settings(self, num_devices: int, num_nodes: int) -> None:
             """Accept any: hosts may have different numbers of workers."""
 
-    class Strategy(package.strategies.DDPStrategy):  # type: ignore[misc]
+    class OneDeviceStrategy(package.strategies.DDPStrategy):  # type: ignore[misc]
         root_device = device
 
         @property
         def distributed_sampler_kwargs(self) -> dict[str, int]:
             return {"num_replicas": self.world_size, "rank": self.global_rank}
 
-    return {"strategy": Strategy(cluster_environment=Environment()), "devices": 1, "num_nodes": 1}
+    return {"strategy": OneDeviceStrategy(cluster_environment=Environment()), "devices": 1, "num_nodes": 1}

@@ -19,7 +19,7 @@ from torch.distributed import distributed_c10d
 
 from gosgd.configs.support.errors import UserError
 from gosgd.configs.support.patches import when_imported, wrap
-from gosgd.trainers.user_scripts.collectives.call import Call
+from gosgd.trainers.user_scripts.collectives.call import CollectiveCall
 from gosgd.trainers.user_scripts.collectives.script_group import BACKEND, ScriptGroup, new_script_group
 from gosgd.trainers.user_scripts.patches.torch_training import status_of
 from gosgd.trainers.user_scripts.process import current_process, current_strategy, in_main_thread
@@ -52,7 +52,7 @@ def register_backend() -> None:
         uses_gpus = asked_backends.pop() != "gloo"
         state = process.collectives.new_group(options.group_id, members, options.timeout.total_seconds(), uses_gpus)
 
-        def begin(call: Call) -> dist.Work:
+        def begin(call: CollectiveCall) -> dist.Work:
             if current_process() is not process:
                 raise UserError("torch.distributed was called outside the worker's own process, or after its end")
             return process.begin_operation(state, call, sys._getframe())

@@ -48,7 +48,7 @@ def is_for(host: str, name: str) -> bool:
     return not name.startswith(_ONLY_FOR) or name.startswith(only_for(host, ""))
 
 
-class Change(IntEnum):
+class RecordChange(IntEnum):
     """What has happened to a record."""
 
     PUT = 0
@@ -72,7 +72,7 @@ class Board:
         folder.mkdir(mode=0o700, exist_ok=True)
         self.folder = folder
         self.spill = spill and spill.absolute()
-        self.on_change: Callable[[str, Change], None] = lambda name, change: None
+        self.on_change: Callable[[str, RecordChange], None] = lambda name, change: None
         self.fetch: Callable[[str], None] = lambda prefix: None
         self.make_room: Callable[[], None] = lambda: None
         self._prefix = f"{folder}/"
@@ -99,7 +99,7 @@ class Board:
         if not on_disk:
             os.unlink(draft)
         if is_news:
-            self.on_change(name, Change.PUT)
+            self.on_change(name, RecordChange.PUT)
         return True
 
     def _has_ample_memory(self, size: int) -> bool:
@@ -150,7 +150,7 @@ class Board:
         # The predecessor of this process may have had a host whose clock is ahead.
         version = max(time.time_ns(), (self.time_of(name) or 0) + 1) if is_versioned(name) else None
         os.replace(self._draft(parts, sum(map(len, parts)), version), self._prefix + name)
-        self.on_change(name, Change.REPLACED)
+        self.on_change(name, RecordChange.REPLACED)
 
     def store_copy(self, name: str, size: int, parts: Iterable[Data], version: int) -> None:
         """Write another host's copy of a record that `is_versioned`, unless this board has a newer one."""
@@ -167,7 +167,7 @@ class Board:
             os.unlink(self._prefix + name)
             if on_disk is not None:
                 os.unlink(on_disk)
-            self.on_change(name, Change.REMOVED)
+            self.on_change(name, RecordChange.REMOVED)
 
     def get(self, name: str) -> bytearray | None:
         """Return a record, or None if it does not exist."""

@@ -28,7 +28,7 @@ from gosgd.configs.support.errors import UserError
 from gosgd.gossip.store.rendezvous import Hosts, listening_address
 from gosgd.gossip.store.signed_records import sign
 from gosgd.gossip.transports.remote.registrar import clone_store
-from gosgd.trainers.user_scripts.ranks.board import Board, Change, is_for
+from gosgd.trainers.user_scripts.ranks.board import Board, RecordChange, is_for
 from gosgd.trainers.user_scripts.ranks.journal_names import is_journal_data, is_versioned, journal_prefix
 from gosgd.trainers.user_scripts.ranks.record_writer import TICK_S, RecordWriter
 from gosgd.trainers.user_scripts.ranks.signed_channel import SILENCE_S, SignedChannel
@@ -55,7 +55,7 @@ class _Entry(NamedTuple):
     """The last change of a record."""
 
     time_ns: int
-    change: Change
+    change: RecordChange
 
 
 class BoardLink:
@@ -145,13 +145,13 @@ class BoardLink:
         if self._backup is not None and self._backup is not before:
             self._backup.request_comparison()
 
-    def _changed(self, name: str, change: Change) -> None:
-        time_ns = time.time_ns() if change is Change.REMOVED else self._board.time_of(name)
+    def _changed(self, name: str, change: RecordChange) -> None:
+        time_ns = time.time_ns() if change is RecordChange.REMOVED else self._board.time_of(name)
         if time_ns is None:  # another process has removed it
             return
         with self._lock:
-            if change is Change.PUT and name in self._removed:  # other hosts may still have the earlier record
-                change = Change.REPLACED
+            if change is RecordChange.PUT and name in self._removed:  # other hosts may still have the earlier record
+                change = RecordChange.REPLACED
             entry = _Entry(time_ns, change)
             self._remember(name, entry)
             for sender in self._senders.values():
@@ -161,9 +161,9 @@ class BoardLink:
         """Remember a replacement or a removal, to send it again on a new connection. The caller holds the lock."""
         self._replaced.pop(name, None)
         self._removed.pop(name, None)
-        if entry.change is Change.REPLACED:
+        if entry.change is RecordChange.REPLACED:
             self._replaced[name] = entry
-        elif entry.change is Change.REMOVED:
+        elif entry.change is RecordChange.REMOVED:
             self._removed[name] = entry
             if len(self._removed) > _BACKLOG:
                 self._removed.popitem(last=False)
@@ -386,7 +386,7 @@ class _Sender:
         with link._lock:
             if self._queue is not None:
                 for name, time_ns in missing.items():
-                    entry = _Entry(time_ns, Change.PUT)
+                    entry = _Entry(time_ns, RecordChange.PUT)
                     self._queue[name] = max(entry, self._queue.get(name, entry))
                 self._queue = OrderedDict(sorted(self._queue.items(), key=lambda item: item[1]))
                 self._longest_queue = len(self._queue) + _BACKLOG
@@ -417,10 +417,10 @@ class _Receiver:
                         self._send_back(message["prefix"])
                         return
                     case "write":
-                        self._write(_checked(message["name"]), Change(message["change"]), message, data)
+                        self._write(_checked(message["name"]), RecordChange(message["change"]), message, data)
                     case "remove":
                         with link._lock:
-                            link._remember(_checked(message["name"]), _Entry(time.time_ns(), Change.REMOVED))
+                            link._remember(_checked(message["name"]), _Entry(time.time_ns(), RecordChange.REMOVED))
                         self._board.remove(message["name"])
                     case "end":
                         self._reply(answer=True)
@@ -440,24 +440,24 @@ class _Receiver:
         writer = RecordWriter(self._board, self._channel)
         missing = writer.offer([name for name in self._board.names() if name.startswith(prefix)])
         for name in sorted(missing, key=missing.__getitem__):
-            writer.send(name, Change.PUT)
+            writer.send(name, RecordChange.PUT)
         writer.ask({"do": "end"})
 
-    def _write(self, name: str, change: Change, message: dict[str, Any], data: bytes) -> None:
+    def _write(self, name: str, change: RecordChange, message: dict[str, Any], data: bytes) -> None:
         if not message["ask"]:
             self._store(name, change, message, [data])
             return
         with self._only_receiver_of(name):
-            wanted = change is Change.REPLACED or self._lacks(name, message["time"])
+            wanted = change is RecordChange.REPLACED or self._lacks(name, message["time"])
             self._reply(answer=wanted)
             if wanted:
                 self._store(name, change, message, self._pieces(message["bytes"]))
 
-    def _store(self, name: str, change: Change, message: dict[str, Any], pieces: Iterable[bytes]) -> None:
+    def _store(self, name: str, change: RecordChange, message: dict[str, Any], pieces: Iterable[bytes]) -> None:
         size = message["bytes"]
         if is_versioned(name):
             self._board.store_copy(name, size, pieces, message["time"])
-        elif change is Change.PUT:
+        elif change is RecordChange.PUT:
             self._board.put_parts(name, size, pieces)
         else:
             self._board.replace(name, *pieces)

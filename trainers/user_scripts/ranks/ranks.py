@@ -32,7 +32,7 @@ STOPPED_S = 10.0
 """Time after which a process that is stopped, or whose host is silent, is no longer waited for."""
 _BEAT_S = 1.0
 _SEARCH_S = 0.2
-_HAS_GUESTS = "has-guests"
+_HAS_EXTRA_WORKERS = "has-guests"
 _SHORTEST_PAUSE_S, _USUAL_PAUSE_S, _LONGEST_PAUSE_S = 5e-5, 2e-3, 0.02
 _DELAY = 0.02
 """The fraction by which a long wait may be too long, so that it leaves the CPU to the rank that it waits for."""
@@ -81,7 +81,7 @@ class Ranks:
         self.size = size = job.workers * group.size
         self.workers = job.workers
         self.visible_rank = min(rank, size - group.size + group.index)
-        self.is_guest = rank >= size
+        self.is_extra_worker = rank >= size
         self.address = "127.0.0.1" if hosts is None else listening_address(hosts)
         self.key = b"" if hosts is None else hosts.key
         self.is_elastic = job.elastic
@@ -111,14 +111,14 @@ class Ranks:
                 deadline = time.monotonic() + STOPPED_S
                 self.wait(lambda: self.status(rank) is not None or time.monotonic() > deadline)
                 self.board.fetch(journal_prefix(rank))
-        if self.is_guest:
-            self.board.put(_HAS_GUESTS)
+        if self.is_extra_worker:
+            self.board.put(_HAS_EXTRA_WORKERS)
         self.own = self._first_status()
         try_lock(self._signs.lock_of(rank, self.own.generation))
         self.announce()
 
     def _first_status(self) -> Status:
-        own = Status(0, os.getpid(), self._host, self._detector.address, in_step=not self.is_guest)
+        own = Status(0, os.getpid(), self._host, self._detector.address, in_step=not self.is_extra_worker)
         if (before := self.status(self.rank)) is not None:
             own.generation = before.generation + 1
             own.earlier = max(before.position, before.earlier)
@@ -161,7 +161,7 @@ class Ranks:
             self.announce()
 
     @property
-    def repeats(self) -> bool:
+    def replays(self) -> bool:
         """Whether the job has done all that the script does at this position, without this process."""
         return self.own.position < self.own.earlier or self.own.position < self.behind_until
 
@@ -175,14 +175,14 @@ class Ranks:
     def others(self) -> dict[int, Status | None]:
         """Return the status of every other rank, including guests."""
         now = time.monotonic()
-        if now - self._searched_at > _SEARCH_S and self.board.has(_HAS_GUESTS):
+        if now - self._searched_at > _SEARCH_S and self.board.has(_HAS_EXTRA_WORKERS):
             self._searched_at = now
-            guests = (rank for rank in range(self.size, self._capacity) if self.board.has(f"rank-{rank}"))
-            self._known |= set(guests) - {self.rank}
+            extra_workers = (rank for rank in range(self.size, self._capacity) if self.board.has(f"rank-{rank}"))
+            self._known |= set(extra_workers) - {self.rank}
         return {rank: self.status(rank) for rank in sorted(self._known)}
 
     @property
-    def has_guests(self) -> bool:
+    def has_extra_workers(self) -> bool:
         """Whether `others` has found a process that has joined later."""
         return any(rank >= self.size for rank in self._known)
 

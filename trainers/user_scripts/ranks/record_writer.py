@@ -9,7 +9,7 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
-from gosgd.trainers.user_scripts.ranks.board import Board, Change
+from gosgd.trainers.user_scripts.ranks.board import Board, RecordChange
 from gosgd.trainers.user_scripts.ranks.signed_channel import SILENCE_S, SignedChannel
 
 TICK_S = 0.5
@@ -40,9 +40,9 @@ class RecordWriter:
             wanted |= {name: times[name] for name in self.ask({"do": "offer", "times": times})}
         return wanted
 
-    def send(self, name: str, change: Change, time_ns: int | None = None) -> None:
+    def send(self, name: str, change: RecordChange, time_ns: int | None = None) -> None:
         """Send a record or its removal. If `time_ns` is given, skip a record that has been written again since then."""
-        if change is Change.REMOVED:
+        if change is RecordChange.REMOVED:
             if not self._board.has(name):
                 self._channel.write({"do": "remove", "name": name})
             return

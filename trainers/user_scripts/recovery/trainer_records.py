@@ -23,11 +23,11 @@ def save_checkpoint(process: ScriptProcess, trainer: Any, original: Any, model: 
     """Save a checkpoint. A restarted script takes from its predecessor's what that would have set or logged."""
     state, folder = trainer.state, Path(trainer._get_output_dir(trial=trial))
     path = folder / f"checkpoint-{state.global_step}" / "trainer_state.json"
-    if not process.repeats:
+    if not process.replays:
         with process.writing(path.parent, path.name) if trainer.args.should_save else contextlib.nullcontext():
             original(model, trial)
         return
-    if path.exists() and not process.strategy.repeats_journal:
+    if path.exists() and not process.strategy.replays_journal:
         saved = json.loads(path.read_text())
         vars(state).update({name: saved[name] for name in _HISTORY})
     if (best := folder / f"checkpoint-{state.best_global_step}").exists():
@@ -38,7 +38,7 @@ def note_logs(
     process: ScriptProcess, original: Any, args: Any, state: Any, control: Any, logs: Any, **options: Any
 ) -> Any:
     """Copy the losses to the run directory."""
-    if process.repeats:  # the job has logged this step, and this process has skipped its batches
+    if process.replays:  # the job has logged this step, and this process has skipped its batches
         if "loss" in logs or not process.ranks.own.generation:  # a resumed job may lack the earlier weights
             state.log_history.pop()
         return control
@@ -66,7 +66,7 @@ def without_repeated_checkpoints(process: ScriptProcess, strategy: Any) -> Itera
     """
 
     def unless_repeated(original: Any, *arguments: Any, **options: Any) -> None:
-        if not process.repeats or (process.strategy.repeats_earlier_job and not process.strategy.repeats_journal):
+        if not process.replays or (process.strategy.replays_earlier_job and not process.strategy.replays_journal):
             original(*arguments, **options)
 
     names = ("save_checkpoint", "remove_checkpoint")

@@ -94,7 +94,7 @@ class RecoveryCheck:
         """Report the parameters that the scan after a recovery has found different between the ranks."""
         changes = self._state.changes
         names, changes.diverged = changes.diverged, []
-        if names and self._checked_step is not None and not self._ranks.is_guest:
+        if names and self._checked_step is not None and not self._ranks.is_extra_worker:
             deviations.warn(
                 f"after a recovery, the ranks begin step {self._checked_step} with different values of"
                 f" {describe_slots(names)}; the script has state that was not restored"

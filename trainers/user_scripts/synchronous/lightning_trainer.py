@@ -18,7 +18,7 @@ def following(process: ScriptProcess, passes: Passes, fit_loop: Any) -> Iterator
     """Let the steps go on without rank 0, and a restarted script repeat them."""
     trainer = fit_loop.trainer
     redirect, logs = trainer.strategy._forward_redirection, trainer._logger_connector
-    log_step, prepare_sum = logs.update_train_step_metrics, trainer.strategy.pre_backward
+    log_step, prepare_all_reduce = logs.update_train_step_metrics, trainer.strategy.pre_backward
 
     def call_through_ddp(ddp: Any, module: Any, *arguments: Any, **options: Any) -> Any:
         """Call a step through DDP, and put `forward` back, which Lightning does only if the pass is not skipped."""
@@ -35,10 +35,10 @@ def following(process: ScriptProcess, passes: Passes, fit_loop: Any) -> Iterator
         if passes.rows.is_active and not trainer.lightning_module.automatic_optimization:
             passes.prepare_manual_backward(trainer.strategy.model, loss)
         else:
-            prepare_sum(loss)
+            prepare_all_reduce(loss)
 
     def log_true_numbers() -> None:
-        if passes.has_journal or not process.repeats:
+        if passes.has_journal or not process.replays:
             log_step()
 
     with (

@@ -15,22 +15,22 @@ from torch import Tensor, nn
 from gosgd.trainers.user_scripts import deviations
 from gosgd.trainers.user_scripts.batch_contents import leading_size, tensors_in
 from gosgd.trainers.user_scripts.call_places import place_of
-from gosgd.trainers.user_scripts.collectives.call import CPU, Call
+from gosgd.trainers.user_scripts.collectives.call import CPU, CollectiveCall
 from gosgd.trainers.user_scripts.collectives.operations import GroupState, ScriptWork
-from gosgd.trainers.user_scripts.journal.calls import Call as ModuleCall
+from gosgd.trainers.user_scripts.journal.calls import ModuleCall
 from gosgd.trainers.user_scripts.journal.frames import OPEN
 from gosgd.trainers.user_scripts.journal.layouts import MISSING
 from gosgd.trainers.user_scripts.journal.recorder import is_tracing
 from gosgd.trainers.user_scripts.safeguard import Safeguard
 from gosgd.trainers.user_scripts.strategy import Forward
+from gosgd.trainers.user_scripts.synchronous.balancing.accumulated_batches import AccumulatedBatches
 from gosgd.trainers.user_scripts.synchronous.balancing.division import MovedWorkError
 from gosgd.trainers.user_scripts.synchronous.balancing.local_gradients import EarlyChange, LocalGradients
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.compilations import compilation_seconds
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.memory import Room
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.moved_rows import MovedRows
-from gosgd.trainers.user_scripts.synchronous.balancing.whole_batches import WholeBatches
 from gosgd.trainers.user_scripts.synchronous.restart.context import RankContext
-from gosgd.trainers.user_scripts.synchronous.restart.member import Member
+from gosgd.trainers.user_scripts.synchronous.restart.member import ScriptMember
 from gosgd.trainers.user_scripts.synchronous.restart.state_machine import Role
 from gosgd.trainers.user_scripts.synchronous.step.empty_pass import make_empty_pass
 from gosgd.trainers.user_scripts.synchronous.step.models import DDPModel
@@ -50,7 +50,7 @@ class Passes:
         hook_model: the model whose communication hook is running.
     """
 
-    def __init__(self, context: RankContext, member: Member) -> None:
+    def __init__(self, context: RankContext, member: ScriptMember) -> None:
         self._machine = context.machine
         self._ranks = ranks = context.ranks
         self._group = context.group
@@ -72,7 +72,7 @@ class Passes:
         self.rows = MovedRows(
             ranks, division, self._group, member.ledger, self._clock, self._replay.unwatched, run.log_once
         )
-        self.whole_batches = WholeBatches(ranks, division, self._group, member.ledger, run.log)
+        self.accumulated_batches = AccumulatedBatches(ranks, division, self._group, member.ledger, run.log)
         self.hook_model: DDPModel | None = None
 
     def add_model(self, ddp: Any, state: GroupState) -> None:
@@ -159,7 +159,7 @@ class Passes:
         try:
             with self._faults.backward_pass():
                 make_empty_pass([model])
-            model.note_sum()
+            model.count_all_reduce()
             model.rebuild_buckets()
         finally:
             self._is_ordering_buckets = False
@@ -194,7 +194,7 @@ class Passes:
             self._measure_room()
             self._division.setup_s = self._setup_seconds()
             self._division.begin_step(self._group.members, may_move)
-            self.whole_batches.move()
+            self.accumulated_batches.move()
             member.joining.check_membership()
         else:
             self._division.forget_work()
@@ -246,7 +246,7 @@ class Passes:
         """Whether rows may move in the next pass, which may begin a step."""
         division = self._division
         is_wanted = division.may_move_soon or len(self._group.members) != self._ranks.size
-        return self.rows.is_active or self._ranks.is_guest or (is_wanted and division.allows_rows)
+        return self.rows.is_active or self._ranks.is_extra_worker or (is_wanted and division.allows_rows)
 
     @contextlib.contextmanager
     def lightning_step(self, module: nn.Module) -> Iterator[None]:
@@ -297,7 +297,7 @@ class Passes:
                     self.rows.backward(run, tensors_in(roots), is_usual)
                 else:
                     run()
-                self._finish_sums()
+                self._finish_all_reduces()
         if not self.forwarded and not reduced:  # it has not gone through DDP
             return
         replay.can_skip &= bool(self.forwarded) and not self.is_in_forward
@@ -306,7 +306,7 @@ class Passes:
         elif not self._machine.trains:
             replay.note_local_gradients(one for model in reduced for one in model.synchronized)
         for model in reduced:
-            model.note_sum()
+            model.count_all_reduce()
         if reduced:
             self._machine.on_all_reduce()
         self._end_batch()
@@ -341,21 +341,21 @@ class Passes:
 
     # ---- collective operations
 
-    def operation_of_ddp(self, group: GroupState, call: Call) -> ScriptWork | None:
+    def operation_of_ddp(self, group: GroupState, call: CollectiveCall) -> ScriptWork | None:
         """Begin an operation if it is one of DDP's own, and otherwise return None."""
         model = self.hook_model or next((one for one in self._models if one.group == group.name), None)
         if model is not None and call.name == "all_reduce" and self._faults.is_in_backward:
-            return ScriptWork(call) if self._is_ordering_buckets else self._sum_gradients(model, call)
+            return ScriptWork(call) if self._is_ordering_buckets else self._all_reduce_gradients(model, call)
         if model is not None and call.name == "broadcast" and self.is_in_forward:
             model.agree_on_buckets(call, self._ranks, self._group, self._member.catch_up.has_members)
             return ScriptWork(call)
         return None
 
-    def _sum_gradients(self, model: DDPModel, call: Call) -> ScriptWork:
+    def _all_reduce_gradients(self, model: DDPModel, call: CollectiveCall) -> ScriptWork:
         """Begin an all-reduce of DDP or of its communication hook."""
         machine = self._machine
         is_first = not self._member.reduced
-        if is_first and machine.role is Role.REJOINING and not self._ranks.is_guest:
+        if is_first and machine.role is Role.REJOINING and not self._ranks.is_extra_worker:
             self._member.joining.rejoin_pending_all_reduce()
         if model not in self._member.reduced:
             self._member.reduced.append(model)
@@ -366,11 +366,11 @@ class Passes:
         model.count_bucket(call)
         prepare_restore = functools.partial(model.restoration.prepare, call, is_of_hook=self.hook_model is not None)
         self._is_cut_due |= is_first
-        if model.has_begun_all_sums and not is_first:  # a GPU then copies the entries before the commit
+        if model.has_begun_all_buckets and not is_first:  # a GPU then copies the entries before the commit
             self._cut_journal()
         work = self._group.begin_gradients(call, model.defers, prepare_restore)
         if not model.defers:
-            self._finish_sums()
+            self._finish_all_reduces()
         elif not self._is_finish_queued:  # DDP queues its own wait after its last all-reduce, and so behind this one
             self._is_finish_queued = True
             torch.autograd.Variable._execution_engine.queue_callback(self._end_graph)
@@ -379,8 +379,8 @@ class Passes:
     def _end_graph(self) -> None:
         """Commit the all-reduces if DDP is about to wait for them, and not at the end of a reentrant checkpoint."""
         self._is_finish_queued = False
-        if any(model.has_begun_all_sums for model in self._member.reduced):
-            self._finish_sums()
+        if any(model.has_begun_all_buckets for model in self._member.reduced):
+            self._finish_all_reduces()
 
     def _cut_journal(self) -> None:
         """End the pass in the journal once, and late, because a backward pass may change buffers too."""
@@ -388,7 +388,7 @@ class Passes:
             self._is_cut_due = False
             self._replay.end_pass(sums=True)
 
-    def _finish_sums(self) -> None:
+    def _finish_all_reduces(self) -> None:
         self._cut_journal()
         # The buffers go last, so that their copy takes no memory beside the activations.
         models, self._with_unsent_buffers = self._with_unsent_buffers, []
@@ -403,12 +403,12 @@ class Passes:
         if has_sums:
             self._machine.on_all_reduce()
 
-    def note_operation(self, call: Call, is_for_log: bool) -> bool:
+    def note_operation(self, call: CollectiveCall, is_for_log: bool) -> bool:
         """Tell the balancing of an operation of the script, and return whether the other ranks call it too."""
         self.rows.guard.forbid(f"calls torch.distributed.{call.name} in its pass")
         self._division.plan.communicates_in_backward |= self._faults.is_in_backward
         self.rows.note_operation()
-        return self.whole_batches.note_operation(call, is_for_log)
+        return self.accumulated_batches.note_operation(call, is_for_log)
 
     def close(self) -> None:
         """End the connections."""

@@ -23,7 +23,7 @@ from gosgd.trainers.user_scripts.files.job_marks import Stopped
 from gosgd.trainers.user_scripts.files.run_files import RunFiles
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.signal_handlers import end_script
-from gosgd.trainers.user_scripts.synchronous.balancing.account import Account
+from gosgd.trainers.user_scripts.synchronous.balancing.account import JobStatistics
 from gosgd.trainers.user_scripts.terminal import NOTE
 
 _log = logging.getLogger("gosgd")
@@ -40,7 +40,7 @@ class RunRecords:
         self._marks = files.marks
         self._records = files.records
         self.deviations = files.deviations
-        self._said: set[str] = set()
+        self._logged: set[str] = set()
         self._transport: SharedMemory | None = None
         self._began_at = math.inf
         self._first_step: int | None = None
@@ -61,7 +61,7 @@ class RunRecords:
             self._transport.status.set_job_phase(JobPhase.BEGUN)
             self._transport.status.set_part(0)
             self._transport.appear()
-        if not self._ranks.is_guest:
+        if not self._ranks.is_extra_worker:
             self.log(
                 f"method: {BALANCED}; the script keeps its batches, fast workers may compute rows of slow ones,"
                 " and a worker that dies is restarted"
@@ -72,7 +72,7 @@ class RunRecords:
         deaths, size = self._marks.earlier_deaths(), self._ranks.group.size
         return {rank: deaths[rank // size] for rank in range(self._ranks.size) if rank // size in deaths}
 
-    def count_step(self, steps: int, account: Account) -> None:
+    def count_step(self, steps: int, account: JobStatistics) -> None:
         """Publish the number of optimizer steps to the launcher, and write the metrics if they are due."""
         self._first_step = steps if self._first_step is None else self._first_step
         self._samples += (steps - self._steps) * sum(account.parts.values()) if self._steps else 0
@@ -103,9 +103,9 @@ class RunRecords:
 
     def log(self, line: str, level: int = NOTE, key: str = "") -> None:
         """Show a line on the terminal. Of the lines with one `key`, the job shows the first."""
-        if not key or (key not in self._said and self._job.directory.claim(f"said-{key}")):
+        if not key or (key not in self._logged and self._job.directory.claim(f"said-{key}")):
             _log.log(level, "%s", line)
-        self._said.add(key)
+        self._logged.add(key)
 
     def log_once(self, line: str) -> None:
         """Show a line on the terminal, unless a process of this host has."""
@@ -129,7 +129,7 @@ class RunRecords:
     @property
     def can_start_all_again(self) -> bool:
         """Whether one launcher has started all processes of the job."""
-        return self._marks.has_one_launcher() and not (self._ranks.has_guests or self._ranks.is_guest)
+        return self._marks.has_one_launcher() and not (self._ranks.has_extra_workers or self._ranks.is_extra_worker)
 
     @property
     def may_be_new_start(self) -> bool:

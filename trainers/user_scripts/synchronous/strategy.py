@@ -20,7 +20,7 @@ from gosgd.configs.support.errors import UserError
 from gosgd.gossip.devices.out_of_memory import is_out_of_memory
 from gosgd.trainers.user_scripts.batch_contents import tensors_in
 from gosgd.trainers.user_scripts.call_places import RoutineUses, is_trainers_own
-from gosgd.trainers.user_scripts.collectives.call import Call
+from gosgd.trainers.user_scripts.collectives.call import CollectiveCall
 from gosgd.trainers.user_scripts.collectives.operations import GroupState, ScriptWork, Situation
 from gosgd.trainers.user_scripts.collectives.roll_call import LostRankError
 from gosgd.trainers.user_scripts.ddp_setup import is_data_parallel, take_weights_of_rank_0
@@ -37,11 +37,11 @@ from gosgd.trainers.user_scripts.synchronous import lightning_trainer, transform
 from gosgd.trainers.user_scripts.synchronous.balancing.division import Division, MovedWorkError
 from gosgd.trainers.user_scripts.synchronous.balancing.step_clock import StepClock
 from gosgd.trainers.user_scripts.synchronous.passes import Passes
-from gosgd.trainers.user_scripts.synchronous.restart.checkpoint_store import CheckpointStore
+from gosgd.trainers.user_scripts.synchronous.restart.checkpoint_store import ScriptCheckpointStore
 from gosgd.trainers.user_scripts.synchronous.restart.context import RankContext
 from gosgd.trainers.user_scripts.synchronous.restart.joining import ADVICE_TO_JOIN
-from gosgd.trainers.user_scripts.synchronous.restart.member import Member
-from gosgd.trainers.user_scripts.synchronous.restart.replay import Replay
+from gosgd.trainers.user_scripts.synchronous.restart.member import ScriptMember
+from gosgd.trainers.user_scripts.synchronous.restart.replay import StepReplay
 from gosgd.trainers.user_scripts.synchronous.restart.state_machine import Role, StateMachine
 from gosgd.trainers.user_scripts.synchronous.run_records import RunRecords
 from gosgd.trainers.user_scripts.synchronous.step.models import Models
@@ -53,7 +53,7 @@ _UNFOLLOWED_OPTIONS = ("delay_all_reduce_named_params", "mixed_precision", "skip
 
 
 class Synchronous(Strategy):
-    """Decides whether gosgd can follow a script, and passes its events on to `Passes` and `Member`.
+    """Decides whether gosgd can follow a script, and passes its events on to `Passes` and `ScriptMember`.
 
     Attributes:
         has_updated_without_ddp: whether an optimizer has made a step before there was a model in DDP.
@@ -66,8 +66,8 @@ class Synchronous(Strategy):
         self._marks = files.marks
         options = files.run.run
         self._run = run = RunRecords(files, process.job, ranks)
-        self._store = store = CheckpointStore(files, process.job, ranks)
-        self._machine = machine = StateMachine(starts_late=ranks.own.earlier > START or ranks.is_guest)
+        self._store = store = ScriptCheckpointStore(files, process.job, ranks)
+        self._machine = machine = StateMachine(starts_late=ranks.own.earlier > START or ranks.is_extra_worker)
         self._models = models = Models()
         split: Any = "equal" if options.steps == "equal" else options.exchange.get("split", "auto")
         self._division = Division(ranks, split, run.log_once)
@@ -76,9 +76,9 @@ class Synchronous(Strategy):
         handlers = SignalHandlers(files.marks, options.grace_s)
         self._group = group = StepGroup(ranks)
         self._clock = clock = StepClock()
-        self._replay = replay = Replay(ranks, machine, models, run.log, self._is_near_end_of_replay)
+        self._replay = replay = StepReplay(ranks, machine, models, run.log, self._is_near_end_of_replay)
         context = RankContext(machine, ranks, group, models, replay, store, run, logs, self._division, clock)
-        self._member = Member(context, process, handlers)
+        self._member = ScriptMember(context, process, handlers)
         self._unwatched = self._replay.unwatched
         self._updating = contextlib.ExitStack()
         self._passes = Passes(context, self._member)
@@ -102,12 +102,12 @@ class Synchronous(Strategy):
         return self._machine.role is Role.PLAIN
 
     @property
-    def repeats_earlier_job(self) -> bool:
-        return self._machine.repeats_earlier_job
+    def replays_earlier_job(self) -> bool:
+        return self._machine.replays_earlier_job
 
     @property
-    def repeats_journal(self) -> bool:
-        return self._replay.journal.repeats and self._machine.is_followed
+    def replays_journal(self) -> bool:
+        return self._replay.journal.replays and self._machine.is_followed
 
     @property
     def is_outside_steps(self) -> bool:
@@ -131,7 +131,7 @@ class Synchronous(Strategy):
         machine = self._machine
         if self.is_plain:
             return
-        if self._ranks.is_guest:
+        if self._ranks.is_extra_worker:
             raise UserError(f"a worker cannot join this job, because {why}; {ADVICE_TO_JOIN}")
         if not machine.can_become_plain:
             raise LostRankError(f"rank {self._ranks.rank} cannot repeat its earlier steps, because {why}")
@@ -395,17 +395,17 @@ class Synchronous(Strategy):
 
     # ---- collective operations
 
-    def operation_of_ddp(self, group: GroupState, call: Call) -> ScriptWork | None:
+    def operation_of_ddp(self, group: GroupState, call: CollectiveCall) -> ScriptWork | None:
         return self._passes.operation_of_ddp(group, call) if self._machine.is_followed else None
 
-    def repeat_operation(self, group: GroupState, call: Call, frame: FrameType) -> bool:
+    def replay_operation(self, group: GroupState, call: CollectiveCall, frame: FrameType) -> bool:
         if not self._machine.is_followed:
             return False
         is_watched = self._unwatched.is_watching
         with self._unwatched:
             return self._replay.operations.answer(group, call, frame, is_watched)
 
-    def situation_of(self, call: Call, frame: FrameType) -> Situation | None:
+    def situation_of(self, call: CollectiveCall, frame: FrameType) -> Situation | None:
         machine = self._machine
         if self._machine.is_in_optimizer:
             self._become_plain(f"its optimizer calls torch.distributed.{call.name}")

@@ -16,9 +16,9 @@ from gosgd.configs.support.patches import patched, warn_if_missing
 from gosgd.trainers.user_scripts import deviations
 from gosgd.trainers.user_scripts.process import ScriptProcess
 from gosgd.trainers.user_scripts.recovery.trainer_records import note_logs, save_checkpoint
+from gosgd.trainers.user_scripts.synchronous.balancing.accumulated_batches import MovedBatch
 from gosgd.trainers.user_scripts.synchronous.balancing.division import Mode
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.computation import seeded_work
-from gosgd.trainers.user_scripts.synchronous.balancing.whole_batches import WholeBatch
 from gosgd.trainers.user_scripts.synchronous.passes import Passes
 from gosgd.trainers.user_scripts.synchronous.restart.state_machine import StateMachine
 
@@ -41,7 +41,7 @@ def following(process: ScriptProcess, machine: StateMachine, passes: Passes, tra
         return original(args, state, *arguments, **options)
 
     def log(original: Any, args: Any, state: Any, control: Any, logs: Any, **options: Any) -> Any:
-        if process.repeats and passes.has_journal:  # the numbers are true, and each log takes those that it lacks
+        if process.replays and passes.has_journal:  # the numbers are true, and each log takes those that it lacks
             return original(args, state, control, logs, **options)
         return note_logs(process, original, args, state, control, logs, **options)
 
@@ -81,7 +81,7 @@ class _MovingBatches:
     def __init__(self, machine: StateMachine, passes: Passes, trainer: Any) -> None:
         self._machine = machine
         self._passes = passes
-        self._batches = passes.whole_batches
+        self._batches = passes.accumulated_batches
         self._trainer = trainer
         self._get_batches, self._compute = trainer.get_batch_samples, trainer.training_step
         self._tokens_before = 0
@@ -124,7 +124,7 @@ class _MovingBatches:
             trainer._metrics["train"]["num_tokens"] = [trainer._total_train_tokens]
         return loss
 
-    def _compute_moved(self, batch: WholeBatch) -> Any:
+    def _compute_moved(self, batch: MovedBatch) -> Any:
         if not self._has_helped:
             self._has_helped = True
             warn_if_missing("transformers", self._trainer, "_finalize_training")
@@ -133,7 +133,7 @@ class _MovingBatches:
         with self._passes.further_batch(), seeded_work(batch.number, self._trainer.args.device):
             return self._compute(self._model, dict(batch.inputs), self._trainer._prepare_input(batch.items))
 
-    def _redo(self, batch: WholeBatch, factor: float) -> None:
+    def _redo(self, batch: MovedBatch, factor: float) -> None:
         accelerator = self._trainer.accelerator
         backward = accelerator.backward
         with (

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from statistics import median
 
 from gosgd.trainers.user_scripts.synchronous.balancing.comparison import Comparison
-from gosgd.trainers.user_scripts.synchronous.step.reports import Report
+from gosgd.trainers.user_scripts.synchronous.step.reports import StepReport
 
 _COMPARED_STEPS = 3
 _LINK_STEPS, _LINK_S = 20, 10.0
@@ -40,7 +40,7 @@ class _UsualTime:
             self.seconds *= median(self._before) / median(self._after)
 
 
-class Account:
+class JobStatistics:
     """The times of all ranks in the steps without an evaluation, a start or a change of the members.
 
     Attributes:
@@ -60,16 +60,16 @@ class Account:
         self._left_out: Counter[int] = Counter()
         self._lacking_steps: Counter[int] = Counter()
         self._usual: dict[int, _UsualTime] = defaultdict(_UsualTime)
-        self._steps = self._founders = 0
+        self._steps = self._initial_ranks = 0
         self._seconds = self._link_s = 0.0
         self._comparison = Comparison()
 
-    def add(self, reports: Mapping[int, Report], batches: Mapping[int, float], founders: int) -> None:
+    def add(self, reports: Mapping[int, StepReport], batches: Mapping[int, float], initial_ranks: int) -> None:
         """Add the times of a step. `batches` has the work of each member, as a multiple of a rank's own batch."""
-        own = [one.samples for rank, one in reports.items() if rank < founders]
-        usual, self._founders = sum(own) / len(own), founders
+        own = [one.samples for rank, one in reports.items() if rank < initial_ranks]
+        usual, self._initial_ranks = sum(own) / len(own), initial_ranks
         self.parts = parts = {rank: round(usual * batches[rank]) for rank in reports}
-        for rank in set(range(founders)) - reports.keys():
+        for rank in set(range(initial_ranks)) - reports.keys():
             self._left_out[rank] += round(usual)
             self._lacking_steps[rank] += 1
         if not all(one.seconds for one in reports.values()):
@@ -87,7 +87,7 @@ class Account:
         self._steps += 1
         self._seconds += step_s
         self._link_s += max(0.0, rest_s)
-        self._comparison.add(step_s, has_moved=any(batches.get(rank) != 1 for rank in range(founders)))
+        self._comparison.add(step_s, has_moved=any(batches.get(rank) != 1 for rank in range(initial_ranks)))
 
     @property
     def link_fraction(self) -> float:
@@ -103,7 +103,7 @@ class Account:
         """Tell whether data or computation makes the slowest ranks slow, by their times for a batch of their own."""
         steps = {rank: count for rank, count in self._rank_steps.items() if count >= _JUDGED_STEPS}
         times = {rank: (self._data_s[rank] / count, self._computation_s[rank] / count) for rank, count in steps.items()}
-        order = sorted((rank for rank in times if rank < self._founders), key=lambda rank: sum(times[rank]))
+        order = sorted((rank for rank in times if rank < self._initial_ranks), key=lambda rank: sum(times[rank]))
         lines = []
         for rank in order[:0:-1][:_MOST_SLOW_RANKS]:
             (data_s, computation_s), (least_data_s, least_computation_s) = times[rank], times[order[0]]

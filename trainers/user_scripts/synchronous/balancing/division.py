@@ -15,9 +15,9 @@ from typing import NamedTuple
 
 from gosgd.gossip.synchronous.split import Split, SplitOption, SplitState
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
-from gosgd.trainers.user_scripts.synchronous.balancing.account import Account
+from gosgd.trainers.user_scripts.synchronous.balancing.account import JobStatistics
 from gosgd.trainers.user_scripts.synchronous.balancing.lag import Lag, step_seconds
-from gosgd.trainers.user_scripts.synchronous.step.reports import Report
+from gosgd.trainers.user_scripts.synchronous.step.reports import StepReport
 
 KEPT_BATCHES = 2
 """The accumulated batches that never move: the first begins the step, and the last has DDP's all-reduce."""
@@ -57,7 +57,7 @@ class Plan:
         parts: the units that each member computes in the current step; empty if each computes its own.
         recomputing: the helpers that have no room for the activations of further rows.
         short_of_memory: the ranks that have run out of memory with such activations, in an earlier job.
-        has_guests: whether a member has no samples of its own.
+        has_extra_workers: whether a member has no samples of its own.
         communicates_in_backward: whether the script does, so that no helper can wait for an owner before its pass.
         reports: of the current step so far.
         link_s: the part of a step with equal parts in which even the slowest member does not compute.
@@ -71,60 +71,60 @@ class Plan:
     transfers: list[Transfer] = field(default_factory=list)
     recomputing: set[int] = field(default_factory=set)
     short_of_memory: set[int] = field(default_factory=set)
-    has_guests: bool = False
+    has_extra_workers: bool = False
     communicates_in_backward: bool = False
-    reports: dict[int, Report] = field(default_factory=dict)
+    reports: dict[int, StepReport] = field(default_factory=dict)
     rows: int = 0
     link_s: float = 0.0
-    account: Account = field(default_factory=Account)
+    account: JobStatistics = field(default_factory=JobStatistics)
 
     @property
     def follows_speeds(self) -> bool:
         """Whether the measured speeds decide the parts. Otherwise they are equal, unless the ratio is fixed."""
-        return (self.lag.is_certain and not self.lag.equal_steps_due) or self.has_guests
+        return (self.lag.is_certain and not self.lag.equal_steps_due) or self.has_extra_workers
 
     @property
     def moves_rows(self) -> bool:
         """Whether rows may move in the current step."""
-        return self.mode is Mode.ROWS and (bool(self.transfers) or self.has_guests)
+        return self.mode is Mode.ROWS and (bool(self.transfers) or self.has_extra_workers)
 
     @property
-    def sums_late(self) -> bool:
+    def reduces_late(self) -> bool:
         """Whether DDP all-reduces after the backward pass, because a helper computes its own rows first."""
-        return self.moves_rows and (bool(self.recomputing) or self.has_guests or self.communicates_in_backward)
+        return self.moves_rows and (bool(self.recomputing) or self.has_extra_workers or self.communicates_in_backward)
 
 
 class Division:
     """Collects the members' step times, and derives the same `Plan` from them on every rank.
 
     Args:
-        say: shows a line on the terminal, once in the job.
+        log: shows a line on the terminal, once in the job.
 
     Attributes:
         obstacle: the newest reason against moving work that this rank has found, or an empty text.
         accumulation: the batches of each rank in a step; 0 unless a trainer can compute those of other ranks.
         has_batch_norm: whether a model normalizes over the batch, whose parts must then not be too small.
-        setup_s: see `Report`.
+        setup_s: see `StepReport`.
         work: this rank's entries for the next report.
     """
 
-    def __init__(self, ranks: Ranks, option: SplitOption, say: Callable[[str], None]) -> None:
+    def __init__(self, ranks: Ranks, option: SplitOption, log: Callable[[str], None]) -> None:
         self._ranks = ranks
         self._option = option
         self._split = Split(option)
-        self._say = say
+        self._log = log
         self._limit = Mode.ROWS
-        self._has_said = self._are_batches_forbidden = self._are_moves_forbidden = False
+        self._has_logged = self._are_batches_forbidden = self._are_moves_forbidden = False
         self.is_fixed = not isinstance(option, str)
         self.plan = Plan()
         self.obstacle = ""
         self.accumulation = 0
         self.setup_s = 0.0
         self.has_batch_norm = False
-        self.work = Report()
+        self.work = StepReport()
         if option == "equal":
             self.forbid_moves("you have asked for equal parts")
-            self.plan.mode, self._has_said = Mode.EQUAL, True
+            self.plan.mode, self._has_logged = Mode.EQUAL, True
 
     def request_equal_split(self, reason: str, allows_batches: bool = False) -> None:
         """Stop moving rows, for a reason that the user will see. The others learn of it at the next commit.
@@ -134,7 +134,7 @@ class Division:
         """
         limit = Mode.BATCHES if allows_batches and self.can_move_batches else Mode.EQUAL
         if limit > max(self._limit, self.plan.mode):
-            self._limit, self.obstacle, self._has_said = limit, reason, False
+            self._limit, self.obstacle, self._has_logged = limit, reason, False
             self._ranks.board.put(EQUAL_PARTS, reason.encode())
 
     def forbid_moves(self, reason: str) -> None:
@@ -177,8 +177,10 @@ class Division:
     def kept_fraction(self) -> float:
         """The fraction of its batch that this rank computes itself in one pass. With a fixed ratio no more may fit."""
         plan, rank = self.plan, self._ranks.rank
-        planned = min(1.0, plan.parts[rank] / plan.units) if rank in plan.parts and not self._ranks.is_guest else 1.0
-        if isinstance(self._option, str) or self._ranks.is_guest:
+        planned = (
+            min(1.0, plan.parts[rank] / plan.units) if rank in plan.parts and not self._ranks.is_extra_worker else 1.0
+        )
+        if isinstance(self._option, str) or self._ranks.is_extra_worker:
             return planned
         return min(planned, self._option[rank] * len(self._option) / sum(self._option))
 
@@ -200,11 +202,11 @@ class Division:
         """Store for the reports how many batches' activations fit into this rank's memory."""
         self.work = self.work._replace(room=batches)
 
-    def report(self) -> Report:
+    def report(self) -> StepReport:
         """Return what the others need for the next decision."""
         return self.work._replace(limit=self._limit, setup_s=self.setup_s)
 
-    def add_reports(self, reports: Mapping[int, Report]) -> None:
+    def add_reports(self, reports: Mapping[int, StepReport]) -> None:
         """Add the reports of a commit to those of the current step, and reset this rank's counts."""
         earlier = self.plan.reports
         self.plan.reports = {rank: earlier[rank].plus(one) if rank in earlier else one for rank, one in reports.items()}
@@ -212,7 +214,7 @@ class Division:
 
     def forget_work(self) -> None:
         """Reset this rank's counts of samples and moved work."""
-        self.work = Report(room=self.work.room)
+        self.work = StepReport(room=self.work.room)
 
     def end_step(self) -> None:
         """Update the statistics and the measured speeds from the reports of the step that has ended."""
@@ -226,10 +228,10 @@ class Division:
         plan, ranks, reports = self.plan, sorted(members), self.plan.reports
         self.end_step()
         plan.mode = Mode(max([plan.mode, *(int(one.limit) for one in reports.values())]))
-        plan.has_guests = ranks[-1] >= self._ranks.size
+        plan.has_extra_workers = ranks[-1] >= self._ranks.size
         is_wanted = self.is_fixed or plan.follows_speeds
-        if is_wanted and self.obstacle and not self._has_said:
-            self._say_obstacle()
+        if is_wanted and self.obstacle and not self._has_logged:
+            self._log_obstacle()
         is_possible = may_move and plan.mode is not Mode.EQUAL and len(ranks) > 1 and ranks[0] < self._ranks.size
         plan.parts = self._parts(ranks) if is_wanted and is_possible else {}
         plan.transfers = _transfers({rank: part - self._own_units(rank) for rank, part in plan.parts.items()})
@@ -242,7 +244,7 @@ class Division:
     def _own_units(self, rank: int) -> int:
         return self.plan.units if rank < self._ranks.size else 0
 
-    def _observe(self, reports: Mapping[int, Report]) -> None:
+    def _observe(self, reports: Mapping[int, StepReport]) -> None:
         plan, size = self.plan, self._ranks.size
         owners = {one.owner for one in plan.transfers}
         has_moved = bool(owners) and all(rank in reports and reports[rank].has_moved for rank in owners)
@@ -253,24 +255,26 @@ class Division:
         plan.rows = max(plan.rows, rows)
         if self._option != "auto" or not is_usual or has_moved != bool(owners):
             return
-        is_measurement = bool(plan.lag.equal_steps_due) and not plan.has_guests
-        if not plan.has_guests:
+        is_measurement = bool(plan.lag.equal_steps_due) and not plan.has_extra_workers
+        if not plan.has_extra_workers:
             plan.lag = plan.lag.after_moved_step(reports) if owners else plan.lag.after_equal_step(reports)
-        if not plan.lag.steps and not plan.has_guests:
+        if not plan.lag.steps and not plan.has_extra_workers:
             if plan.split.speeds:
                 plan.split = self._split.state = SplitState()
         elif plan.mode is not Mode.EQUAL and not is_measurement:
             self._measure_speeds(reports, batches)
 
-    def _measure_speeds(self, reports: Mapping[int, Report], batches: Mapping[int, float]) -> None:
+    def _measure_speeds(self, reports: Mapping[int, StepReport], batches: Mapping[int, float]) -> None:
         plan = self.plan
         self._choose_units()
         parts = [round(batches[rank] * plan.units) for rank in reports]
         seconds, step_s = [one.computation_s for one in reports.values()], step_seconds(reports)
-        if not plan.transfers and not plan.has_guests:
+        if not plan.transfers and not plan.has_extra_workers:
             plan.link_s = step_s - max(seconds)
         self._split.observe(list(reports), parts, seconds, self._smallest_units(), step_s - plan.link_s)
-        if not (plan.lag.is_certain or plan.has_guests):  # the next steps have equal parts, and cannot judge a change
+        if not (
+            plan.lag.is_certain or plan.has_extra_workers
+        ):  # the next steps have equal parts, and cannot judge a change
             plan.split.in_effect, plan.split.change = {}, None
 
     def _choose_units(self) -> None:
@@ -290,11 +294,11 @@ class Division:
 
     def _parts(self, ranks: Sequence[int]) -> dict[int, int]:
         self._choose_units()
-        smallest, founders = self._smallest_units(), [rank for rank in ranks if rank < self._ranks.size]
-        if self.plan.units <= smallest or (self.plan.mode is Mode.BATCHES and self.plan.has_guests):
+        smallest, initial_ranks = self._smallest_units(), [rank for rank in ranks if rank < self._ranks.size]
+        if self.plan.units <= smallest or (self.plan.mode is Mode.BATCHES and self.plan.has_extra_workers):
             return {}
-        parts = dict(zip(ranks, self._split.parts(self.plan.units * len(founders), ranks, smallest), strict=True))
-        for rank in founders:  # each has to run the script's step
+        parts = dict(zip(ranks, self._split.parts(self.plan.units * len(initial_ranks), ranks, smallest), strict=True))
+        for rank in initial_ranks:  # each has to run the script's step
             while parts[rank] < smallest:
                 parts[max(parts, key=parts.__getitem__)] -= 1
                 parts[rank] += 1
@@ -302,12 +306,12 @@ class Division:
 
     # ---- lines for the user
 
-    def _say_obstacle(self) -> None:
-        self._has_said = True
+    def _log_obstacle(self) -> None:
+        self._has_logged = True
         if self._limit is Mode.BATCHES:
-            self._say(f"batches: fast workers get whole ones of the others, because {self.obstacle}")
+            self._log(f"batches: fast workers get whole ones of the others, because {self.obstacle}")
         else:
-            self._say(f"batches: equal parts, because {self.obstacle}; the job has the pace of its slowest worker")
+            self._log(f"batches: equal parts, because {self.obstacle}; the job has the pace of its slowest worker")
 
     def describe(self, own: int) -> str:
         """Return the parts of the current step, if each rank has `own` rows or batches."""

@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from statistics import fmean
 from typing import NamedTuple
 
-from gosgd.trainers.user_scripts.synchronous.step.reports import Report
+from gosgd.trainers.user_scripts.synchronous.step.reports import StepReport
 
 _REMEMBERED_STEPS = 32
 _ASSUMED_VARIANCE = 0.01
@@ -79,7 +79,7 @@ class Lag(NamedTuple):
     equal_steps_due: int = 0
     failures: int = 0
 
-    def after_equal_step(self, reports: Mapping[int, Report]) -> Lag:
+    def after_equal_step(self, reports: Mapping[int, StepReport]) -> Lag:
         """Return the state after a step in which each rank has computed its own batches."""
         step_s = step_seconds(reports)
         if self.equal_steps_due:
@@ -95,7 +95,7 @@ class Lag(NamedTuple):
         is_certain = self.is_certain or (lost_s == cost_s and steps >= _WATCHED_STEPS)
         return Lag(paces, lost_s, steps, is_certain, equal_s, failures=self.failures)
 
-    def _possible_gain(self, reports: Mapping[int, Report]) -> float:
+    def _possible_gain(self, reports: Mapping[int, StepReport]) -> float:
         """Return the seconds that parts by the earlier paces would have saved in a step. Loading does not move."""
         if self.paces.keys() != reports.keys() or not any(pace.differs for pace in self.paces.values()):
             return 0.0
@@ -103,7 +103,7 @@ class Lag(NamedTuple):
         divided = (one.data_s + one.computation_s / (speed * self.paces[rank].mean) for rank, one in reports.items())
         return max(one.seconds for one in reports.values()) - max(divided)
 
-    def after_moved_step(self, reports: Mapping[int, Report]) -> Lag:
+    def after_moved_step(self, reports: Mapping[int, StepReport]) -> Lag:
         """Return the state after a step in which work has moved."""
         step_s = step_seconds(reports)
         moved_s, since_equal_s = (*self.moved_s, step_s)[-_JUDGED_STEPS:], self.since_equal_s + step_s
@@ -119,10 +119,10 @@ class Lag(NamedTuple):
         return Lag(failures=self.failures + 1)
 
 
-def step_seconds(reports: Mapping[int, Report]) -> float:
+def step_seconds(reports: Mapping[int, StepReport]) -> float:
     """Return the time of a step. Ranks begin and end it at slightly different moments."""
     return fmean(one.whole_s for one in reports.values())
 
 
-def _cost_of_moving(reports: Mapping[int, Report]) -> float:
+def _cost_of_moving(reports: Mapping[int, StepReport]) -> float:
     return max(one.setup_s + _EXPERIMENT_STEPS * one.computation_s for one in reports.values())

@@ -18,7 +18,7 @@ from torch import Tensor
 
 from gosgd.trainers.user_scripts import deviations
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
-from gosgd.trainers.user_scripts.synchronous.step.reports import Report
+from gosgd.trainers.user_scripts.synchronous.step.reports import StepReport
 from gosgd.trainers.user_scripts.synchronous.step.step_group import StepGroup, sum_of
 
 _NUMBER_BYTES = 6
@@ -26,7 +26,7 @@ _NUMBER_BYTES = 6
 _MODULUS = 1 << 8 * _NUMBER_BYTES
 
 
-class Entry(NamedTuple):
+class MovedWork(NamedTuple):
     """Work whose gradient belongs to one rank, and is computed by another.
 
     Attributes:
@@ -46,13 +46,13 @@ class Entry(NamedTuple):
         return self.number if self.is_own else -self.number
 
 
-class Ledger:
+class WorkLedger:
     """Lists the work that has moved since the last all-reduce, to correct the gradient if a partner has died."""
 
     def __init__(self, ranks: Ranks, group: StepGroup) -> None:
         self._ranks = ranks
         self._group = group
-        self._entries: list[Entry] = []
+        self._entries: list[MovedWork] = []
         self._count = itertools.count()
 
     def new_number(self) -> int:
@@ -61,7 +61,7 @@ class Ledger:
         facts = torch.initial_seed(), self._ranks.rank, own.generation, own.position, next(self._count)
         return int.from_bytes(hashlib.blake2b(repr(facts).encode(), digest_size=_NUMBER_BYTES).digest(), "big")
 
-    def add(self, entry: Entry) -> None:
+    def add(self, entry: MovedWork) -> None:
         """Add moved work to the list that the next commit checks."""
         self._entries.append(entry)
 
@@ -75,31 +75,31 @@ class Ledger:
     def __bool__(self) -> bool:
         return bool(self._entries)
 
-    def _of(self, models: Collection[int]) -> list[Entry]:
+    def _of(self, models: Collection[int]) -> list[MovedWork]:
         return [one for one in self._entries if one.model is None or one.model in models]
 
     def checksum(self, models: Collection[int]) -> int:
         """Return this rank's term of a sum that is 0 if all work for some models has its counterpart."""
         return sum(one.signed_number for one in self._of(models)) % _MODULUS
 
-    def settle(self, models: Collection[int], parameters: Sequence[Tensor], reports: Iterable[Report]) -> None:
+    def settle(self, models: Collection[int], parameters: Sequence[Tensor], reports: Iterable[StepReport]) -> None:
         """Forget the work for some models after their sum, and correct their gradients if that is needed."""
         entries = self._of(models)
         self.clear(models)
         if sum(int(one.ledger) for one in reports) % _MODULUS:
             self._correct(entries, parameters)
 
-    def _correct(self, entries: Sequence[Entry], parameters: Sequence[Tensor]) -> None:
+    def _correct(self, entries: Sequence[MovedWork], parameters: Sequence[Tensor]) -> None:
         group, size = self._group, self._ranks.size
         noted = self._union({one.signed_number for one in entries})
         members = dict(group.members)
         if not members:
             return
-        # The group multiplies a sum by size / founders. So the members' equal gradients add up to what they are.
-        founders = sum(rank < size for rank in members)
+        # The group multiplies a sum by size / initial_ranks. So the members' equal gradients keep their value.
+        initial_ranks = sum(rank < size for rank in members)
         for parameter in parameters:
             if parameter.grad is not None:
-                parameter.grad.mul_(founders / (size * len(members)))
+                parameter.grad.mul_(initial_ranks / (size * len(members)))
         for one in entries:
             if -one.signed_number not in noted:
                 one.redo((1 if one.is_own else -1) / size)

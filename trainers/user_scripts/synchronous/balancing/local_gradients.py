@@ -22,20 +22,20 @@ class EarlyChange(Enum):
     GRADIENTS = "its gradients before DDP has summed them"
 
 
-class _Sample(NamedTuple):
+class _TensorSample(NamedTuple):
     """Some gradients or weights. A change through `data` shows only in their values."""
 
     versions: list[tuple[int, int]]
     values: Tensor | None
 
     @classmethod
-    def of(cls, tensors: list[Tensor], with_values: bool) -> _Sample:
+    def of(cls, tensors: list[Tensor], with_values: bool) -> _TensorSample:
         dense = [one.detach() for one in tensors if with_values and one.layout == torch.strided]
         values = torch.cat([one[(0,) * (one.dim() - 1)].reshape(-1)[:_ELEMENTS] for one in dense]) if dense else None
         return cls([(id(one), one._version) for one in tensors], values)
 
     def differs(self, tensors: list[Tensor]) -> bool:
-        now = _Sample.of(tensors, self.values is not None)
+        now = _TensorSample.of(tensors, self.values is not None)
         if now.versions != self.versions or now.values is None or self.values is None:
             return now.versions != self.versions
         return not torch.equal(now.values.nan_to_num(), self.values.nan_to_num())
@@ -45,17 +45,20 @@ class LocalGradients:
     """Follows a few tensors of each model from a backward pass without a sum to the next use of the model."""
 
     def __init__(self) -> None:
-        self._unsummed: dict[DDPModel, tuple[_Sample, _Sample]] = {}
+        self._unsummed: dict[DDPModel, tuple[_TensorSample, _TensorSample]] = {}
 
     @contextlib.contextmanager
     def in_backward(self, models: list[DDPModel], summed: list[DDPModel], with_values: bool) -> Iterator[None]:
         """Sample the gradients and weights of each model that gets gradients in a block without an all-reduce."""
-        before = [_Sample.of(_gradients(model), with_values=False) for model in models]
+        before = [_TensorSample.of(_gradients(model), with_values=False) for model in models]
         yield
         self.forget(summed)
         for model, sample in zip(models, before, strict=True):
             if model not in summed and sample.differs(gradients := _gradients(model)):
-                self._unsummed[model] = _Sample.of(gradients, with_values), _Sample.of(_weights(model), with_values)
+                self._unsummed[model] = (
+                    _TensorSample.of(gradients, with_values),
+                    _TensorSample.of(_weights(model), with_values),
+                )
 
     def forget(self, models: list[DDPModel]) -> None:
         """Stop watching some models, whose gradients have been all-reduced."""

@@ -18,9 +18,9 @@ from gosgd.trainers.user_scripts.ranks.status import END, START, Position, Statu
 from gosgd.trainers.user_scripts.synchronous.restart.positions import FIRST_POSITION
 from gosgd.trainers.user_scripts.synchronous.restart.snapshots import (
     COMPLETE,
-    Membership,
-    Snapshot,
+    GroupMembership,
     Snapshots,
+    StateSnapshot,
     admission_record,
     answer_record,
     due_record,
@@ -42,7 +42,7 @@ class PeerAnswer(NamedTuple):
         admits: whether the receiver is a member from now on.
     """
 
-    snapshot: Snapshot
+    snapshot: StateSnapshot
     admits: bool
 
 
@@ -57,7 +57,7 @@ class CatchUp:
         has_newer_state: whether its last state is of a later place in the script, for lack of the right one.
     """
 
-    def __init__(self, ranks: Ranks, read_checkpoint: Callable[[], Snapshot | None]) -> None:
+    def __init__(self, ranks: Ranks, read_checkpoint: Callable[[], StateSnapshot | None]) -> None:
         self._ranks = ranks
         self._board = ranks.board
         self._snapshots = Snapshots(ranks.board)
@@ -156,7 +156,7 @@ class CatchUp:
         ranks.behind_until = found[0].snapshot.position
         return found[0]
 
-    def wait_for_invitation(self) -> Membership | None:
+    def wait_for_invitation(self) -> GroupMembership | None:
         """Wait until the members invite this process to its next all-reduce. Return None once they are past that."""
         position = self._ranks.own.position
         name = invitation_record(position)
@@ -169,11 +169,11 @@ class CatchUp:
         self._ranks.wait(lambda: self._board.has(name) or are_past())
         return None if are_past() else pickle.loads(self._board.get(name) or b"")
 
-    def kept_state(self) -> Snapshot | None:
+    def kept_state(self) -> StateSnapshot | None:
         """Return the weights that the members have kept at the present position."""
         return self._snapshots.kept(self._ranks.own.position)
 
-    def states_for_use(self, warns: bool) -> list[Snapshot]:
+    def states_for_use(self, warns: bool) -> list[StateSnapshot]:
         """Return the snapshots to load in this order, because the script is about to evaluate or save its model.
 
         Args:
@@ -201,7 +201,7 @@ class CatchUp:
         ranks.announce()
         return found
 
-    def _ask(self) -> Snapshot:
+    def _ask(self) -> StateSnapshot:
         ranks, own = self._ranks, self._ranks.own
         name = answer_record(ranks.rank, own, own.position, at_once=True)
         self._board.remove(due_record(name))
@@ -213,7 +213,7 @@ class CatchUp:
         self._board.remove(name)
         return snapshot or self.final_state()
 
-    def final_state(self) -> Snapshot:
+    def final_state(self) -> StateSnapshot:
         """Return the state with which the members have completed the script."""
         self._check_job()
         snapshot = self._read_checkpoint()
@@ -224,7 +224,7 @@ class CatchUp:
         return snapshot
 
 
-def _is_of(snapshot: Snapshot, position: Position) -> bool:
+def _is_of(snapshot: StateSnapshot, position: Position) -> bool:
     """Return whether a snapshot has the weights of a position. Its sender may have accumulated batches since."""
     membership = snapshot.membership
     return snapshot.position == position or (membership is not None and membership.is_at(position))

@@ -31,7 +31,7 @@ from gosgd.trainers.user_scripts.journal.store import Archive
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.ranks.status import Position
 from gosgd.trainers.user_scripts.synchronous.restart.positions import LoopPosition, SavedAt, SavePoint
-from gosgd.trainers.user_scripts.synchronous.restart.snapshots import Snapshot
+from gosgd.trainers.user_scripts.synchronous.restart.snapshots import StateSnapshot
 
 _log = logging.getLogger("gosgd")
 
@@ -56,12 +56,12 @@ class Saved(NamedTuple):
     journals: dict[str, Any] | None = None
 
     @property
-    def snapshot(self) -> Snapshot:
+    def snapshot(self) -> StateSnapshot:
         """The state with its position."""
-        return Snapshot(self.at.position.for_status(), self.state)
+        return StateSnapshot(self.at.position.for_status(), self.state)
 
 
-class CheckpointStore:
+class ScriptCheckpointStore:
     """The checkpoint files of a run, as one process sees them."""
 
     def __init__(self, files: RunFiles, job: Job, ranks: Ranks) -> None:
@@ -108,7 +108,7 @@ class CheckpointStore:
             return not isinstance(error, FileExistsError)
         return True
 
-    def save(self, read: Callable[[], Saved], evaluated: Sequence[Snapshot], in_background: bool) -> bool:
+    def save(self, read: Callable[[], Saved], evaluated: Sequence[StateSnapshot], in_background: bool) -> bool:
         """Write the checkpoint, and return whether that has worked or is under way.
 
         Args:
@@ -224,7 +224,7 @@ class CheckpointStore:
                 " depend on their number; resume with as many, or start a new run"
             )
 
-    def read_snapshot(self) -> Snapshot | None:
+    def read_snapshot(self) -> StateSnapshot | None:
         """Return the state in the checkpoint."""
         saved = self.read()
         return None if saved is None else saved.snapshot
@@ -241,7 +241,7 @@ class CheckpointStore:
 
     # ---- the weights of earlier evaluations, with which a resumed script repeats its decisions
 
-    def _save_evaluated(self, kept: Sequence[Snapshot]) -> None:
+    def _save_evaluated(self, kept: Sequence[StateSnapshot]) -> None:
         """Write these snapshots to the run directory, and remove all others."""
         paths = {self._path_of_evaluated(snapshot.position): snapshot for snapshot in kept}
         try:
@@ -255,7 +255,7 @@ class CheckpointStore:
         except (OSError, UserError) as error:
             _log.warning("the weights of earlier evaluations are not written: %s", error)
 
-    def read_evaluated(self, position: Position) -> Snapshot | None:
+    def read_evaluated(self, position: Position) -> StateSnapshot | None:
         """Return the weights that an earlier job has had at a position, or None if they are not kept."""
         saved = self._read(self._path_of_evaluated(position))
         return None if saved is None else saved.snapshot

@@ -25,7 +25,7 @@ _JOURNALS_S, _PAUSE_S = 10.0, 0.002
 """How long a checkpoint waits for the journals of the other ranks. Without them a resume computes a little more."""
 
 
-class Checkpoints:
+class Checkpointer:
     """The checkpoint of the run, for one process.
 
     Attributes:
@@ -82,7 +82,7 @@ class Checkpoints:
         elif saved is None or own < newest:
             self._group.leave()
             ranks.wait(lambda: ranks.board.has(_RESTORED) or not has_members())
-            self._journal.begin_to_repeat()
+            self._journal.begin_replay()
         else:
             self._store.check_ranks(saved)
             self._restore_journals(saved, [rank for rank, position, _ in found if position == newest])
@@ -102,7 +102,7 @@ class Checkpoints:
             if ranks.rank == min(self._group.members):
                 self._publish_journals(saved, dead)
             self._group.gather(None)  # their successors open them as soon as any member begins its first step
-        self._journal.begin_to_repeat(horizon=min(tick_of_step(saved.at.position.number), *ends))
+        self._journal.begin_replay(horizon=min(tick_of_step(saved.at.position.number), *ends))
 
     def _publish_journals(self, saved: Saved, of_ranks: Iterable[int]) -> None:
         if saved.journals is not None:

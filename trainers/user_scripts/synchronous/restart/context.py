@@ -8,8 +8,8 @@ from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.recovery.log_files import LogFiles
 from gosgd.trainers.user_scripts.synchronous.balancing.division import Division
 from gosgd.trainers.user_scripts.synchronous.balancing.step_clock import StepClock
-from gosgd.trainers.user_scripts.synchronous.restart.checkpoint_store import CheckpointStore
-from gosgd.trainers.user_scripts.synchronous.restart.replay import Replay
+from gosgd.trainers.user_scripts.synchronous.restart.checkpoint_store import ScriptCheckpointStore
+from gosgd.trainers.user_scripts.synchronous.restart.replay import StepReplay
 from gosgd.trainers.user_scripts.synchronous.restart.state_machine import StateMachine
 from gosgd.trainers.user_scripts.synchronous.run_records import RunRecords
 from gosgd.trainers.user_scripts.synchronous.step.models import Models
@@ -23,8 +23,8 @@ class RankContext(NamedTuple):
     ranks: Ranks
     group: StepGroup
     models: Models
-    replay: Replay
-    store: CheckpointStore
+    replay: StepReplay
+    store: ScriptCheckpointStore
     run: RunRecords
     logs: LogFiles
     division: Division

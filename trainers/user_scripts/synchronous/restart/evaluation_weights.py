@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from gosgd.trainers.user_scripts import deviations
 from gosgd.trainers.user_scripts.synchronous.restart.catch_up import CatchUp
-from gosgd.trainers.user_scripts.synchronous.restart.checkpoints import Checkpoints
+from gosgd.trainers.user_scripts.synchronous.restart.checkpoints import Checkpointer
 from gosgd.trainers.user_scripts.synchronous.restart.context import RankContext
 from gosgd.trainers.user_scripts.synchronous.restart.positions import LoopPosition
 from gosgd.trainers.user_scripts.synchronous.restart.recovery_server import RecoveryServer
-from gosgd.trainers.user_scripts.synchronous.restart.snapshots import Snapshot
+from gosgd.trainers.user_scripts.synchronous.restart.snapshots import StateSnapshot
 from gosgd.trainers.user_scripts.synchronous.restart.state_machine import Load
 
 
@@ -20,7 +20,7 @@ class EvaluationWeights:
     """Gives the script of one process the weights that the job has had at its position."""
 
     def __init__(
-        self, context: RankContext, checkpoints: Checkpoints, catch_up: CatchUp, server: RecoveryServer
+        self, context: RankContext, checkpoints: Checkpointer, catch_up: CatchUp, server: RecoveryServer
     ) -> None:
         self._machine = context.machine
         self._ranks = context.ranks
@@ -60,14 +60,14 @@ class EvaluationWeights:
         # A resumed job keeps them again, for its own checkpoints.
         if machine.trains or (machine.is_member and not recorder.has_stale_weights):
             with recorder.safeguard:
-                self._server.keep_weights(is_needed or not (machine.trains or journal.repeats))
+                self._server.keep_weights(is_needed or not (machine.trains or journal.replays))
         if is_needed:
             with recorder.safeguard:
                 self._replay.follow_saved_buffers()
 
     @property
     def _computes_evaluation(self) -> bool:
-        return not self._journal.repeats or self._journal.is_incomplete
+        return not self._journal.replays or self._journal.is_incomplete
 
     def _load(self, load: Load) -> None:
         position = self._ranks.own.position
@@ -85,7 +85,7 @@ class EvaluationWeights:
         else:
             self._checkpoints.restore(load)
 
-    def _load_weights(self, kept: Snapshot | None) -> None:
+    def _load_weights(self, kept: StateSnapshot | None) -> None:
         if kept is not None:
             state = {name: part for name, part in kept.state.items() if name in ("weights", "outside", "modules")}
             self._replay.load(state, with_schedules=False)
@@ -93,7 +93,7 @@ class EvaluationWeights:
     def _load_from_members(self) -> None:
         for snapshot in self._catch_up.states_for_use(warns=self._computes_evaluation):
             self._replay.load(snapshot.state, with_schedules=False)
-        if self._catch_up.has_newer_state and self._journal.repeats:
+        if self._catch_up.has_newer_state and self._journal.replays:
             self._replay.note_stale_weights()
 
     def before_new_file(self) -> None:
@@ -103,7 +103,7 @@ class EvaluationWeights:
             return
         if self._recorder.has_stale_weights and not machine.is_member:
             self._load_from_members()
-        if self._recorder.has_stale_weights or (self._catch_up.has_newer_state and not self._journal.repeats):
+        if self._recorder.has_stale_weights or (self._catch_up.has_newer_state and not self._journal.replays):
             deviations.warn(f"the restarted rank {rank} saves its file of step {machine.updates} with later weights")
 
     def _keep_after_overflow(self) -> None:

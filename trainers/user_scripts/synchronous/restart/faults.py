@@ -12,11 +12,11 @@ from gosgd.trainers.user_scripts import deviations
 from gosgd.trainers.user_scripts.collectives.roll_call import LostRankError
 from gosgd.trainers.user_scripts.files.job_marks import Stopped
 from gosgd.trainers.user_scripts.signal_handlers import SignalHandlers
-from gosgd.trainers.user_scripts.synchronous.restart.checkpoints import Checkpoints
+from gosgd.trainers.user_scripts.synchronous.restart.checkpoints import Checkpointer
 from gosgd.trainers.user_scripts.synchronous.restart.context import RankContext
 from gosgd.trainers.user_scripts.synchronous.restart.recovery_server import RecoveryServer
 from gosgd.trainers.user_scripts.synchronous.restart.snapshots import COMPLETE
-from gosgd.trainers.user_scripts.synchronous.restart.state_machine import Action, Role
+from gosgd.trainers.user_scripts.synchronous.restart.state_machine import RecoveryAction, Role
 
 _NO_BACKUP = "its GPU has no room for a backup of the gradient during the all-reduce"
 
@@ -33,7 +33,7 @@ class FaultHandler:
     """
 
     def __init__(
-        self, context: RankContext, checkpoints: Checkpoints, server: RecoveryServer, handlers: SignalHandlers
+        self, context: RankContext, checkpoints: Checkpointer, server: RecoveryServer, handlers: SignalHandlers
     ) -> None:
         self._machine = context.machine
         self._ranks = context.ranks
@@ -51,7 +51,7 @@ class FaultHandler:
 
     def handle_signal(self, number: int, frame: FrameType | None) -> None:
         """Request a stop and call the script's own handlers, or end a process that has nothing to save."""
-        if self._machine.on_stop_signal() is Action.EXIT:
+        if self._machine.on_stop_signal() is RecoveryAction.EXIT:
             raise Stopped(0)
         self._handlers.call_script(number, frame)
         if self._machine.role is Role.PLAIN:
@@ -78,7 +78,7 @@ class FaultHandler:
 
     def stop_if_requested(self) -> None:
         """After a stop signal, save and stop instead of giving the script a result that lacks a rank."""
-        if self._machine.action_without_rank() is Action.SAVE_AND_STOP:
+        if self._machine.action_without_rank() is RecoveryAction.SAVE_AND_STOP:
             self.stop()
 
     # ---- the all-reduce of the gradients
@@ -97,7 +97,7 @@ class FaultHandler:
             self.is_in_backward = was_in_backward
 
     def _abandon_step_if_stopping(self) -> None:
-        if self.is_in_backward and self._machine.action_without_rank() is Action.SAVE_AND_STOP:
+        if self.is_in_backward and self._machine.action_without_rank() is RecoveryAction.SAVE_AND_STOP:
             raise StepAbandonedError
 
     def _can_restart_all(self, missing: Sequence[int]) -> bool:
@@ -110,10 +110,10 @@ class FaultHandler:
         self._run.end_if_all_start_again()
         self._abandon_step_if_stopping()
         action = self._machine.action_for_restarting_rank(has_gradient, self._can_restart_all([rank]))
-        if action is Action.SAVE_AND_RESTART_ALL:
+        if action is RecoveryAction.SAVE_AND_RESTART_ALL:
             between = f"rank {rank} has died between two all-reduces of one update"
             raise StepAbandonedError(between if has_gradient else self._lost_gradient)
-        if action is Action.CONTINUE:
+        if action is RecoveryAction.CONTINUE:
             return False
         step, status = self._machine.updates, self._ranks.status(rank)
         if status is not None and (status.host != self._ranks.own.host or self._ranks.responds(rank, status)):
@@ -153,7 +153,7 @@ class FaultHandler:
 
     def on_gradient_lost(self, missing: Sequence[int]) -> None:
         """Abandon the step if all ranks can make it again, and otherwise warn that it lacks this rank's gradient."""
-        if self._machine.action_for_lost_gradient(self._can_restart_all(missing)) is not Action.CONTINUE:
+        if self._machine.action_for_lost_gradient(self._can_restart_all(missing)) is not RecoveryAction.CONTINUE:
             raise StepAbandonedError(self._lost_gradient)
         step, rank = self._machine.updates, self._ranks.rank
         deviations.warn(f"step {step} lacks the gradient of rank {rank}, because {_NO_BACKUP}")

@@ -12,14 +12,14 @@ from gosgd.trainers.user_scripts.ranks.status import START
 from gosgd.trainers.user_scripts.recovery.script_state import fingerprint
 from gosgd.trainers.user_scripts.synchronous.balancing.division import EQUAL_PARTS
 from gosgd.trainers.user_scripts.synchronous.restart.catch_up import NEVER, CatchUp
-from gosgd.trainers.user_scripts.synchronous.restart.checkpoints import Checkpoints
+from gosgd.trainers.user_scripts.synchronous.restart.checkpoints import Checkpointer
 from gosgd.trainers.user_scripts.synchronous.restart.context import RankContext
 from gosgd.trainers.user_scripts.synchronous.restart.positions import FIRST_POSITION, LoopPosition
 from gosgd.trainers.user_scripts.synchronous.restart.progress import ReplayProgress
 from gosgd.trainers.user_scripts.synchronous.restart.recovery_server import RecoveryServer
-from gosgd.trainers.user_scripts.synchronous.restart.snapshots import Membership
+from gosgd.trainers.user_scripts.synchronous.restart.snapshots import GroupMembership
 from gosgd.trainers.user_scripts.synchronous.restart.state_machine import Load, Resume, Role
-from gosgd.trainers.user_scripts.synchronous.step.step_group import Seat
+from gosgd.trainers.user_scripts.synchronous.step.step_group import GroupMember
 
 _log = logging.getLogger("gosgd")
 
@@ -35,7 +35,7 @@ class Joining:
         self,
         context: RankContext,
         process: ScriptProcess,
-        checkpoints: Checkpoints,
+        checkpoints: Checkpointer,
         catch_up: CatchUp,
         server: RecoveryServer,
     ) -> None:
@@ -67,7 +67,7 @@ class Joining:
         if self._machine.starts_late:
             if self._checkpoints.resumed_at and self._ranks.own.earlier == FIRST_POSITION.for_status():
                 self._catch_up.wait_for_first_step()  # the members may still be restoring the journal of this rank
-            self._journal.begin_to_repeat()
+            self._journal.begin_replay()
         else:
             self._group.connect_initial_ranks()
 
@@ -89,7 +89,7 @@ class Joining:
         own.position = machine.position.for_status()
         if machine.is_member:
             self._server.publish_fingerprint()
-            self._group.members = dict.fromkeys(range(ranks.size), Seat(None))
+            self._group.members = dict.fromkeys(range(ranks.size), GroupMember(None))
             self._division.plan.account.deaths.update(self._run.earlier_deaths())
             own.in_exchange = own.in_step = True
             ranks.announce()
@@ -123,7 +123,7 @@ class Joining:
     def is_poll_due(self) -> bool:
         """Return whether a replay has to publish its position and read those of the others. If so, log its progress."""
         journal, now = self._journal, time.monotonic()
-        is_far = journal.repeats and self._models.are_warm and journal.to_last_step > self._replay.batches.lead
+        is_far = journal.replays and self._models.are_warm and journal.to_last_step > self._replay.batches.lead
         if is_far and now < self._next_poll:
             return False
         self._next_poll = now + _POLL_S
@@ -143,7 +143,7 @@ class Joining:
         _log.warning("rank %d was left behind at step %d, and catches up", ranks.rank, self._machine.updates)
         self._machine.on_left_behind()
         self._checkpoints.release()
-        if not self._journal.repeats:
+        if not self._journal.replays:
             self._journal.note_left_behind()
         ranks.own.in_exchange = ranks.own.in_step = False
         ranks.behind_until = NEVER
@@ -151,7 +151,7 @@ class Joining:
 
     def check_extra_worker(self) -> None:
         """Raise a `UserError` if this process has joined a job in which it would get no rows."""
-        if self._ranks.is_guest and (reason := self._ranks.board.get(EQUAL_PARTS)) is not None:
+        if self._ranks.is_extra_worker and (reason := self._ranks.board.get(EQUAL_PARTS)) is not None:
             self._group.leave()
             raise UserError(f"a further worker would get no samples, because {reason.decode()}; {ADVICE_TO_JOIN}")
 
@@ -184,7 +184,7 @@ class Joining:
         load = self._machine.on_peer_state(membership.updates, membership.is_of_step_start)
         self._replay.load(answer.snapshot.state, with_schedules=load is Load.PEER_STATE_WITH_SCHEDULES)
         if membership.is_at(self._ranks.own.position):
-            self._journal.end_repetition()
+            self._journal.end_replay()
         self._division.plan = membership.plan
         if answer.admits:
             if not membership.used <= {one.number for one in self._models if one.is_used}:
@@ -207,7 +207,7 @@ class Joining:
             ranks.own.met = machine.step_start.for_status()
             ranks.announce()
 
-    def _join(self, membership: Membership) -> None:
+    def _join(self, membership: GroupMembership) -> None:
         self._division.plan = membership.plan
         self._group.enter(membership.seats, membership.standing)
         line = f"rank {self._ranks.rank} trains from step {membership.updates} on, with the state of the others"
@@ -222,6 +222,6 @@ class Joining:
         self._clock.restart(is_timed=False)
         ranks.behind_until = START
         own.earlier = min(own.earlier, own.position)
-        own.wants, own.in_exchange, own.in_step = None, True, not ranks.is_guest
+        own.wants, own.in_exchange, own.in_step = None, True, not ranks.is_extra_worker
         ranks.on_announcement()
         return inexact

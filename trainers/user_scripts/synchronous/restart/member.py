@@ -11,9 +11,9 @@ from gosgd.trainers.user_scripts.health.replicas import ReplicaWatch
 from gosgd.trainers.user_scripts.process import ScriptProcess
 from gosgd.trainers.user_scripts.ranks.status import Status
 from gosgd.trainers.user_scripts.signal_handlers import SignalHandlers
-from gosgd.trainers.user_scripts.synchronous.balancing.ledger import Ledger
+from gosgd.trainers.user_scripts.synchronous.balancing.ledger import WorkLedger
 from gosgd.trainers.user_scripts.synchronous.restart.catch_up import NEVER, CatchUp
-from gosgd.trainers.user_scripts.synchronous.restart.checkpoints import Checkpoints
+from gosgd.trainers.user_scripts.synchronous.restart.checkpoints import Checkpointer
 from gosgd.trainers.user_scripts.synchronous.restart.context import RankContext
 from gosgd.trainers.user_scripts.synchronous.restart.evaluation_weights import EvaluationWeights
 from gosgd.trainers.user_scripts.synchronous.restart.faults import FaultHandler
@@ -21,9 +21,9 @@ from gosgd.trainers.user_scripts.synchronous.restart.joining import Joining
 from gosgd.trainers.user_scripts.synchronous.restart.positions import LoopPosition
 from gosgd.trainers.user_scripts.synchronous.restart.progress import ReplayProgress
 from gosgd.trainers.user_scripts.synchronous.restart.recovery_server import RecoveryServer
-from gosgd.trainers.user_scripts.synchronous.restart.state_machine import Action, Applicant, Ending, Load, Role
+from gosgd.trainers.user_scripts.synchronous.restart.state_machine import Applicant, Ending, Load, RecoveryAction, Role
 from gosgd.trainers.user_scripts.synchronous.step.models import DDPModel
-from gosgd.trainers.user_scripts.synchronous.step.reports import Report
+from gosgd.trainers.user_scripts.synchronous.step.reports import StepReport
 
 _POLL_S = 0.02
 _POLL_IN_STEPS_S = 0.2
@@ -31,7 +31,7 @@ _POLL_IN_STEPS_S = 0.2
 _SLOW_LINK = 1 / 3
 
 
-class Member:
+class ScriptMember:
     """One process, whether or not it takes part in the all-reduces at present.
 
     Attributes:
@@ -55,11 +55,11 @@ class Member:
 
         self._server = server = RecoveryServer(context)
         self.catch_up = CatchUp(ranks, context.store.read_snapshot)
-        self.checkpoints = Checkpoints(context, server)
+        self.checkpoints = Checkpointer(context, server)
         self.joining = Joining(context, process, self.checkpoints, self.catch_up, server)
         self.weights = EvaluationWeights(context, self.checkpoints, self.catch_up, server)
         self.faults = FaultHandler(context, self.checkpoints, server, handlers)
-        self.ledger = Ledger(ranks, group)
+        self.ledger = WorkLedger(ranks, group)
         self.replicas = ReplicaWatch(ranks, lambda: [(one.module, one.synchronized) for one in models])
         self.reduced: list[DDPModel] = []
         self._progress = ReplayProgress(context.run.log)
@@ -116,9 +116,13 @@ class Member:
         self.replicas.begin_step(machine.updates)
 
         action = machine.action_at_step_start(agreed)
-        if action is Action.SAVE_AND_STOP:
+        if action is RecoveryAction.SAVE_AND_STOP:
             self.faults.stop(saves=self.checkpoints.is_writer(agreed.stopping))
-        if action is Action.SAVE_IF_DUE and self._store.begin_period() and self.checkpoints.is_writer(group.members):
+        if (
+            action is RecoveryAction.SAVE_IF_DUE
+            and self._store.begin_period()
+            and self.checkpoints.is_writer(group.members)
+        ):
             self._clock.is_timed = False
             self.checkpoints.save(in_background=True)
         if agreed.stopping:  # an all-reduce in place that began without the leaving rank might destroy the gradient
@@ -157,7 +161,7 @@ class Member:
 
     def read_reports(self) -> None:
         """Pass the reports of the last commit on, and correct the gradient if a rank has died with moved rows."""
-        reports = {rank: Report.decode(data) for rank, data in self._group.reports.items()}
+        reports = {rank: StepReport.decode(data) for rank, data in self._group.reports.items()}
         self._clock.restart()
         self._division.add_reports(reports)
         farthest = LoopPosition.from_number(int(max([one.position for one in reports.values()])))
@@ -184,7 +188,7 @@ class Member:
         machine = self._machine
         if not machine.expects_update:
             return
-        end = NEVER if machine.is_member or self._journal.repeats else self.catch_up.end
+        end = NEVER if machine.is_member or self._journal.replays else self.catch_up.end
         load = machine.on_update(None if end == NEVER else LoopPosition.from_number(end.step))
         self._store_position()
         if not machine.trains:

@@ -11,9 +11,9 @@ from gosgd.trainers.user_scripts.synchronous.restart.context import RankContext
 from gosgd.trainers.user_scripts.synchronous.restart.positions import LoopPosition
 from gosgd.trainers.user_scripts.synchronous.restart.snapshots import (
     COMPLETE,
-    Membership,
-    Snapshot,
+    GroupMembership,
     Snapshots,
+    StateSnapshot,
     admission_record,
     answer_record,
     due_record,
@@ -98,9 +98,9 @@ class RecoveryServer:
     def _is_on_nearest_host(self, rank: int, process: Status) -> bool:
         return all(status.host == self._ranks.own.host for _, status in self._senders(rank, process)[:1])
 
-    def _membership(self) -> Membership:
+    def _membership(self) -> GroupMembership:
         machine, group = self._machine, self._group
-        return Membership(
+        return GroupMembership(
             updates=machine.updates,
             used={one.number for one in self._models if one.syncs},
             seats=group.members,
@@ -114,7 +114,7 @@ class RecoveryServer:
         state, membership = self._models.state.read(is_whole=True), self._membership()
         if not membership.is_of_step_start:
             self.warn_of_changed_weights("a restarted rank")
-        self._snapshots.write(name, Snapshot(self._ranks.own.position, state, membership))
+        self._snapshots.write(name, StateSnapshot(self._ranks.own.position, state, membership))
 
     def warn_of_changed_weights(self, receiver: str) -> None:
         """Warn if the script has changed its weights for an evaluation, and the trained ones are not kept."""
@@ -166,7 +166,7 @@ class RecoveryServer:
         if not lacks_rank and (not is_needed or state.weight_bytes() > _ALWAYS_KEPT_BYTES):
             return
         if ranks.board.put(f"keeps-{position}-{ranks.own.host}") and not self._snapshots.has_kept(position):
-            self._snapshots.keep(Snapshot(position, state.read(is_whole=lacks_rank)), is_news=lacks_rank)
+            self._snapshots.keep(StateSnapshot(position, state.read(is_whole=lacks_rank)), is_news=lacks_rank)
 
     def publish_fingerprint(self) -> None:
         """Publish this position under a hash of the weights, for a restarted script that loads them from its file."""
@@ -181,7 +181,7 @@ class RecoveryServer:
         statuses = {rank: self._ranks.status(rank) for rank in missing}
         return {rank: max(one.position, one.earlier).step if one else 0 for rank, one in statuses.items()}
 
-    def all_kept(self) -> list[Snapshot]:
+    def all_kept(self) -> list[StateSnapshot]:
         """Return what `keep_weights` has kept on this host."""
         return self._snapshots.all_kept()
 

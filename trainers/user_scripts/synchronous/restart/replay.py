@@ -11,15 +11,15 @@ from typing import Any
 from torch import Tensor
 
 from gosgd.trainers.user_scripts import deviations
-from gosgd.trainers.user_scripts.journal.batches import Batches
-from gosgd.trainers.user_scripts.journal.calls import Calls
+from gosgd.trainers.user_scripts.journal.batches import BatchRecorder
+from gosgd.trainers.user_scripts.journal.calls import CallRecorder
 from gosgd.trainers.user_scripts.journal.frames import OPEN, Entry, Key
-from gosgd.trainers.user_scripts.journal.journal import tick_of_step, tick_of_sum
+from gosgd.trainers.user_scripts.journal.journal import tick_of_all_reduce, tick_of_step
 from gosgd.trainers.user_scripts.journal.layouts import Layouts
-from gosgd.trainers.user_scripts.journal.operations import Operations
-from gosgd.trainers.user_scripts.journal.recorder import Recorder
+from gosgd.trainers.user_scripts.journal.operations import CollectiveRecorder
+from gosgd.trainers.user_scripts.journal.recorder import JournalRecorder
 from gosgd.trainers.user_scripts.journal.stand_ins import Origin, is_hollow, is_plain
-from gosgd.trainers.user_scripts.journal.values import Values
+from gosgd.trainers.user_scripts.journal.values import ValueRecorder
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.state.built_objects import BUILT
 from gosgd.trainers.user_scripts.state.changes import is_scan_due
@@ -33,11 +33,11 @@ from gosgd.trainers.user_scripts.synchronous.step.models import DDPModel, Models
 _GRAPHS, _STEP = "graphs", "step"
 
 
-class Replay:
+class StepReplay:
     """What a process records in its steps, and what takes the place of their work when it repeats them.
 
     Args:
-        say: shows a line on the terminal, with a level.
+        log: shows a line on the terminal, with a level.
         members_are_near: returns whether the members may admit this process within a few steps.
 
     Attributes:
@@ -49,21 +49,23 @@ class Replay:
         ranks: Ranks,
         machine: StateMachine,
         models: Models,
-        say: Callable[..., None],
+        log: Callable[..., None],
         members_are_near: Callable[[], bool],
     ) -> None:
         self._ranks = ranks
         self._machine = machine
         self._models = models
         self._members_are_near = members_are_near
-        self.recorder = recorder = Recorder(ranks, machine, say)
+        self.recorder = recorder = JournalRecorder(ranks, machine, log)
         self.journal = recorder.journal
         self.unwatched = recorder.unwatched
         self._stand_ins = recorder.stand_ins
         self._layouts = layouts = Layouts(recorder)
-        self.batches = Batches(recorder, layouts, lambda: self.can_skip and models.are_warm and not self.is_near())
-        self.calls = Calls(recorder, layouts, self.is_near)
-        self.operations = Operations(recorder)
+        self.batches = BatchRecorder(
+            recorder, layouts, lambda: self.can_skip and models.are_warm and not self.is_near()
+        )
+        self.calls = CallRecorder(recorder, layouts, self.is_near)
+        self.operations = CollectiveRecorder(recorder)
         self._slots = ModuleState(BUILT, ranks.board, ranks.rank, ranks.size, self._stand_ins, self._is_mid_step)
         models.slots = self._slots
         self._check = RecoveryCheck(ranks, self.journal, self._slots)
@@ -76,7 +78,7 @@ class Replay:
     def add_model(self, model: DDPModel) -> None:
         """Prepare for a new DDP. From the first one on, the journal sees the operations of the script."""
         self.recorder.generators.device = self._slots.device = model.device
-        self.unwatched.install(Values(self.recorder))
+        self.unwatched.install(ValueRecorder(self.recorder))
         self.recorder.has_stale_weights = False
         self._hollow.clear()
         if self._machine.is_behind:
@@ -113,20 +115,20 @@ class Replay:
     def end_pass(self, sums: bool) -> None:
         """Record or restore the modules' state after a backward pass. One that `sums` calls this before its commit."""
         journal, machine = self.journal, self._machine
-        if machine.is_behind and not journal.repeats:  # the job has made this pass without this rank
+        if machine.is_behind and not journal.replays:  # the job has made this pass without this rank
             self._slots.own.clear()
-        if sums or journal.repeats:  # a skipped pass does not show whether it would have summed
+        if sums or journal.replays:  # a skipped pass does not show whether it would have summed
             with self.recorder.safeguard:
                 if machine.trains:
                     self._slots.changes.poll_in_step(has_updated=machine.updates_in_step > 0)
-                self._cut(tick_of_sum(journal.position), begins_step=False)
+                self._cut(tick_of_all_reduce(journal.position), begins_step=False)
 
     def _is_mid_step(self) -> bool:
         return self._machine.trains and self._has_begun_pass and not self._machine.updates_in_step
 
     def _cut(self, tick: int, begins_step: bool) -> None:
         journal, slots = self.journal, self._slots
-        if journal.repeats:
+        if journal.replays:
             slots.restore_own(*self._find_values(journal.find_recent, f"{{}} {tick}"))
             if slots.own and not begins_step and self._ranks.rank:
                 self._expect_buffers(self._find_values(functools.partial(journal.find_held, 0), f"{{}} {tick}")[0])
@@ -159,7 +161,7 @@ class Replay:
     def follow_saved_buffers(self) -> None:
         """Record or restore the buffers where the script copies or saves its models. A snapshot has one rank's."""
         journal = self.journal
-        if journal.repeats:
+        if journal.replays:
             self._slots.restore(self._find_values(journal.find, "saved {}")[0])
         elif (record := self._slots.record_buffers()) and journal.has_room(sum(one.nbytes for one in record.vectors)):
             journal.add(Key(journal.position, "saved state"), record.entry(journal.part_of))
@@ -173,7 +175,7 @@ class Replay:
 
     def note_gradient_call(self) -> None:
         """Record that this step calls `torch.autograd.grad`, so that a replay computes its passes."""
-        if not self.journal.repeats and self.journal.key(_GRAPHS).name.endswith(".1"):
+        if not self.journal.replays and self.journal.key(_GRAPHS).name.endswith(".1"):
             with self.recorder.safeguard:
                 self.journal.add(Key(self._machine.step_start.number, _GRAPHS), Entry(None))
 
@@ -202,11 +204,11 @@ class Replay:
         """Prepare a backward pass that is computed, and check its loss. In a replay it only orders DDP's buckets."""
         self.make_gradients_writable()
         loss = roots[0] if isinstance(roots, tuple | list) and roots else roots
-        is_real = not self.journal.repeats and not self._machine.is_behind and not self.recorder.has_stale_weights
+        is_real = not self.journal.replays and not self._machine.is_behind and not self.recorder.has_stale_weights
         if is_real and is_plain(loss) and loss.numel() == 1 and loss.is_floating_point():
             with self.recorder.safeguard:
                 self._check.check_loss(loss, self._machine.trains)
-        self.recorder.is_discarded = self._machine.is_behind and self.journal.repeats
+        self.recorder.is_discarded = self._machine.is_behind and self.journal.replays
         try:
             yield
         finally:
@@ -243,18 +245,18 @@ class Replay:
 
     def end_script(self) -> None:
         """Report the deviations of a rank that was restarted after the last step, and so has never called `end`."""
-        if not self._machine.is_member and not self._ranks.is_guest:
+        if not self._machine.is_member and not self._ranks.is_extra_worker:
             self._check.report_flaws(self._slots.flaws)
 
     def end(self) -> str:
         """Report the deviations of the replay, and free its memory. Return the end of a line for the user."""
-        self.journal.end_repetition()
+        self.journal.end_replay()
         flaws = self._slots.end_replay()
         for part in (self.journal, self._stand_ins, self._layouts, self.batches, self.calls):
             part.forget()
         self.forget_gradients()
         self._hollow.clear()
-        if self._ranks.is_guest:
+        if self._ranks.is_extra_worker:
             return ""
         self._check.end_replay(flaws)
         if self.journal.end == OPEN:

@@ -11,13 +11,13 @@ from gosgd.trainers.user_scripts.ranks.history import History
 from gosgd.trainers.user_scripts.ranks.status import Position, Status
 from gosgd.trainers.user_scripts.ranks.tensor_records import decode, encode
 from gosgd.trainers.user_scripts.synchronous.balancing.division import Plan
-from gosgd.trainers.user_scripts.synchronous.step.step_group import Seat
+from gosgd.trainers.user_scripts.synchronous.step.step_group import GroupMember
 
 COMPLETE = "training-complete"
 """The record with the position at which the members have completed the script."""
 
 
-class Membership(NamedTuple):
+class GroupMembership(NamedTuple):
     """What a process needs beside the state of the script to continue as the members do.
 
     Attributes:
@@ -29,7 +29,7 @@ class Membership(NamedTuple):
 
     updates: int
     used: set[int]
-    seats: dict[int, Seat]
+    seats: dict[int, GroupMember]
     standing: Standing
     plan: Plan
     step_start: Position
@@ -40,7 +40,7 @@ class Membership(NamedTuple):
         return self.is_of_step_start and self.step_start == position
 
 
-class Snapshot(NamedTuple):
+class StateSnapshot(NamedTuple):
     """A state and its place in the script.
 
     Attributes:
@@ -50,7 +50,7 @@ class Snapshot(NamedTuple):
 
     position: Position
     state: dict[str, Any]
-    membership: Membership | None = None
+    membership: GroupMembership | None = None
 
 
 class Snapshots:
@@ -60,34 +60,34 @@ class Snapshots:
         self._board = board
         self._history = History(board, "kept-state-")
 
-    def write(self, name: str, snapshot: Snapshot, is_news: bool = True) -> None:
+    def write(self, name: str, snapshot: StateSnapshot, is_news: bool = True) -> None:
         """Write a snapshot, unless its name exists. Without `is_news` it stays on this host."""
         tree, tensors = to_tree(snapshot.state)
         about = snapshot.position, tree, list(tensors), snapshot.membership
         self._board.put_parts(name, *encode(about, list(tensors.values())), is_news)  # type: ignore[arg-type]
 
-    def read(self, name: str) -> Snapshot | None:
+    def read(self, name: str) -> StateSnapshot | None:
         """Return a snapshot whose tensors are views of its record, or None if there is none."""
         record = self._board.map(name)
         if record is None:
             return None
         (position, tree, names, membership), tensors = decode(record)
-        return Snapshot(position, from_tree(tree, dict(zip(names, tensors, strict=True))), membership)
+        return StateSnapshot(position, from_tree(tree, dict(zip(names, tensors, strict=True))), membership)
 
     def has_kept(self, position: Position) -> bool:
         """Return whether the state of a position is kept."""
         return self._board.has(self._history.record(position))
 
-    def keep(self, snapshot: Snapshot, is_news: bool) -> None:
+    def keep(self, snapshot: StateSnapshot, is_news: bool) -> None:
         """Keep a snapshot, and remove the oldest ones if they take too much space."""
         self.write(self._history.record(snapshot.position), snapshot, is_news)
         self._history.remove_oldest()
 
-    def kept(self, position: Position) -> Snapshot | None:
+    def kept(self, position: Position) -> StateSnapshot | None:
         """Return the snapshot of a position, or None if it is not kept."""
         return self.read(self._history.record(position))
 
-    def all_kept(self) -> list[Snapshot]:
+    def all_kept(self) -> list[StateSnapshot]:
         """Return the snapshots of all positions."""
         return [snapshot for snapshot in map(self.kept, self._history.positions()) if snapshot is not None]
 

@@ -71,7 +71,7 @@ class Load(Enum):
     """The same at the position of the checkpoint, which may have weights that the script has swapped in to evaluate."""
 
 
-class Action(Enum):
+class RecoveryAction(Enum):
     """What a process does about a stop signal or a missing rank."""
 
     CONTINUE = auto()
@@ -273,11 +273,11 @@ class StateMachine:
         agreed, self._agreed = self._agreed, _NOTHING_AGREED
         return agreed
 
-    def action_at_step_start(self, agreed: Agreed) -> Action:
+    def action_at_step_start(self, agreed: Agreed) -> RecoveryAction:
         """Return whether to save or stop. A rank stops only after a commit has told the others that one does."""
         if not self.is_stop_requested:
-            return Action.SAVE_IF_DUE
-        return Action.SAVE_AND_STOP if agreed.stopping else Action.CONTINUE
+            return RecoveryAction.SAVE_IF_DUE
+        return RecoveryAction.SAVE_AND_STOP if agreed.stopping else RecoveryAction.CONTINUE
 
     def on_passes_planned(self, needs_real_passes: bool) -> None:
         """Decide whether the rest of this step is skipped."""
@@ -384,7 +384,7 @@ class StateMachine:
         return [*loads, Load.WEIGHTS_BEFORE_EVALUATION] if reads else loads
 
     @property
-    def repeats_earlier_job(self) -> bool:
+    def replays_earlier_job(self) -> bool:
         """Whether this rank has run the present line in the job that it resumes, and so must not overwrite files."""
         if self.resume is None:
             return False
@@ -440,18 +440,18 @@ class StateMachine:
 
     # ---- stop signals and deaths
 
-    def on_stop_signal(self) -> Action:
+    def on_stop_signal(self) -> RecoveryAction:
         """Store the request to stop. A replay ends at once, or the script might save weights that are not the job's."""
         if self.role not in (Role.TRAINING, Role.PLAIN):
-            return Action.EXIT
+            return RecoveryAction.EXIT
         self.is_stop_requested = True
-        return Action.CONTINUE
+        return RecoveryAction.CONTINUE
 
-    def action_without_rank(self) -> Action:
+    def action_without_rank(self) -> RecoveryAction:
         """Return what to do before an operation goes on without a rank. A job that stops restarts no rank."""
-        return Action.SAVE_AND_STOP if self.is_stop_requested and self.can_save else Action.CONTINUE
+        return RecoveryAction.SAVE_AND_STOP if self.is_stop_requested and self.can_save else RecoveryAction.CONTINUE
 
-    def action_for_restarting_rank(self, has_gradient: bool, can_restart_all: bool) -> Action:
+    def action_for_restarting_rank(self, has_gradient: bool, can_restart_all: bool) -> RecoveryAction:
         """Return what to do in an all-reduce of gradients that lacks a rank which is being restarted.
 
         Args:
@@ -459,15 +459,15 @@ class StateMachine:
             can_restart_all: whether the launcher could start all ranks again.
         """
         if self.is_stop_requested or not self.trains:
-            return Action.CONTINUE
+            return RecoveryAction.CONTINUE
         # The restarted rank would lack the result of an earlier all-reduce in its gradient.
         can_rejoin = self.gradients is not Gradients.REDUCED
         if not (can_rejoin and has_gradient) and can_restart_all and self.can_save:
-            return Action.SAVE_AND_RESTART_ALL
-        return Action.WAIT_FOR_RESTART if can_rejoin else Action.CONTINUE
+            return RecoveryAction.SAVE_AND_RESTART_ALL
+        return RecoveryAction.WAIT_FOR_RESTART if can_rejoin else RecoveryAction.CONTINUE
 
-    def action_for_lost_gradient(self, can_restart_all: bool) -> Action:
+    def action_for_lost_gradient(self, can_restart_all: bool) -> RecoveryAction:
         """Return what to do before an all-reduce is repeated with zeros for this rank's gradient."""
         if not (can_restart_all and self.can_save):
-            return Action.CONTINUE
-        return Action.SAVE_AND_STOP if self.is_stop_requested else Action.SAVE_AND_RESTART_ALL
+            return RecoveryAction.CONTINUE
+        return RecoveryAction.SAVE_AND_STOP if self.is_stop_requested else RecoveryAction.SAVE_AND_RESTART_ALL

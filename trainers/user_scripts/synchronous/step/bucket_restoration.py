@@ -15,7 +15,7 @@ from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from gosgd.gossip.devices.out_of_memory import DeviceMemory
-from gosgd.trainers.user_scripts.collectives.call import Call, Restore
+from gosgd.trainers.user_scripts.collectives.call import CollectiveCall, Restore
 
 _MARGIN = 0.05
 """The part of the GPU that backups leave free, for the gaps of the allocator and for larger batches."""
@@ -56,7 +56,7 @@ class BucketRestoration:
         """Let this backward pass decide anew whether backups fit, or forbid them."""
         self._has_room = None if may_back_up else False
 
-    def prepare(self, call: Call, is_of_hook: bool) -> Restore | None:
+    def prepare(self, call: CollectiveCall, is_of_hook: bool) -> Restore | None:
         """Return the function that restores the tensor of an all-reduce, or None if there is no memory for that."""
         tensor = call.inputs[0]
         slots = None if is_of_hook or self._slots is None else self._slots.get(tensor.data_ptr())

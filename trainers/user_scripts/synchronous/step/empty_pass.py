@@ -20,7 +20,7 @@ def make_empty_pass(models: Iterable[DDPModel]) -> None:
             root = _Touch.apply(*parameters)  # type: ignore[no-untyped-call]
         for model, its in due:
             if its:
-                model.prepare_sum([root])
+                model.prepare_all_reduce([root])
         with _without_hooks(parameters):
             torch.autograd.backward(root)
 

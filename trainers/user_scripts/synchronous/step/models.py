@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from gosgd.trainers.user_scripts.collectives.call import Call
+from gosgd.trainers.user_scripts.collectives.call import CollectiveCall
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.ranks.tensor_records import decode, encode
 from gosgd.trainers.user_scripts.recovery.script_state import ScriptState
@@ -88,16 +88,16 @@ class DDPModel:
         self._elements_to_sum = self._elements
         self.restoration.begin_pass(may_back_up)
 
-    def count_bucket(self, call: Call) -> None:
+    def count_bucket(self, call: CollectiveCall) -> None:
         """Count the elements of a bucket whose all-reduce begins."""
         self._elements_to_sum -= call.inputs[0].numel()
 
     @property
-    def has_begun_all_sums(self) -> bool:
+    def has_begun_all_buckets(self) -> bool:
         """Whether the present backward pass has given all buckets to the group."""
         return self._elements_to_sum <= 0
 
-    def note_sum(self) -> None:
+    def count_all_reduce(self) -> None:
         """Count a backward pass with an all-reduce. The first one shows which parameters a static graph uses."""
         self.syncs += 1
         if self.syncs == 1 and self.has_static_graph:
@@ -124,7 +124,7 @@ class DDPModel:
             self.buffers.take_received()
         ddp.require_forward_param_sync = torch.is_grad_enabled() and ddp.require_backward_grad_sync
 
-    def prepare_sum(self, roots: Sequence[Tensor]) -> None:
+    def prepare_all_reduce(self, roots: Sequence[Tensor]) -> None:
         """Do what a forward pass outside `no_sync` does, for the backward pass from some tensors."""
         ddp = self.ddp()
         self.reducer.prepare_for_forward()
@@ -135,7 +135,9 @@ class DDPModel:
         if self.syncs and not self.is_warm and self.ddp().reducer._rebuild_buckets():
             self.ddp()._has_rebuilt_buckets = True
 
-    def agree_on_buckets(self, call: Call, ranks: Ranks, group: StepGroup, has_members: Callable[[], bool]) -> None:
+    def agree_on_buckets(
+        self, call: CollectiveCall, ranks: Ranks, group: StepGroup, has_members: Callable[[], bool]
+    ) -> None:
         """Answer a broadcast with which DDP orders its buckets. A restarted rank needs the order of the others."""
         name = self._buckets_record()
         self._broadcasts += 1

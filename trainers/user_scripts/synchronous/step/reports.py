@@ -6,7 +6,7 @@ import struct
 from typing import NamedTuple
 
 
-class Report(NamedTuple):
+class StepReport(NamedTuple):
     """A member's times and requests since the last all-reduce of gradients. All fields travel as float64.
 
     Attributes:
@@ -49,10 +49,10 @@ class Report(NamedTuple):
         return _LAYOUT.pack(*self)
 
     @classmethod
-    def decode(cls, data: bytes) -> Report:
+    def decode(cls, data: bytes) -> StepReport:
         return cls(*_LAYOUT.unpack(data))
 
-    def plus(self, later: Report) -> Report:
+    def plus(self, later: StepReport) -> StepReport:
         """Return the report of the work in this one and a later one. A step may have several sums."""
         return later._replace(
             seconds=self.seconds and later.seconds and self.seconds + later.seconds,
@@ -64,4 +64,4 @@ class Report(NamedTuple):
         )
 
 
-_LAYOUT = struct.Struct(f"<{len(Report._fields)}d")
+_LAYOUT = struct.Struct(f"<{len(StepReport._fields)}d")

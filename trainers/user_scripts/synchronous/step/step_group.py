@@ -29,7 +29,7 @@ from gosgd.gossip.membership.failure_detector import Liveness
 from gosgd.gossip.synchronous.commits import Action, Commits, Standing, reconcile
 from gosgd.gossip.synchronous.group import GroupBrokenError, text_of
 from gosgd.gossip.synchronous.quorum import may_succeed
-from gosgd.trainers.user_scripts.collectives.call import CPU, Call, Restore
+from gosgd.trainers.user_scripts.collectives.call import CPU, CollectiveCall, Restore
 from gosgd.trainers.user_scripts.collectives.operations import ScriptWork
 from gosgd.trainers.user_scripts.collectives.roll_call import Invitation, LostRankError, RollCalls, Team
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
@@ -39,7 +39,7 @@ from gosgd.trainers.user_scripts.ranks.waits import GRADIENTS
 _CONNECTED = "founders-connected"
 
 
-class Listener(Protocol):
+class GroupListener(Protocol):
     """Is told of missing ranks. Each method may end the operation with an error."""
 
     def on_member_lost(self, rank: int) -> None:
@@ -58,7 +58,7 @@ class Listener(Protocol):
         """Is called while this member waits for ranks that may be training on the other side of a split network."""
 
 
-class Seat(NamedTuple):
+class GroupMember(NamedTuple):
     """The process that a rank has in the group.
 
     Attributes:
@@ -79,7 +79,7 @@ class StepWork(ScriptWork):
     """
 
     def __init__(
-        self, group: StepGroup, call: Call, is_deferred: bool, prepare_restore: Callable[[], Restore | None]
+        self, group: StepGroup, call: CollectiveCall, is_deferred: bool, prepare_restore: Callable[[], Restore | None]
     ) -> None:
         super().__init__(call)
         self._group = group
@@ -166,12 +166,12 @@ class StepGroup:
         self._began_at = 0.0
         self._spare: list[Tensor] = []
         self._messages: dict[int, bytes] = {}
-        self._earlier_members: list[dict[int, Seat]] = []
-        self.members: dict[int, Seat] = {}
+        self._earlier_members: list[dict[int, GroupMember]] = []
+        self.members: dict[int, GroupMember] = {}
         self.reports: dict[int, bytes] = {}
         self.is_waiting = self.awaits_restart = False
 
-    def attach(self, listener: Listener, report: Callable[[], bytes]) -> None:
+    def attach(self, listener: GroupListener, report: Callable[[], bytes]) -> None:
         """Set the callbacks, before the first operation.
 
         Args:
@@ -198,7 +198,10 @@ class StepGroup:
     # ---- operations
 
     def begin(
-        self, call: Call, is_deferred: bool = False, prepare_restore: Callable[[], Restore | None] | None = None
+        self,
+        call: CollectiveCall,
+        is_deferred: bool = False,
+        prepare_restore: Callable[[], Restore | None] | None = None,
     ) -> StepWork:
         """Begin a sum, or a broadcast from the lowest member; see `StepWork`. By default its inputs get a backup."""
         work = StepWork(self, call, is_deferred, prepare_restore or (lambda: call.back_up(call.device)))
@@ -212,7 +215,9 @@ class StepGroup:
             self._start(work, self._team)
         return work
 
-    def begin_gradients(self, call: Call, is_deferred: bool, prepare_restore: Callable[[], Restore | None]) -> StepWork:
+    def begin_gradients(
+        self, call: CollectiveCall, is_deferred: bool, prepare_restore: Callable[[], Restore | None]
+    ) -> StepWork:
         """Begin an all-reduce of gradients, which waits for ranks that are being restarted."""
         if self._expects_return and not self._pending:
             self._leave_team()
@@ -290,9 +295,9 @@ class StepGroup:
     def _commit(self, messages: dict[int, bytes]) -> None:
         assert self._sums is not None
         present, values = self._sums
-        founders = sum(rank < self._ranks.size for rank in present)  # an extra worker has no samples of its own
+        initial_ranks = sum(rank < self._ranks.size for rank in present)  # an extra worker has no samples of its own
         for work, results in zip(self._pending, values, strict=True):
-            work.call.scale(results, self._ranks.size / max(1, founders))
+            work.call.scale(results, self._ranks.size / max(1, initial_ranks))
             work.call.deliver(results)
         if len(present) > 1:  # the first touch of new host memory takes several times as long as a copy
             self._spare = [one for results in values for one in results if one.is_cpu and not one.is_sparse]
@@ -358,8 +363,8 @@ class StepGroup:
 
     def _candidates(self) -> list[int]:
         """Return the members, and at an all-reduce of gradients also the initial ranks that may rejoin there."""
-        founders = range(self._ranks.size) if self._has_gradients else ()
-        return [rank for rank in sorted({*self.members, *founders}) if not self._is_dropped(rank)]
+        initial_ranks = range(self._ranks.size) if self._has_gradients else ()
+        return [rank for rank in sorted({*self.members, *initial_ranks}) if not self._is_dropped(rank)]
 
     def _awaits(self, rank: int, status: Status | None) -> bool:
         will_come = self._is_seated(rank, status)
@@ -389,7 +394,7 @@ class StepGroup:
                 return False
         return True
 
-    def _liveness(self, rank: int, seat: Seat, is_present: bool) -> Liveness:
+    def _liveness(self, rank: int, seat: GroupMember, is_present: bool) -> Liveness:
         status = self._ranks.status(rank)
         is_replaced = status is not None and seat.generation not in (None, status.generation)
         if status is None or is_replaced or self._board.has(_drop_record(rank, seat.since)):
@@ -453,7 +458,7 @@ class StepGroup:
         for rank, entry in team.entries.items():
             seat = self.members.get(rank)
             is_new = seat is None or self._board.has(self._seated_record(rank, entry.generation))
-            seats[rank] = Seat(entry.generation, now if seat is None or is_new else seat.since)
+            seats[rank] = GroupMember(entry.generation, now if seat is None or is_new else seat.since)
         lost = [rank for rank, seat in self.members.items() if not _stays(seat, seats.get(rank))]
         if not self._restore_inputs():
             self._listener.on_gradient_lost(lost)
@@ -489,15 +494,15 @@ class StepGroup:
 
     def admit(self, rank: int, generation: int) -> None:
         """Add a member. All members call this between the same two commits."""
-        self.members[rank] = Seat(generation, self.standing.sums)
+        self.members[rank] = GroupMember(generation, self.standing.sums)
         self._leave_team()
 
-    def enter(self, members: dict[int, Seat], standing: Standing) -> None:
+    def enter(self, members: dict[int, GroupMember], standing: Standing) -> None:
         """Join the group with the members and the last commit that a peer has sent."""
         ranks = self._ranks
         self._commits.received(standing)
         self._earlier_members = []
-        self.members = members | {ranks.rank: Seat(ranks.own.generation, standing.sums)}
+        self.members = members | {ranks.rank: GroupMember(ranks.own.generation, standing.sums)}
         self._board.put(self._seated_record(ranks.rank, ranks.own.generation))
 
     def expect_departure(self) -> None:
@@ -518,7 +523,7 @@ class StepGroup:
             self._roll_calls.close()
 
 
-def _stays(before: Seat, after: Seat | None) -> bool:
+def _stays(before: GroupMember, after: GroupMember | None) -> bool:
     return after is not None and before.generation in (None, after.generation)
 
 
@@ -531,13 +536,13 @@ def _short(commit: str) -> str:
     return hashlib.blake2b(commit.encode(), digest_size=8).hexdigest()
 
 
-def sum_of(tensor: Tensor, reduction: Any = dist.ReduceOp.SUM) -> Call:
+def sum_of(tensor: Tensor, reduction: Any = dist.ReduceOp.SUM) -> CollectiveCall:
     """Return the call of an all-reduce."""
     options = dist.AllreduceOptions()
     options.reduceOp = reduction
-    return Call("all_reduce", "allreduce", ([tensor],), options, [tensor], [tensor])
+    return CollectiveCall("all_reduce", "allreduce", ([tensor],), options, [tensor], [tensor])
 
 
-def broadcast_of(tensors: Sequence[Tensor]) -> Call:
+def broadcast_of(tensors: Sequence[Tensor]) -> CollectiveCall:
     """Return the call of a broadcast from the lowest member."""
-    return Call("broadcast", "broadcast", (list(tensors),), dist.BroadcastOptions(), tensors, tensors)
+    return CollectiveCall("broadcast", "broadcast", (list(tensors),), dist.BroadcastOptions(), tensors, tensors)

@@ -48,9 +48,9 @@ class DelayedSums:
     def prepare(self, models: Iterable[DDPModel], roots: Sequence[Tensor]) -> None:
         """Let the backward pass from some tensors sum the gradients of those models that are due."""
         for model in self._take_due(models):
-            model.prepare_sum(roots)
+            model.prepare_all_reduce(roots)
 
-    def sum_now(self, models: Iterable[DDPModel]) -> None:
+    def all_reduce_now(self, models: Iterable[DDPModel]) -> None:
         """Sum the gradients that the models have, in a backward pass that adds nothing to them."""
         make_empty_pass(self._take_due(models))
 

@@ -16,7 +16,7 @@ from gosgd.gossip.devices.out_of_memory import is_out_of_memory
 from gosgd.trainers.user_scripts.safeguard import describe_error
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.batches import Batch, Inputs
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.computation import Computation
-from gosgd.trainers.user_scripts.synchronous.balancing.rows.joining import Count, Counter, Kind, Rule
+from gosgd.trainers.user_scripts.synchronous.balancing.rows.joining import Divisor, Divisors, JoinKind, JoinRule
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.obstacle import NotDivisibleError
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.probe import ROWS, Probe, run_probe
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.sketches import sketch
@@ -48,7 +48,7 @@ class Summary(NamedTuple):
 
 
 @dataclass
-class Finding:
+class ExperimentResult:
     """The result of an experiment that has succeeded.
 
     Attributes:
@@ -61,7 +61,7 @@ class Finding:
 
     batch: Batch
     skeleton: bytes
-    rules: list[Rule]
+    rules: list[JoinRule]
     tolerance: float
     differences: set[str]
     sizes: dict[int, int]
@@ -100,14 +100,14 @@ class Experiment:
     """
 
     def __init__(
-        self, call: Computation, ask_helpers: AskHelpers, fits: float, dispute: tuple[Count, Count] | None
+        self, call: Computation, ask_helpers: AskHelpers, fits: float, dispute: tuple[Divisor, Divisor] | None
     ) -> None:
         self._call = call
         self._ask_helpers = ask_helpers
         self._fits = fits
         self._dispute = dispute
 
-    def run(self, guesses: Sequence[Batch]) -> Finding:
+    def run(self, guesses: Sequence[Batch]) -> ExperimentResult:
         """Return the finding for the first guess of the rows that is right.
 
         Raises:
@@ -125,7 +125,7 @@ class Experiment:
                 errors.append(NotDivisibleError(f"fails in an experiment with fewer rows ({describe_error(error)})"))
         raise errors[0] if errors else NotDivisibleError("has no input with a row for each sample")
 
-    def _try_sizes(self, batch: Batch) -> Finding:
+    def _try_sizes(self, batch: Batch) -> ExperimentResult:
         most = min(
             batch.rows, max(5 if batch.rows >= 8 else 3, batch.rows // 4), max(3, round(self._fits * batch.rows))
         )
@@ -139,14 +139,14 @@ class Experiment:
 
     def _choose_rows(self, batch: Batch, rows: int) -> list[int]:
         """Choose the rows of an experiment so that its two parts tell the possible divisors of a mean apart."""
-        counter = Counter(batch)
-        one, other = (counter.of_rows(count) for count in self._dispute or (counter.candidates(())[0], Count()))
+        counter = Divisors(batch)
+        one, other = (counter.of_rows(count) for count in self._dispute or (counter.candidates(())[0], Divisor()))
         order = sorted(range(batch.rows), key=lambda row: (one[row] == 0, one[row] / (other[row] or 1e-9)))
         order = order[: max(rows, sum(count != 0 for count in one))]  # a row without labels may have no mean
         first = _FIRST_PARTS[rows]
         return order[:first] + order[len(order) - rows + first :]
 
-    def _try(self, batch: Batch, few: Batch) -> Finding:
+    def _try(self, batch: Batch, few: Batch) -> ExperimentResult:
         trial = Trial(few.inputs, few.rows, with_autocast=False)
         try:
             whole = run_trial(self._call, trial)
@@ -164,14 +164,14 @@ class Experiment:
         first = _FIRST_PARTS[few.rows]
         ranges = range(first), range(first, few.rows)
         parts = [self._run_part(few, rows, trial, whole) for rows in ranges]
-        comparison = _Comparison(whole, parts, Counter(few), ranges)
+        comparison = _Comparison(whole, parts, Divisors(few), ranges)
         rules = comparison.rules()
         sizes = {
             index: size * batch.rows // few.rows
             for index, size in whole.sizes.items()
-            if rules[index].kind is Kind.ROWS and whole.leaves[index].is_floating_point()
+            if rules[index].kind is JoinKind.ROWS and whole.leaves[index].is_floating_point()
         }
-        return Finding(batch, whole.skeleton, rules, comparison.tolerance, whole.differences, sizes)
+        return ExperimentResult(batch, whole.skeleton, rules, comparison.tolerance, whole.differences, sizes)
 
     def _run_part(self, few: Batch, rows: range, trial: Trial, whole: Probe) -> Probe:
         def select(inputs: Inputs) -> Inputs:
@@ -206,14 +206,14 @@ def _are_close_rows(expected: Tensor, found: Tensor, tolerance: float, least: Te
 class _Comparison:
     """Finds the rule by which each output of the parts is joined into that of all rows together."""
 
-    def __init__(self, whole: Probe, parts: Sequence[Probe], counter: Counter, ranges: Sequence[range]) -> None:
+    def __init__(self, whole: Probe, parts: Sequence[Probe], counter: Divisors, ranges: Sequence[range]) -> None:
         self._whole = whole
         self._parts = parts
         self._counter = counter
         self._ranges = ranges
         self.tolerance = max(one.precision for one in (whole, *parts)) ** _TOLERANCE_POWER
 
-    def rules(self) -> list[Rule]:
+    def rules(self) -> list[JoinRule]:
         """Return the rule of each output.
 
         Raises:
@@ -229,11 +229,11 @@ class _Comparison:
                     f"{reason}: {'a tensor' if _has_dims(output) else 'a number'}", allows_batches=True
                 )
             rules.append(rule)
-        if not self._has_gradient(ROWS, Rule(Kind.SUM), ()):
+        if not self._has_gradient(ROWS, JoinRule(JoinKind.SUM), ()):
             raise NotDivisibleError("has gradients that depend on which rows are together", allows_batches=True)
         return rules
 
-    def _rule_of(self, index: int) -> Rule | None:
+    def _rule_of(self, index: int) -> JoinRule | None:
         rule = next((one for one in self._simple_rules(index) if self._fits(index, one, ())), None)
         output = self._whole.leaves[index]
         if rule is not None or not (isinstance(output, Tensor) and output.is_floating_point()):
@@ -241,33 +241,33 @@ class _Comparison:
         counts = []
         for count in self._counter.candidates(self._whole.comparisons):
             weights = self._counter.weights(count, self._ranges)
-            if weights is not None and self._fits(index, Rule(Kind.MEAN), weights):
+            if weights is not None and self._fits(index, JoinRule(JoinKind.MEAN), weights):
                 counts.append(count)
-        return Rule(Kind.MEAN, counts=tuple(counts)) if counts else None
+        return JoinRule(JoinKind.MEAN, counts=tuple(counts)) if counts else None
 
-    def _simple_rules(self, index: int) -> Iterator[Rule]:
+    def _simple_rules(self, index: int) -> Iterator[JoinRule]:
         output, first = self._whole.leaves[index], self._parts[0].leaves[index]
         if isinstance(output, Tensor) and output.shape != first.shape:
-            yield from (Rule(Kind.ROWS, dim) for dim in range(output.dim()))
+            yield from (JoinRule(JoinKind.ROWS, dim) for dim in range(output.dim()))
             return
         values = torch.as_tensor(output, device="cpu")
         is_same = all(torch.equal(torch.as_tensor(part.leaves[index], device="cpu"), values) for part in self._parts)
         gradient = self._whole.gradients.get(index)
         if is_same and not values.any() and (gradient is None or not gradient.any()):
-            yield Rule(Kind.ZERO)
+            yield JoinRule(JoinKind.ZERO)
         if is_same and values.any():
-            yield Rule(Kind.SAME)
+            yield JoinRule(JoinKind.SAME)
         if isinstance(output, Tensor | int):
-            yield Rule(Kind.SUM)
+            yield JoinRule(JoinKind.SUM)
 
-    def _fits(self, index: int, rule: Rule, weights: Sequence[float]) -> bool:
+    def _fits(self, index: int, rule: JoinRule, weights: Sequence[float]) -> bool:
         output, values = self._whole.leaves[index], [part.leaves[index] for part in self._parts]
         try:
             joined = rule.join(values, weights)
         except (RuntimeError, IndexError):  # the shapes do not fit
             return False
         if not isinstance(output, Tensor):
-            return rule.kind in (Kind.ZERO, Kind.SAME) or bool(joined == output)
+            return rule.kind in (JoinKind.ZERO, JoinKind.SAME) or bool(joined == output)
         if joined.shape != output.shape:
             return False
         is_in_rows = index not in self._whole.gradients
@@ -282,7 +282,7 @@ class _Comparison:
         size = max(float(_finite(one).to(wide).norm()) for one in (expected, *terms))
         return bool((_finite(expected).to(wide) - _finite(found)).norm() <= self.tolerance * size)
 
-    def _has_gradient(self, index: int, rule: Rule, weights: Sequence[float]) -> bool:
+    def _has_gradient(self, index: int, rule: JoinRule, weights: Sequence[float]) -> bool:
         parts = [part.gradients.get(index) for part in self._parts]
         if any(one is None for one in parts):
             return False

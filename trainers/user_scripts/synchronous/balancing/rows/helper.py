@@ -10,15 +10,15 @@ import torch
 from torch import Tensor
 
 from gosgd.gossip.devices.out_of_memory import is_out_of_memory
-from gosgd.trainers.user_scripts.synchronous.balancing.ledger import Entry, Ledger
+from gosgd.trainers.user_scripts.synchronous.balancing.ledger import MovedWork, WorkLedger
 from gosgd.trainers.user_scripts.synchronous.balancing.rows import partner as kinds
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.batches import Inputs
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.computation import Computation, differentiable
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.experiment import run_trial, summarize
-from gosgd.trainers.user_scripts.synchronous.balancing.rows.links import Message
+from gosgd.trainers.user_scripts.synchronous.balancing.rows.links import RowMessage
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.module_state import (
     Contents,
-    ModuleState,
+    ModuleSnapshot,
     short_variables_of,
 )
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.obstacle import NotDivisibleError
@@ -27,7 +27,7 @@ from gosgd.trainers.user_scripts.synchronous.balancing.rows.remote_part import A
 from gosgd.trainers.user_scripts.trees import Parcel, Tree
 
 
-class Request(NamedTuple):
+class RowRequest(NamedTuple):
     """What an owner sends beside the inputs of its parts.
 
     Attributes:
@@ -72,7 +72,7 @@ class Helper:
         recomputes: whether it keeps no activations of other ranks' rows, and repeats their forward pass instead.
     """
 
-    def __init__(self, ledger: Ledger, on_failure: Callable[[BaseException], None]) -> None:
+    def __init__(self, ledger: WorkLedger, on_failure: Callable[[BaseException], None]) -> None:
         self._ledger = ledger
         self._on_failure = on_failure
         self._checked: dict[tuple[int, str], _Checked] = {}
@@ -108,10 +108,10 @@ class Helper:
                 return bool(message.about[1])
         return False
 
-    def _take_part_in_trial(self, call: Computation, message: Message) -> Any:
+    def _take_part_in_trial(self, call: Computation, message: RowMessage) -> Any:
         """Return the summary and the attributes of this rank's module, or the error."""
         try:
-            state = ModuleState(call.module)
+            state = ModuleSnapshot(call.module)
             summary = summarize(run_trial(call, message.parcels[0].open(call.device)))
         except NotDivisibleError as error:
             return str(error)
@@ -120,9 +120,9 @@ class Helper:
         self._checked[call.key] = _Checked(state.objects, short_variables_of(call.module))
         return summary, state.values
 
-    def _answer_rows(self, call: Computation, owner: Partner, message: Message) -> None:
-        request, checked = Request(*message.about), self._checked.get(call.key)
-        state = ModuleState(call.module)
+    def _answer_rows(self, call: Computation, owner: Partner, message: RowMessage) -> None:
+        request, checked = RowRequest(*message.about), self._checked.get(call.key)
+        state = ModuleSnapshot(call.module)
         is_same = (state.checksum(request.ignored), call.autocast) == request.checksum and not state.sees_gradients
         if checked is None or not is_same or not state.has_same_objects(checked.objects):
             owner.send(kinds.OUTPUTS, False)
@@ -162,7 +162,7 @@ class Helper:
                 if (message := owner.expect(kinds.GRADIENTS)) is not None:
                     self._add_gradient(owner, message)
 
-    def _add_gradient(self, owner: Partner, message: Message) -> None:
+    def _add_gradient(self, owner: Partner, message: RowMessage) -> None:
         (number, entry), (gradients,) = message.about, message.parcels
         call, parcel, graph = self._parts[number]
         self._parts[number] = _Part(call, parcel, None)
@@ -176,7 +176,7 @@ class Helper:
                 return
         call.backward_aside(graph[1], gradients.open(call.device))
         redo = functools.partial(call.repeat, parcel, number, gradients)
-        self._ledger.add(Entry(entry, False, call.model.number, redo))
+        self._ledger.add(MovedWork(entry, False, call.model.number, redo))
         if graph[0]:
             owner.send(kinds.INPUT_GRADIENTS, number, [Parcel.of([one.grad for one in graph[0]])])
 

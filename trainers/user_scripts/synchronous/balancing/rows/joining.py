@@ -19,7 +19,7 @@ Comparison = tuple[str, float]
 _USUAL_PADDING: tuple[Comparison, ...] = (("ne", -100), ("ne", -1), ("ne", 0))
 
 
-class Count(NamedTuple):
+class Divisor(NamedTuple):
     """What a mean may be divided by: the elements of an input that pass a comparison, or without one their sum.
 
     Attributes:
@@ -32,7 +32,7 @@ class Count(NamedTuple):
     is_shifted: bool = False
 
 
-class Kind(Enum):
+class JoinKind(Enum):
     """How an output is joined. If several kinds fit, the first one is right."""
 
     ROWS = auto()
@@ -43,7 +43,7 @@ class Kind(Enum):
     MEAN = auto()
 
 
-class Rule(NamedTuple):
+class JoinRule(NamedTuple):
     """How one output is joined.
 
     Attributes:
@@ -51,31 +51,31 @@ class Rule(NamedTuple):
         counts: all that have fitted a mean so far.
     """
 
-    kind: Kind
+    kind: JoinKind
     dim: int = 0
-    counts: tuple[Count, ...] = ()
+    counts: tuple[Divisor, ...] = ()
 
     def join(self, values: Sequence[Any], weights: Sequence[float] = ()) -> Any:
         """Return the output of the whole batch."""
-        if self.kind is Kind.ROWS:
+        if self.kind is JoinKind.ROWS:
             return torch.cat(list(values), self.dim)
-        if self.kind is Kind.SUM:
+        if self.kind is JoinKind.SUM:
             return sum(values[1:], values[0])
-        if self.kind is Kind.MEAN:
+        if self.kind is JoinKind.MEAN:
             terms = [value * weight for value, weight in zip(values, weights, strict=True)]
             return sum(terms[1:], terms[0])
         return values[0]
 
 
-class Counter:
+class Divisors:
     """Computes the possible divisors of a mean, such as the number of labels, for each row of a batch."""
 
     def __init__(self, batch: Batch) -> None:
         self._batch = batch
         self._leaves: dict[int, Any] = {}
-        self._rows: dict[Count, list[float]] = {}
+        self._rows: dict[Divisor, list[float]] = {}
 
-    def candidates(self, comparisons: Iterable[Comparison]) -> list[Count]:
+    def candidates(self, comparisons: Iterable[Comparison]) -> list[Divisor]:
         """Return the divisors that a mean over this batch may have, given the model's comparisons; labels first."""
         counts = []
         for index, (leaf, dim) in enumerate(self._batch.pairs()):
@@ -85,11 +85,11 @@ class Counter:
             if not leaf.is_floating_point():
                 tests = list(dict.fromkeys([*_USUAL_PADDING, *tests]))
             shifts = (True, False) if leaf.dim() > 1 and not leaf.is_floating_point() else (False,)
-            counts += [Count(index, test, is_shifted) for test in tests for is_shifted in shifts]
+            counts += [Divisor(index, test, is_shifted) for test in tests for is_shifted in shifts]
         counts.sort(key=lambda count: count.comparison != _USUAL_PADDING[0] or self.is_even(count))
-        return [*counts, Count()]
+        return [*counts, Divisor()]
 
-    def of_rows(self, count: Count) -> list[float]:
+    def of_rows(self, count: Divisor) -> list[float]:
         """Return how much each row adds to a divisor."""
         if count.leaf is None:
             return [1.0] * self._batch.rows
@@ -104,17 +104,19 @@ class Counter:
             self._rows[count] = values.sum(tuple(range(1, values.ndim)), dtype=float).tolist()
         return self._rows[count]
 
-    def is_even(self, count: Count) -> bool:
+    def is_even(self, count: Divisor) -> bool:
         """Return whether all rows have the same count."""
         return len(set(self.of_rows(count))) == 1
 
-    def weights(self, count: Count, parts: Sequence[range]) -> list[float] | None:
+    def weights(self, count: Divisor, parts: Sequence[range]) -> list[float] | None:
         """Return the weight of each part in a mean, or None if one of them has nothing to take the mean of."""
         rows = self.of_rows(count)
         totals = [sum(rows[part.start : part.stop]) for part in parts]
         return [total / sum(totals) for total in totals] if all(total > 0 for total in totals) else None
 
-    def dispute(self, rules: Iterable[Rule], parts: Sequence[range], tolerance: float) -> tuple[Count, Count] | None:
+    def dispute(
+        self, rules: Iterable[JoinRule], parts: Sequence[range], tolerance: float
+    ) -> tuple[Divisor, Divisor] | None:
         """Return two divisors that have both fitted a mean so far, but would weight these parts differently."""
         for rule in rules:
             weights = [(count, self.weights(count, parts) or [0.0] * len(parts)) for count in rule.counts]

@@ -29,7 +29,7 @@ _SIGNED_BYTES = 2**16
 _READ, _VALUE = "read", "value"
 
 
-class Message(NamedTuple):
+class RowMessage(NamedTuple):
     """What one end tells the other.
 
     Attributes:
@@ -51,15 +51,15 @@ class Link:
         inbox: the messages that have arrived, and None after the last.
         ahead: a message of a later step, which has been taken from the inbox too early.
         outputs: those that a helper keeps until the owner reads or releases them, by their numbers.
-        released: see `Message`. The next one takes them along.
+        released: see `RowMessage`. The next one takes them along.
     """
 
     def __init__(self, channel: SignedChannel) -> None:
         self._channel = channel
         self._sending = threading.Lock()
-        self._values: queue.SimpleQueue[Message | None] = queue.SimpleQueue()
-        self.inbox: queue.SimpleQueue[Message | None] = queue.SimpleQueue()
-        self.ahead: Message | None = None
+        self._values: queue.SimpleQueue[RowMessage | None] = queue.SimpleQueue()
+        self.inbox: queue.SimpleQueue[RowMessage | None] = queue.SimpleQueue()
+        self.ahead: RowMessage | None = None
         self.outputs: dict[int, Tensor] = {}
         self.released: deque[int] = deque()
         self.is_closed = False
@@ -101,7 +101,7 @@ class Link:
             with self._sending:
                 self._channel.close()
 
-    def _read(self) -> Message:
+    def _read(self) -> RowMessage:
         signed, data = self._channel.read()
         record = self._channel.read_unsigned(signed["size"]) if signed else bytearray(data)
         if signed and _digest(record[: signed["header"]]) != signed["digest"]:
@@ -109,7 +109,7 @@ class Link:
         (step, kind, about, layout, released), tensors = decode(record)
         remaining = iter(tensors)
         parcels = [Parcel(text, [next(remaining) for _ in range(count)]) for text, count in layout]
-        return Message(step, kind, about, parcels, released)
+        return RowMessage(step, kind, about, parcels, released)
 
     def fetch(self, number: int, is_alive: Any) -> Tensor | None:
         """Return an output that the helper has kept, or None if it is lost."""

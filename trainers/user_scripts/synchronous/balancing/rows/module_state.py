@@ -103,7 +103,7 @@ def _fill(container: Any, before: Any) -> None:
     (container.update if isinstance(container, dict | set) else container.extend)(before)
 
 
-class ModuleState:
+class ModuleSnapshot:
     """A module's attributes and buffers before a pass. Those of batch normalization are left out.
 
     Attributes:

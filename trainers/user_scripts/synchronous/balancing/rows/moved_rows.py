@@ -19,7 +19,7 @@ from gosgd.trainers.user_scripts.journal.recorder import Unwatched
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.safeguard import describe_error
 from gosgd.trainers.user_scripts.synchronous.balancing.division import Division, Transfer
-from gosgd.trainers.user_scripts.synchronous.balancing.ledger import Ledger
+from gosgd.trainers.user_scripts.synchronous.balancing.ledger import WorkLedger
 from gosgd.trainers.user_scripts.synchronous.balancing.rows import partner as kinds
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.batches import Inputs
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.computation import Computation, PartGuard
@@ -47,7 +47,7 @@ class MovedRows:
     """The rows that move from or to one process.
 
     Args:
-        say: shows a line on the terminal, once in the job.
+        log: shows a line on the terminal, once in the job.
 
     Attributes:
         is_active: whether the calls of the current step are taken.
@@ -59,19 +59,19 @@ class MovedRows:
         ranks: Ranks,
         division: Division,
         group: StepGroup,
-        ledger: Ledger,
+        ledger: WorkLedger,
         clock: StepClock,
         unwatched: Unwatched,
-        say: Callable[[str], None],
+        log: Callable[[str], None],
     ) -> None:
         self._ranks = ranks
         self._division = division
         self._group = group
         self._clock = clock
         self._unwatched = unwatched
-        self._say = say
+        self._log = log
         self._links = Links(ranks)
-        self._owner = Owner(division, ledger, self._untime, say, self._give_up)
+        self._owner = Owner(division, ledger, self._untime, log, self._give_up)
         self._helper = Helper(ledger, self._note_failure)
         self._stand_ins = StandInOutputs()
         self._partners: list[Partner] = []
@@ -97,7 +97,7 @@ class MovedRows:
         name, error = obstacles[0]
         reason = f"{f'the module {name}' if name else 'the model'} {error}"
         if could_divide:
-            self._say(f"batches: only some modules are divided, because {reason}")
+            self._log(f"batches: only some modules are divided, because {reason}")
         else:
             self._division.request_equal_split(reason, all(one.allows_batches for _, one in obstacles))
 
@@ -273,8 +273,8 @@ class MovedRows:
         return self._run_children(call, inputs, helpers) if descends else call.run(inputs)
 
     def _help(self, call: Computation, inputs: Inputs) -> Any:
-        is_guest = self._ranks.is_guest
-        if self._audience and self._helper.expects_rows(call) and not is_guest:
+        is_extra_worker = self._ranks.is_extra_worker
+        if self._audience and self._helper.expects_rows(call) and not is_extra_worker:
             output = call.run(inputs)
             for owner in self._audience:
                 if self._serve(call, owner):
@@ -282,7 +282,7 @@ class MovedRows:
             return output
         if descending := [owner for owner in self._audience if self._serve(call, owner)]:
             return self._run_children(call, inputs, descending)
-        return self._stand_ins.output(call, inputs) if is_guest else call.run(inputs)
+        return self._stand_ins.output(call, inputs) if is_extra_worker else call.run(inputs)
 
     def _serve(self, call: Computation, owner: Partner) -> bool:
         try:
@@ -307,15 +307,15 @@ class MovedRows:
             part.is_announced = True
         for helper in self._partners if self._is_owner and models else ():
             helper.send(kinds.BACKWARD, sum(part.helper is helper for part in parts))
-        is_late = self._division.plan.sums_late and is_usual
+        is_late = self._division.plan.reduces_late and is_usual
         if not is_late:
             self._add_gradients(models)
             self.sums.prepare(models, roots)
-        if not self._ranks.is_guest:
+        if not self._ranks.is_extra_worker:
             run()
         if is_late:
             self._add_gradients(models)
-            self.sums.sum_now(models)
+            self.sums.all_reduce_now(models)
 
     def _add_gradients(self, models: Sequence[DDPModel]) -> None:
         if models and not self._is_owner:

@@ -13,15 +13,15 @@ from gosgd.gossip.synchronous.split import passes
 from gosgd.trainers.torch_settings import rng_state
 from gosgd.trainers.user_scripts import deviations
 from gosgd.trainers.user_scripts.synchronous.balancing.division import Division, MovedWorkError
-from gosgd.trainers.user_scripts.synchronous.balancing.ledger import Ledger
+from gosgd.trainers.user_scripts.synchronous.balancing.ledger import WorkLedger
 from gosgd.trainers.user_scripts.synchronous.balancing.rows import partner as kinds
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.batches import Batch, Inputs
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.computation import Computation, differentiable
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.deferred import DeferredOutput, MissingRows
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.graphs import Graph
-from gosgd.trainers.user_scripts.synchronous.balancing.rows.helper import Request
-from gosgd.trainers.user_scripts.synchronous.balancing.rows.joining import Counter, Kind, Rule
-from gosgd.trainers.user_scripts.synchronous.balancing.rows.module_state import Contents, ModuleState
+from gosgd.trainers.user_scripts.synchronous.balancing.rows.helper import RowRequest
+from gosgd.trainers.user_scripts.synchronous.balancing.rows.joining import Divisors, JoinKind, JoinRule
+from gosgd.trainers.user_scripts.synchronous.balancing.rows.module_state import Contents, ModuleSnapshot
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.obstacle import NotDivisibleError
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.partner import Partner
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.probe import check_leaves
@@ -45,22 +45,22 @@ class Owner:
 
     Args:
         untime: is called if a step has more in it than its usual work.
-        say: shows a line on the terminal, once in the job.
+        log: shows a line on the terminal, once in the job.
         on_failure: is called with an exception of a divided pass.
     """
 
     def __init__(
         self,
         division: Division,
-        ledger: Ledger,
+        ledger: WorkLedger,
         untime: Callable[[], None],
-        say: Callable[[str], None],
+        log: Callable[[str], None],
         on_failure: Callable[[Exception], None],
     ) -> None:
         self._division = division
         self._ledger = ledger
         self._untime = untime
-        self._say = say
+        self._log = log
         self._on_failure = on_failure
         self.verdicts = Verdicts(untime)
         self._sizes: set[tuple[Any, ...]] = set()
@@ -82,7 +82,7 @@ class Owner:
         Raises:
             NotDivisibleError: no pass of the module may be divided.
         """
-        state, kept = ModuleState(call.module), self._division.kept_fraction
+        state, kept = ModuleSnapshot(call.module), self._division.kept_fraction
         for _ in range(_EXPERIMENTS_IN_A_PASS):
             found = self.verdicts.find(call, inputs, state, helpers, place, kept if self._division.is_fixed else 1.0)
             if found is None:
@@ -90,7 +90,7 @@ class Owner:
             verdict, batch = found
             if len(cut := self._cut(batch.rows, helpers, verdict)) == 1:
                 return None
-            counter, parts = Counter(batch), [rows for _, rows in cut]
+            counter, parts = Divisors(batch), [rows for _, rows in cut]
             weights = [counter.weights(rule.counts[0], parts) if rule.counts else [] for rule in verdict.rules]
             if None in weights:  # a part has no labels
                 return None
@@ -150,7 +150,7 @@ class Owner:
             self._announce(call, verdict, divided.batch.rows)
         return output
 
-    def _take_back(self, call: Computation, state: ModuleState, variables: Contents) -> None:
+    def _take_back(self, call: Computation, state: ModuleSnapshot, variables: Contents) -> None:
         """Undo what the owner's own part has done, so that the whole batch can be computed."""
         self._untime()
         changed = state.undo_changes()
@@ -165,16 +165,16 @@ class Owner:
         division = self._division
         if self._announced != (ranks := list(division.plan.parts)):
             self._announced, total = ranks, rows * sum(division.plan.parts.values()) // division.plan.units
-            self._say(f"batches: the {total} samples of all ranks are divided into {division.describe(rows)}")
+            self._log(f"batches: the {total} samples of all ranks are divided into {division.describe(rows)}")
         if verdict.tolerance > _STRICT_TOLERANCE:
-            self._say(
+            self._log(
                 "batches: the model computes in half precision also without autocast, so a term that mixes rows is"
                 f" noticed only above {verdict.tolerance:.0%}; --steps equal avoids that"
             )
         if verdict.differences:
             names = " and ".join(sorted(verdict.differences))
             deviations.record(f"rows have moved in a model with {names}; --steps equal avoids that")
-            self._say(
+            self._log(
                 f"batches: the model has {names}, whose results depend on the parts and so differ from torchrun's;"
                 " --steps equal avoids that"
             )
@@ -188,7 +188,7 @@ class _DividedPass:
     """
 
     def __init__(
-        self, call: Computation, verdict: Verdict, batch: Batch, cut: Cut, weights: Sequence[Any], state: ModuleState
+        self, call: Computation, verdict: Verdict, batch: Batch, cut: Cut, weights: Sequence[Any], state: ModuleSnapshot
     ) -> None:
         self._call = call
         self._weights = weights
@@ -202,7 +202,7 @@ class _DividedPass:
     def run(
         self,
         helpers: Sequence[Partner],
-        ledger: Ledger,
+        ledger: WorkLedger,
         saves_memory: bool,
         on_local_gradient: Callable[[], None],
         variables: Contents,
@@ -245,7 +245,7 @@ class _DividedPass:
         deferred = verdict.deferred() if call.compiler is None else []  # the compiler would read them
         for helper in helpers:
             if its := [part for part in parts if part.helper is helper]:
-                request = Request(call.key, checksum, verdict.ignored, [part.number for part in its], deferred)
+                request = RowRequest(call.key, checksum, verdict.ignored, [part.number for part in its], deferred)
                 helper.send(kinds.ROWS, tuple(request), [part.parcel for part in its])
             else:
                 helper.send(kinds.NO_ROWS, (call.key, False))
@@ -292,9 +292,9 @@ class _DividedPass:
         return DeferredOutput.of(output, missing)
 
 
-def _join(rule: Rule, values: Sequence[Any], weights: Sequence[float]) -> Any:
-    if rule.kind in (Kind.ZERO, Kind.SAME):
+def _join(rule: JoinRule, values: Sequence[Any], weights: Sequence[float]) -> Any:
+    if rule.kind in (JoinKind.ZERO, JoinKind.SAME):
         own, *others = (torch.as_tensor(value, device="cpu").detach() for value in values)
-        if not all(torch.equal(own, other) for other in others) or (rule.kind is Kind.ZERO and own.any()):
+        if not all(torch.equal(own, other) for other in others) or (rule.kind is JoinKind.ZERO and own.any()):
             raise _SurpriseError
     return rule.join(values, weights)

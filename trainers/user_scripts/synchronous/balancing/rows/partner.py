@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
-from gosgd.trainers.user_scripts.synchronous.balancing.rows.links import Link, Message
+from gosgd.trainers.user_scripts.synchronous.balancing.rows.links import Link, RowMessage
 from gosgd.trainers.user_scripts.trees import Parcel
 
 TRIAL, SUMMARY = "trial", "summary"
@@ -21,7 +21,7 @@ ROWS, OUTPUTS, NO_ROWS = "rows", "outputs", "no rows"
 BACKWARD, GRADIENTS, INPUT_GRADIENTS = "backward", "gradients", "input gradients"
 _OPERATION, _STOP = "operation", "stop"
 
-_LOOK_S = 0.02
+_POLL_S = 0.02
 _PATIENCE_S = 120.0
 """The longest wait for a message. The other script may be waiting for this rank unseen, such as for a file."""
 
@@ -82,7 +82,7 @@ class Partner:
         if (link := self._links.get(self.process)) is not None:
             link.send(self._step, _STOP)
 
-    def expect(self, *kinds: str) -> Message | None:
+    def expect(self, *kinds: str) -> RowMessage | None:
         """Wait for the next message. Return None if the two are out of step, or it is not of one of some kinds."""
         if not self.is_in_step:
             return None
@@ -101,14 +101,14 @@ class Partner:
             self._input_gradients[message.about] = message.parcels[0]
         return self._input_gradients.pop(part, None)
 
-    def _next(self) -> Message | None:
+    def _next(self) -> RowMessage | None:
         """Return the next message of this step."""
         link, deadline = self.link, time.monotonic() + _PATIENCE_S
         assert link is not None
         while True:
             message, link.ahead = link.ahead, None
             try:
-                message = message or link.inbox.get(timeout=_LOOK_S)
+                message = message or link.inbox.get(timeout=_POLL_S)
             except queue.Empty:
                 self._ranks.while_waiting()
                 if link.is_closed or not self.is_alive() or time.monotonic() > deadline:

@@ -27,7 +27,7 @@ from gosgd.trainers.user_scripts.synchronous.balancing.rows.batches import Input
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.computation import FOREIGN_DRAW, Computation
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.graphs import Graph
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.joining import Comparison
-from gosgd.trainers.user_scripts.synchronous.balancing.rows.module_state import Contents, ModuleState, variables_of
+from gosgd.trainers.user_scripts.synchronous.balancing.rows.module_state import Contents, ModuleSnapshot, variables_of
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.obstacle import NotDivisibleError
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.sketches import SKETCH_SIZE, sketch, sketch_rows
 from gosgd.trainers.user_scripts.trees import Tree
@@ -82,7 +82,7 @@ def run_probe(
     Raises:
         NotDivisibleError: the pass has an effect beside its output.
     """
-    state, variables = ModuleState(call.module), Contents(variables_of(call.module))
+    state, variables = ModuleSnapshot(call.module), Contents(variables_of(call.module))
     if state.sees_gradients:
         raise NotDivisibleError("has a hook on its gradients, which would see those of other rows")
     _check_autocast(call.autocast)

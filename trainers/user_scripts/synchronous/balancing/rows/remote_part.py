@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from gosgd.trainers.user_scripts import deviations
-from gosgd.trainers.user_scripts.synchronous.balancing.ledger import Entry, Ledger
+from gosgd.trainers.user_scripts.synchronous.balancing.ledger import MovedWork, WorkLedger
 from gosgd.trainers.user_scripts.synchronous.balancing.rows import partner as kinds
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.batches import Inputs
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.computation import Computation, Gradients, differentiable
@@ -69,7 +69,7 @@ class RemotePart:
         call: Computation,
         inputs: Inputs,
         helper: Partner | None,
-        ledger: Ledger,
+        ledger: WorkLedger,
         on_local_gradient: Callable[[], None],
     ) -> None:
         self._call = call
@@ -139,7 +139,7 @@ class RemotePart:
         self._gradients = parcel = Parcel.of([None if one is None else one.detach() for one in gradients])
         entry = self._ledger.new_number()
         redo = functools.partial(self._call.repeat, self.parcel, self.number, parcel)
-        self._ledger.add(Entry(entry, True, self._call.model.number, redo))
+        self._ledger.add(MovedWork(entry, True, self._call.model.number, redo))
         if self.helper is not None:
             self.helper.send(kinds.GRADIENTS, (self.number, entry), [parcel])
 

@@ -11,9 +11,14 @@ import torch
 from gosgd.trainers.user_scripts.synchronous.balancing.rows import partner as kinds
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.batches import Batch, Inputs, guesses
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.computation import Computation
-from gosgd.trainers.user_scripts.synchronous.balancing.rows.experiment import Experiment, Finding, Summary, Trial
-from gosgd.trainers.user_scripts.synchronous.balancing.rows.joining import Count
-from gosgd.trainers.user_scripts.synchronous.balancing.rows.module_state import ModuleState, short_variables_of
+from gosgd.trainers.user_scripts.synchronous.balancing.rows.experiment import (
+    Experiment,
+    ExperimentResult,
+    Summary,
+    Trial,
+)
+from gosgd.trainers.user_scripts.synchronous.balancing.rows.joining import Divisor
+from gosgd.trainers.user_scripts.synchronous.balancing.rows.module_state import ModuleSnapshot, short_variables_of
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.obstacle import NotDivisibleError
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.partner import Partner
 from gosgd.trainers.user_scripts.trees import Parcel
@@ -36,7 +41,7 @@ class Verdict:
         dispute: two counts of a mean that a further experiment has to tell apart.
     """
 
-    def __init__(self, finding: Finding) -> None:
+    def __init__(self, finding: ExperimentResult) -> None:
         self._source, self._dims, self._structure = finding.batch.source, finding.batch.dims, finding.batch.structure
         self.skeleton = finding.skeleton
         self.rules = finding.rules
@@ -44,7 +49,7 @@ class Verdict:
         self.differences = finding.differences
         self.ignored: frozenset[str] = frozenset()
         self.variables: list[tuple[str, object]] = []
-        self.dispute: tuple[Count, Count] | None = None
+        self.dispute: tuple[Divisor, Divisor] | None = None
         self.passes = 0
         self._objects: list[object] = []
         self._helpers: set[tuple[int, int]] = set()
@@ -60,14 +65,14 @@ class Verdict:
         batch = Batch(inputs, self._source, self._dims)
         return batch if batch.structure == self._structure else None
 
-    def holds(self, state: ModuleState, helpers: Sequence[Partner]) -> bool:
+    def holds(self, state: ModuleSnapshot, helpers: Sequence[Partner]) -> bool:
         """Return whether a pass needs no new experiment."""
         self._has_seen_batch = False
         has_same_ranks = all(helper.process in self._helpers for helper in helpers if helper.is_in_step)
         is_valid = self.passes < self._expires_at and self.dispute is None and not state.sees_gradients
         return is_valid and has_same_ranks and state.has_same_objects(self._objects)
 
-    def renew(self, finding: Finding, state: ModuleState, helpers: set[tuple[int, int]]) -> None:
+    def renew(self, finding: ExperimentResult, state: ModuleSnapshot, helpers: set[tuple[int, int]]) -> None:
         """Store the result of a new experiment. A divisor of a mean that an earlier one has ruled out stays so."""
         earlier = self.rules if self.skeleton == finding.skeleton else finding.rules
         self.rules = [
@@ -118,7 +123,13 @@ class Verdicts:
         self._began_at = time.monotonic()
 
     def find(
-        self, call: Computation, inputs: Inputs, state: ModuleState, helpers: Sequence[Partner], place: int, fits: float
+        self,
+        call: Computation,
+        inputs: Inputs,
+        state: ModuleSnapshot,
+        helpers: Sequence[Partner],
+        place: int,
+        fits: float,
     ) -> tuple[Verdict, Batch] | None:
         """Return the verdict for a call and its rows, or None if an experiment would now take too much time.
 
@@ -153,7 +164,7 @@ class Verdicts:
         allowed_s = _TIME_FOR_EXPERIMENTS * (time.monotonic() - self._began_at)
         return self._experiments < _FREE_EXPERIMENTS or self._spent_s < allowed_s
 
-    def _timed(self, experiment: Experiment, candidates: Sequence[Batch]) -> Finding:
+    def _timed(self, experiment: Experiment, candidates: Sequence[Batch]) -> ExperimentResult:
         self._untime()
         began_at = time.monotonic()
         try:
@@ -165,7 +176,7 @@ class Verdicts:
 
 def _ask_helpers(
     call: Computation,
-    state: ModuleState,
+    state: ModuleSnapshot,
     helpers: Sequence[Partner],
     agreed: dict[tuple[int, int], set[str]],
     trial: Trial,

@@ -17,14 +17,14 @@ from torch import Tensor
 
 from gosgd.configs.support.errors import UserError
 from gosgd.gossip.weights.state_tree import from_tree, to_tree
-from gosgd.trainers.user_scripts.collectives.call import Call
+from gosgd.trainers.user_scripts.collectives.call import CollectiveCall
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.synchronous.balancing.division import Division, Mode, MovedWorkError
-from gosgd.trainers.user_scripts.synchronous.balancing.ledger import Entry, Ledger
-from gosgd.trainers.user_scripts.synchronous.step.step_group import Seat, StepGroup
+from gosgd.trainers.user_scripts.synchronous.balancing.ledger import MovedWork, WorkLedger
+from gosgd.trainers.user_scripts.synchronous.step.step_group import GroupMember, StepGroup
 
 
-class WholeBatch(NamedTuple):
+class MovedBatch(NamedTuple):
     """A batch that moves.
 
     Attributes:
@@ -37,7 +37,7 @@ class WholeBatch(NamedTuple):
     items: Any
 
 
-class WholeBatches:
+class AccumulatedBatches:
     """Sends and receives the accumulated batches of the current step.
 
     Attributes:
@@ -45,18 +45,20 @@ class WholeBatches:
         redo: computes a batch again, and adds its gradient times a factor. The trainer sets it.
     """
 
-    def __init__(self, ranks: Ranks, division: Division, group: StepGroup, ledger: Ledger, say: Callable[..., None]):
+    def __init__(
+        self, ranks: Ranks, division: Division, group: StepGroup, ledger: WorkLedger, log: Callable[..., None]
+    ):
         self._ranks = ranks
         self._division = division
         self._group = group
         self._ledger = ledger
-        self._say = say
+        self._log = log
         self._offered: list[tuple[dict[str, Any], Any]] = []
-        self._taken: list[WholeBatch] = []
-        self._members: dict[int, Seat] = {}
+        self._taken: list[MovedBatch] = []
+        self._members: dict[int, GroupMember] = {}
         self._given = self._number = 0
         self._is_computing = self.has_moved = False
-        self.redo: Callable[[WholeBatch, float], None] = lambda batch, factor: None
+        self.redo: Callable[[MovedBatch, float], None] = lambda batch, factor: None
 
     @contextlib.contextmanager
     def with_accumulation(self, batches: int) -> Iterator[None]:
@@ -86,7 +88,7 @@ class WholeBatches:
         if plan.mode is not Mode.BATCHES or not plan.transfers:
             return
         count = sum(one.units for one in plan.transfers if one.owner == own)
-        given = [WholeBatch(self._ledger.new_number(), *offered) for offered in self._offered[1 : 1 + count]]
+        given = [MovedBatch(self._ledger.new_number(), *offered) for offered in self._offered[1 : 1 + count]]
         records = self._group.gather_bytes(_packed(given if self._offered else None))
         surplus = {rank: _unpacked(record) for rank, record in records.items()}
         if surplus.keys() != plan.parts.keys() or None in surplus.values():
@@ -95,13 +97,13 @@ class WholeBatches:
         moved = [(one.helper, next(queues[one.owner])) for one in plan.transfers for _ in range(one.units)]
         self._taken = [batch for helper, batch in moved if helper == own]
         for batch in (*given, *self._taken):
-            self._ledger.add(Entry(batch.number, bool(given), None, functools.partial(self.redo, batch)))
+            self._ledger.add(MovedWork(batch.number, bool(given), None, functools.partial(self.redo, batch)))
         self._given, self._members = len(given), dict(self._group.members)
         self.has_moved = True
         self._division.note_move()
         batches = plan.units * len(plan.parts)
         line = f"batches: the {batches} batches of a step are divided into {self._division.describe(plan.units)}"
-        self._say(line, key="moved-batches")
+        self._log(line, key="moved-batches")
 
     def begin_batch(self) -> bool:
         """Advance to this rank's next batch, and return False if a helper computes it."""
@@ -117,12 +119,12 @@ class WholeBatches:
         finally:
             self._is_computing = False
 
-    def take(self) -> list[WholeBatch]:
+    def take(self) -> list[MovedBatch]:
         """Return the batches of other ranks, once."""
         taken, self._taken = self._taken, []
         return taken
 
-    def note_operation(self, call: Call, is_for_log: bool) -> bool:
+    def note_operation(self, call: CollectiveCall, is_for_log: bool) -> bool:
         """Return whether all ranks call a collective operation equally often. One in the loss forbids moves.
 
         Raises:
@@ -147,7 +149,7 @@ class WholeBatches:
         return self._group.gather(own)
 
 
-def _packed(batches: list[WholeBatch] | None) -> bytes:
+def _packed(batches: list[MovedBatch] | None) -> bytes:
     """Return a record of batches. None stands for a short step, or for batches that cannot be sent."""
     try:
         tree, tensors = to_tree(None if batches is None else [list(batch) for batch in batches])
@@ -158,7 +160,7 @@ def _packed(batches: list[WholeBatch] | None) -> bytes:
     return json.dumps(tree).encode() + b"\n" + safetensors.torch.save(copies)
 
 
-def _unpacked(record: bytearray) -> list[WholeBatch] | None:
+def _unpacked(record: bytearray) -> list[MovedBatch] | None:
     tree, _, tensors = bytes(record).partition(b"\n")
     batches = from_tree(json.loads(tree), safetensors.torch.load(tensors))
-    return None if batches is None else [WholeBatch(*batch) for batch in batches]
+    return None if batches is None else [MovedBatch(*batch) for batch in batches]
