@@ -37,7 +37,7 @@ class Forward(NamedTuple):
 
 
 class Strategy:
-    """Follows the training of one process."""
+    """Receives the events of one script process. A subclass overrides those that it handles."""
 
     # ---- facts
 
@@ -51,7 +51,7 @@ class Strategy:
 
     @property
     def is_training(self) -> bool:
-        """Whether a training has begun, and gosgd has a part in it."""
+        """Whether a training is in progress under gosgd's control."""
         return False
 
     @property
@@ -66,12 +66,12 @@ class Strategy:
 
     @property
     def has_own_exchange(self) -> bool:
-        """Whether the script has built the exchange of the present training."""
+        """Whether the script has built the exchange of the current training."""
         return False
 
     @property
     def replays_earlier_job(self) -> bool:
-        """Whether this rank has done all that the script does here, in the job that this one resumes."""
+        """Whether the script is replaying work that its rank has done in the job that this one resumes."""
         return False
 
     @property
@@ -80,12 +80,12 @@ class Strategy:
         return ()
 
     def step_of_loss(self, updates: int) -> int | None:
-        """Return the step of a backward pass after some steps of optimizers, or None if its loss has no meaning."""
+        """Return the step to name in a warning about the current loss, or None if that loss is not checked."""
         return updates
 
     @property
     def replays_journal(self) -> bool:
-        """Whether an earlier process of this rank has done all that the script does here, and has recorded it."""
+        """Whether the script is replaying work that an earlier process of its rank has recorded in the journal."""
         return False
 
     # ---- the script's own work

@@ -98,7 +98,7 @@ class GroupState:
 
     @property
     def counts(self) -> Counter[str]:
-        """The operations of each kind that this process has begun at its present position."""
+        """The operations of each kind that this process has begun at its current position."""
         if self._position != self.ranks.own.position:
             self._position, self._counts = self.ranks.own.position, Counter()
         return self._counts
@@ -200,7 +200,7 @@ class CollectiveWork(ScriptWork):
         return True
 
     def _forget_attempts(self) -> None:
-        """They refer to this object, so the script's tensors would live until the next garbage collection."""
+        """Drop the iterator of roll calls, whose reference cycle would keep the script's tensors alive."""
         self._attempts = None
 
     def is_completed(self) -> bool:
@@ -217,7 +217,7 @@ class CollectiveWork(ScriptWork):
     # ---- on a real group
 
     def _start(self, team: Team, call: CollectiveCall) -> bool:
-        """Return whether the real operation has begun. torch raises the errors of wrong arguments here."""
+        """Start the operation on a team's group, and return False if that is broken. Wrong arguments raise here."""
         try:
             work, values = self._launch(team, call)
         except (GroupBrokenError, dist.DistError) as error:
@@ -264,7 +264,7 @@ class CollectiveWork(ScriptWork):
             self._deliver(call, values, team.ranks)
 
     def _needs_confirmation(self, team: Team, call: CollectiveCall) -> bool:
-        """Return whether the end of the operation here says too little.
+        """Return whether a barrier has to confirm that the operation has succeeded on all ranks.
 
         A sender's part ends before the receiver has kept its result, which no other rank could give it. An operation of
         NCCL ends with any values if another member aborts it.
@@ -345,7 +345,7 @@ class CollectiveWork(ScriptWork):
         self._replay()
 
     def _check_ended_ranks(self) -> None:
-        """With synchronous steps, a rank that never calls the operation is a mistake of the script, and no fault."""
+        """Raise a `LostRankError` if a rank of a synchronous job has ended without calling this operation."""
         is_strict = (
             self._situation.waits_for_restart and self._situation.is_lockstep and not self._ranks.is_extra_worker
         )

@@ -67,7 +67,7 @@ class ScriptCollectives:
             group.plain = None
 
     def begin_step(self, forgets_before: Position | None) -> None:
-        """Let the operations of a step have the same names, however many a repetition has left out before it.
+        """Reset the numbering of operations, so that ranks agree on it even if a replay has skipped some.
 
         Args:
             forgets_before: the position before which the journal has all results.
@@ -88,7 +88,7 @@ class ScriptCollectives:
             self._results.publish()
 
     def once(self, kind: str, run: Callable[[], Any], repeat: Callable[[Any], Any]) -> Any:
-        """Call a function with several operations, unless this process only repeats the script.
+        """Call a function with several operations, unless this process only replays the script.
 
         Args:
             repeat: is called in its place then, with what it has returned earlier, or with None.

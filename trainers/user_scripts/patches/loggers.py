@@ -1,6 +1,6 @@
 """What gosgd replaces in logging libraries, so that a restarted script continues their logs, with each step once.
 
-Where a log can be read, a repetition adds what it lacks. A logger may have lost minutes of it with its process.
+Where a log can be read, a replay adds what it lacks. A logger may have lost minutes of it with its process.
 """
 
 from __future__ import annotations
@@ -113,7 +113,7 @@ def _keep_version(logs: LogFiles, kind: Any) -> None:
 def _patch_checkpoint_names(logs: LogFiles, module: Any) -> None:
     @wrap("lightning", module.ModelCheckpoint, "file_exists")
     def exists(original: Function, callback: Any, filepath: Any, trainer: Any) -> Any:
-        """A step that is computed again would add `-v1` to the name of its earlier checkpoint."""
+        """Hide a checkpoint that a recomputed step has written before, or Lightning would add `-v1` to its name."""
         path, began_at = Path(filepath), logs.time_of_first_start() if logs.is_followed else math.inf
         is_forgotten = path.exists() and path.stat().st_mtime >= began_at and filepath not in callback.best_k_models
         if is_forgotten and logs.is_step_logged:
@@ -127,7 +127,7 @@ def _patch_csv_logger(logs: LogFiles, module: Any) -> None:
 
     @wrap("lightning", kind, "_check_log_dir_exists")
     def keep_rows(original: Function, writer: Any) -> None:
-        """Lightning would remove the file. It also reads and rewrites it when it gets a new column."""
+        """Keep the CSV file of an earlier process, which Lightning would remove, and count its rows."""
         path = Path(writer.metrics_file_path)
         began_at = logs.time_of_first_start() if logs.is_followed else math.inf
         if logs.is_followed:
@@ -227,7 +227,7 @@ def _patch_mlflow(logs: LogFiles, module: Any) -> None:
     def log_param(
         original: Function, client: Any, run_id: str, key: str, value: Any, *arguments: Any, **options: Any
     ) -> Any:
-        """MLflow refuses another value, such as a later time."""
+        """Log the first process's value of a parameter again, because MLflow refuses another one."""
         if key in parameters.get(run_id, ()):
             value = client.get_run(run_id).data.params[key]
         return original(client, run_id, key, value, *arguments, **options)

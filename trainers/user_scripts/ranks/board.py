@@ -32,7 +32,7 @@ Data = bytes | bytearray | memoryview
 BOARD_FOLDER = "board-of-script"
 LARGE_BYTES = 2**16
 _RESERVED_BYTES = 2**22
-"""Of the shared memory, for the small records without which a job cannot go on."""
+"""The shared memory that large records leave free for the small ones, without which a job cannot go on."""
 _ONLY_FOR = "only-for-"
 _COPIES_IN_MEMORY = 16
 """A state for a restarted rank needs room for this many copies, because all ranks of a host may get one at once."""

@@ -51,21 +51,21 @@ class Presence(Enum):
 
 
 class Ranks:
-    """This process among those of a script.
+    """Publishes the status of this process, and reads the status and the liveness of the other ranks.
 
     Args:
         job: of this process's worker.
         spill: see `Board`.
 
     Attributes:
-        rank: of this process. One that has joined later has a rank of `size` or more, and is called a guest.
+        rank: of this process. One that has joined later has a rank of `size` or more, and is called an extra worker.
         size: number of processes that the job began with.
         own: the status of this process, which the others see after `announce`.
         workers: number of workers that the job began with.
         address: at which other hosts reach this one.
         key: the secret of a job on several hosts.
         is_elastic: whether other hosts may join.
-        visible_rank: the rank that the script sees. A guest sees one of the last worker, as libraries check its range.
+        visible_rank: the rank that the script sees. An extra worker sees the last one, as libraries check its range.
         while_waiting: is called often during every `wait`.
         waiting: returns a context for the time in which this process waits for a collective operation.
         before_missing_part: is called before the script gets a result that lacks the part of a rank.
@@ -127,7 +127,7 @@ class Ranks:
         return own
 
     def close(self) -> None:
-        """Tell the others that this process will not arrive anywhere."""
+        """Publish that this process has ended, send its last records, and release its lock."""
         self.own.ended = True
         self.announce()
         self._detector.close()
@@ -139,13 +139,13 @@ class Ranks:
     # ---- this process
 
     def announce(self) -> None:
-        """Let the others see `own`."""
+        """Write the status of this process to the board."""
         self.own.waits_in = self.waits.present
         self.board.replace(f"rank-{self.rank}", pickle.dumps(self.own))
         self.on_announcement()
 
     def drain(self) -> None:
-        """Let the other hosts have this process's records, so that they outlive its host."""
+        """Wait briefly until this process's records have been sent, so that they survive the loss of its host."""
         if self._link is not None:
             self._link.drain(_DRAIN_S)
 
@@ -162,7 +162,7 @@ class Ranks:
 
     @property
     def replays(self) -> bool:
-        """Whether the job has done all that the script does at this position, without this process."""
+        """Whether this process is replaying: its position is one that its rank or the job has already passed."""
         return self.own.position < self.own.earlier or self.own.position < self.behind_until
 
     # ---- the others
@@ -173,7 +173,7 @@ class Ranks:
         return None if record is None else pickle.loads(record)
 
     def others(self) -> dict[int, Status | None]:
-        """Return the status of every other rank, including guests."""
+        """Return the status of every other rank, including extra workers."""
         now = time.monotonic()
         if now - self._searched_at > _SEARCH_S and self.board.has(_HAS_EXTRA_WORKERS):
             self._searched_at = now
@@ -187,7 +187,7 @@ class Ranks:
         return any(rank >= self.size for rank in self._known)
 
     def presence(self, rank: int, status: Status | None) -> Presence:
-        """Return whether a rank with this status will arrive."""
+        """Return whether a rank is running with the others, is being restarted, or is not to be expected."""
         worker = rank // self.group.size
         if status is None:
             return Presence.ABSENT if self._directory.given_up(worker) else Presence.PRESENT
@@ -214,7 +214,7 @@ class Ranks:
         return is_stopped_here or self.responds(rank, status)
 
     def is_lost(self, rank: int, status: Status | None) -> bool:
-        """Return whether no process with a rank will arrive anywhere, however long the others wait."""
+        """Return whether a rank is gone permanently: its script has ended, or it is dead without a restart left."""
         if status is not None and (status.ended or self.is_running(rank, status)):
             return status.ended
         return self._directory.given_up(rank // self.group.size)
@@ -241,13 +241,13 @@ class Ranks:
         return Liveness.RESPONDS if is_silent and self._running.is_reported(process) else liveness
 
     def tested_liveness(self, rank: int, status: Status) -> Liveness:
-        """Return what is known of a process. If it is silent on another host, a connection begins to show why."""
+        """Return the liveness of a process. If it is silent on another host, start a test connection to it."""
         if status.ended or self._directory.given_up(rank // self.group.size):
             return Liveness.ENDED
         return self._liveness(rank, status, status.port)
 
     def is_out_of_reach(self, rank: int) -> bool:
-        """Return whether a connection to the process of a rank has shown nothing."""
+        """Return whether a test connection to a silent rank has ended without proving it dead or alive."""
         status = self.status(rank)
         return status is not None and self._detector.has_tested(RankProcess.of(rank, status))
 
@@ -281,7 +281,7 @@ class Ranks:
         return is_expected and self._is_within(rank, status, self._restart_s)
 
     def last_progress(self, rank: int, status: Status) -> float:
-        """Return the time at which this method has first seen the present process of a rank at its present position."""
+        """Return the time at which this method has first seen the current process of a rank at its current position."""
         place = status.generation, status.position
         if rank not in self._progress or self._progress[rank][0] != place:
             self._progress[rank] = place, time.monotonic()

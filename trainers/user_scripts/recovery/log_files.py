@@ -312,7 +312,7 @@ class LogFiles:
 
     @property
     def is_step_logged(self) -> bool:
-        """Whether an earlier process has begun the present step."""
+        """Whether an earlier process has begun the current step."""
         return self._logs["stdout"].sink is not None
 
     def begin_step(self, position: int) -> None:

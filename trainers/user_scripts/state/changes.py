@@ -37,7 +37,7 @@ class Changes:
 
     Attributes:
         version: grows whenever an observation changes.
-        first_in_step: the slots that had their first value until the present step began.
+        first_in_step: the slots that had their first value until the current step began.
         diverged: the names of slots that a comparison has found different, although they counted as shared.
     """
 

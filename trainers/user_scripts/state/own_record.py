@@ -111,7 +111,7 @@ class Selection:
         self._groups: list[list[int]] = []
 
     def record(self) -> OwnRecord | None:
-        """Copy the present values, or return None if there is nothing to record."""
+        """Copy the current values, or return None if there is nothing to record."""
         if not self._slots and not self._omitted:
             return None
         tensors: list[Any] = list(map(dict.get, *self._buffers))

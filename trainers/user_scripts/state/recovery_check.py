@@ -68,7 +68,7 @@ class RecoveryCheck:
             )
 
     def end_replay(self, flaws: Mapping[str, Flaw]) -> None:
-        """Report the flaws of a rank that begins to train, and ask all ranks for a scan after the present step."""
+        """Report the flaws of a rank that begins to train, and ask all ranks for a scan after the current step."""
         self.report_flaws(flaws)
         rank, names = self._ranks.rank, [name for name, flaw in flaws.items() if flaw is Flaw.MID_STEP]
         self._has_recovered, self._awaits_repair = True, bool(names) and self._state.sender != rank

@@ -42,7 +42,7 @@ class Slot:
         has_changed: whether it has since the training began.
         is_active: whether it has since the last but one scheduled scan.
         changes_in_step: whether it changes between the beginning of a step and an all-reduce of gradients.
-        is_replaced: whether the script assigns new tensors, instead of writing to the present ones.
+        is_replaced: whether the script assigns new tensors, instead of writing to the current ones.
         is_shared: whether all ranks have the same value at the beginning of a step; None if that is not known.
     """
 
@@ -70,7 +70,7 @@ class Slot:
         return self.kind >= SlotKind.FROZEN if self.is_shared is None else self.is_shared
 
     def get(self) -> Any:
-        """Return the present value, or `ABSENT`."""
+        """Return the current value, or `ABSENT`."""
         holder = self.holder()
         if isinstance(holder, dict):
             return holder.get(self.key, ABSENT)

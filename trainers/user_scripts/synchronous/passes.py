@@ -39,7 +39,7 @@ from gosgd.trainers.user_scripts.trees import tensors_of_output
 _SETUP_S, _SETUP_S_PER_TENSOR = 0.2, 0.03
 """An experiment watches each operation in Python, and these grow with the parameter tensors of a model."""
 _OBSERVED_STEPS = 2
-"""Of a process before it judges its memory. The first one creates the state of the optimizer."""
+"""The steps before a process measures its free memory. The first one creates the state of the optimizer."""
 
 
 class Passes:
@@ -215,7 +215,7 @@ class Passes:
                 self._division.note_room(self._room.batches())
 
     def check_local_gradients(self) -> None:
-        """Look at what the script has done with gradients that DDP has not summed.
+        """Request equal parts if the script has changed gradients or weights before DDP's all-reduce.
 
         Raises:
             MovedWorkError: they have contained work of other ranks, and the step can be made again.
@@ -250,7 +250,7 @@ class Passes:
 
     @contextlib.contextmanager
     def lightning_step(self, module: nn.Module) -> Iterator[None]:
-        """Take the calls that a LightningModule makes in a block: of its own `forward`, and of its children."""
+        """Intercept a LightningModule's `forward` and that of its children in a block, so that their rows can move."""
         model = next((one for one in self._models if one.module is module), None)
         with contextlib.nullcontext() if model is None else self.rows.taking_calls(model, with_children=True):
             yield

@@ -27,7 +27,7 @@ _KNOWN_STEPS = ("transformers.trainer", "trl.trainer.sft_trainer")
 
 @contextlib.contextmanager
 def following(process: ScriptProcess, machine: StateMachine, passes: Passes, trainer: Any) -> Iterator[None]:
-    """Count tokens among the ranks that train, move whole batches, and keep a restarted script from saving again."""
+    """Count tokens among the ranks that train, move batches, and keep a restarted script from saving again."""
     handler = trainer.callback_handler
 
     def count_items(original: Any, *arguments: Any, **options: Any) -> Any:

@@ -2,7 +2,7 @@
 
 All members take each decision from the same reports, at the beginning of a step. So they need no further message.
 
-    rows move --they cannot be cut, and a Trainer accumulates--> whole batches move --an obstacle--> nothing moves
+    rows move --they cannot be cut, and a Trainer accumulates--> its batches move --an obstacle--> nothing moves
 """
 
 from __future__ import annotations
@@ -130,7 +130,7 @@ class Division:
         """Stop moving rows, for a reason that the user will see. The others learn of it at the next commit.
 
         Args:
-            allows_batches: whether another rank could still compute a whole batch.
+            allows_batches: whether another rank could still compute a full batch.
         """
         limit = Mode.BATCHES if allows_batches and self.can_move_batches else Mode.EQUAL
         if limit > max(self._limit, self.plan.mode):
@@ -170,7 +170,7 @@ class Division:
 
     @property
     def can_move_batches(self) -> bool:
-        """Whether whole batches could move in place of rows."""
+        """Whether accumulated batches could move in place of rows."""
         return self.accumulation > KEPT_BATCHES and not self._are_batches_forbidden
 
     @property

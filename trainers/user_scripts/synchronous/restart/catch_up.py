@@ -170,7 +170,7 @@ class CatchUp:
         return None if are_past() else pickle.loads(self._board.get(name) or b"")
 
     def kept_state(self) -> StateSnapshot | None:
-        """Return the weights that the members have kept at the present position."""
+        """Return the weights that the members have kept at the current position."""
         return self._snapshots.kept(self._ranks.own.position)
 
     def states_for_use(self, warns: bool) -> list[StateSnapshot]:

@@ -35,7 +35,7 @@ class ScriptMember:
     """One process, whether or not it takes part in the all-reduces at present.
 
     Attributes:
-        reduced: the models whose gradients the present backward pass has all-reduced.
+        reduced: the models whose gradients the current backward pass has all-reduced.
     """
 
     def __init__(self, context: RankContext, process: ScriptProcess, handlers: SignalHandlers) -> None:

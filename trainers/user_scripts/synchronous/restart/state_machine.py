@@ -44,7 +44,7 @@ TRANSITIONS: dict[Role, set[Role]] = {
 
 
 class Gradients(Enum):
-    """What the gradients of the present step contain."""
+    """What the gradients of the current step contain."""
 
     LOCAL = auto()
     """At most this rank's own work."""
@@ -195,7 +195,7 @@ class StateMachine:
 
     @property
     def is_behind(self) -> bool:
-        """Whether the job has already made the present step."""
+        """Whether the job has already made the current step."""
         return self.role is Role.REPLAYING or self.role is Role.RESUMING
 
     def on_training_start(self, position: LoopPosition) -> None:
@@ -213,7 +213,7 @@ class StateMachine:
         self._become(Role.REPLAYING)
 
     def on_peer_state(self, updates: int, is_of_step_start: bool) -> Load:
-        """Compute the present step with the state that a member has sent."""
+        """Compute the current step with the state that a member has sent."""
         self._become(Role.REJOINING)
         self.updates_of_peer = updates
         return Load.PEER_STATE_WITH_SCHEDULES if is_of_step_start else Load.PEER_STATE
@@ -245,11 +245,11 @@ class StateMachine:
         return self.gradients is Gradients.APPLIED
 
     def on_new_model(self) -> None:
-        """End the present step, because the script has built another DDP."""
+        """End the current step, because the script has built another DDP."""
         self.gradients = Gradients.APPLIED
 
     def on_step_start(self) -> None:
-        """Begin a step at the present position."""
+        """Begin a step at the current position."""
         self.step_start = self.position
         self.gradients = Gradients.LOCAL
         self.updates_in_step = 0
@@ -385,7 +385,7 @@ class StateMachine:
 
     @property
     def replays_earlier_job(self) -> bool:
-        """Whether this rank has run the present line in the job that it resumes, and so must not overwrite files."""
+        """Whether this rank has run the current line in the job that it resumes, and so must not overwrite files."""
         if self.resume is None:
             return False
         has_been_here = self.resume.reached is None or self.position < self.resume.reached

@@ -26,7 +26,7 @@ class DDPModel:
     Attributes:
         number: counts the script's calls of DDP, so it is the same on all ranks.
         group: the name of the process group through which its gradients go.
-        synchronized: the parameters whose gradients DDP sums.
+        synchronized: the parameters whose gradients DDP all-reduces.
         syncs: backward passes of this process that have summed its gradients.
         may_defer: whether its communication hook is known not to wait for its own all-reduce.
     """
@@ -94,7 +94,7 @@ class DDPModel:
 
     @property
     def has_begun_all_buckets(self) -> bool:
-        """Whether the present backward pass has given all buckets to the group."""
+        """Whether the current backward pass has given all buckets to the group."""
         return self._elements_to_sum <= 0
 
     def count_all_reduce(self) -> None:
@@ -212,7 +212,7 @@ class Models:
 
     @property
     def state(self) -> ScriptState:
-        """The state of the present models."""
+        """The state of the current models."""
         return self.prepare_state()
 
     def prepare_state(self) -> ScriptState:

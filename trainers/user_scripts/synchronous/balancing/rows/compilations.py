@@ -22,7 +22,7 @@ def compilation_seconds() -> float:
 @contextlib.contextmanager
 def compiling_parts() -> Iterator[None]:
     """Raise the limits of recompilations by those of a block, and let earlier graphs take precedence."""
-    # Otherwise a dynamic graph for the parts would be tried first, and so would also get all whole batches.
+    # Otherwise a dynamic graph for the parts would be tried first, and so would also get all full batches.
     eval_frame: Any = torch._C._dynamo.eval_frame
     eval_frame._set_lru_cache(False)
     counts = torch._dynamo.convert_frame.FRAME_COMPILE_COUNTER

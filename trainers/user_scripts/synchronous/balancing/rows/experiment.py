@@ -56,7 +56,7 @@ class ExperimentResult:
         skeleton: of the output.
         rules: for each leaf of the output.
         differences: see `Probe`.
-        sizes: for each output with rows that could stay with a helper, its bytes for the whole batch.
+        sizes: for each output with rows that could stay with a helper, its bytes for the full batch.
     """
 
     batch: Batch

@@ -131,7 +131,7 @@ class Helper:
         try:
             for number, inputs in zip(request.numbers, message.parcels, strict=True):
                 results.append(self._compute(call, owner, number, inputs, request.deferred))
-        except Exception as error:  # the owner computes the whole batch then, and so raises an error of the script
+        except Exception as error:  # the owner computes the full batch then, and so raises an error of the script
             self._on_failure(error)
         has_effect = any([state.undo_changes(), variables.take_back_tensors()])
         is_complete = len(results) == len(request.numbers) and not has_effect

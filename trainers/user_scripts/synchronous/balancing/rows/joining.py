@@ -56,7 +56,7 @@ class JoinRule(NamedTuple):
     counts: tuple[Divisor, ...] = ()
 
     def join(self, values: Sequence[Any], weights: Sequence[float] = ()) -> Any:
-        """Return the output of the whole batch."""
+        """Return the output of the full batch."""
         if self.kind is JoinKind.ROWS:
             return torch.cat(list(values), self.dim)
         if self.kind is JoinKind.SUM:

@@ -7,7 +7,7 @@ class NotDivisibleError(Exception):
     """A module gives another result if other ranks compute some of its rows. The text ends the sentence "the model".
 
     Attributes:
-        allows_batches: whether another rank could still compute a whole batch.
+        allows_batches: whether another rank could still compute a full batch.
     """
 
     def __init__(self, reason: str, allows_batches: bool = False) -> None:

@@ -118,7 +118,7 @@ class Owner:
                 largest = rows // 2 if helper.rank in division.plan.recomputing else None
                 cut += [(helper, one) for one in passes(range(end, end + size), largest, smallest)]
                 end += size
-        if division.is_fixed and rows - end >= smallest:  # the whole batch may not fit
+        if division.is_fixed and rows - end >= smallest:  # the full batch may not fit
             return cut + [(None, one) for one in passes(range(end, rows), len(cut[0][1]), smallest)]
         shift = rows - end
         return [(None, range(cut[0][1].stop + shift))] + [
@@ -151,7 +151,7 @@ class Owner:
         return output
 
     def _take_back(self, call: Computation, state: ModuleSnapshot, variables: Contents) -> None:
-        """Undo what the owner's own part has done, so that the whole batch can be computed."""
+        """Undo what the owner's own part has done, so that the full batch can be computed."""
         self._untime()
         changed = state.undo_changes()
         variables.take_back_tensors()
@@ -207,7 +207,7 @@ class _DividedPass:
         on_local_gradient: Callable[[], None],
         variables: Contents,
     ) -> Any:
-        """Return the output of the whole batch, or None if the owner has to compute that.
+        """Return the output of the full batch, or None if the owner has to compute that.
 
         Args:
             saves_memory: whether to compute the rows of a lost helper in parts.
