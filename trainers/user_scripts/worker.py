@@ -67,7 +67,7 @@ class ScriptWorker(ScriptProcess):
         self._thread_draws = ThreadDraws(self._is_past_replay)
 
     def install(self) -> None:
-        """Prepare torch and gosgd for the script."""
+        """Install all patches, and protect the script's files if this process will replay."""
         ranks, trainings = self.ranks, self._local_steps.trainings
         self.collectives.replaces_groups = True
         self._files.deviations.install()

@@ -32,5 +32,5 @@ class DataTime:
         return self._in_loader_s or self._before_passes_s
 
     def restart(self) -> None:
-        """Begin the time of another step."""
+        """Reset the measured time for the next step."""
         self._in_loader_s = self._before_passes_s = 0.0

@@ -183,7 +183,7 @@ class Journal:
 
     @property
     def is_resumed(self) -> bool:
-        """Whether all ranks repeat the steps of an earlier job."""
+        """Whether this replay is that of a resumed job, in which all ranks replay together."""
         return self.horizon != END
 
     @property

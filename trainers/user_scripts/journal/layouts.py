@@ -49,7 +49,7 @@ class Layouts:
         self._outlines: dict[Hashable, TreeLayout] = {}
 
     def take_apart(self, owner: Hashable, value: Any) -> TreeLayout:
-        """Return the layout of an object."""
+        """Flatten a batch or an output into its leaves and a checksum of its structure."""
         if isinstance(value, Tensor):
             return TreeLayout(_TENSOR if value.layout is torch.strided else _UNKNOWN, [value])
         outline, tensors = _outline_of(value)
@@ -128,7 +128,7 @@ class Layouts:
                     self._stand_ins.overwrite(leaf, tensor_of(described, part))
 
     def forget(self) -> None:
-        """Free the structures."""
+        """Drop the templates for stand-ins, after a replay."""
         self._templates.clear()
 
 

@@ -76,7 +76,7 @@ def _classify(function: Function) -> tuple[_Kind, str]:
 
 
 class ValueRecorder(TorchFunctionMode):
-    """Sees each operation of torch that the script makes outside `JournalRecorder.unwatched`."""
+    """A function mode that records the small results of the script's torch operations, or restores them."""
 
     def __init__(self, recorder: JournalRecorder) -> None:
         super().__init__()

@@ -111,7 +111,7 @@ class ConsensusCheckpoint:
             exchange.options = exchange.options.resumed(state.get("decisions", {}))
 
     def read(self, exchange: Exchange) -> SavedConsensus:
-        """Return the content.
+        """Read the weights and the step from the checkpoint.
 
         Raises:
             UserError: the file is damaged, or belongs to another model.

@@ -42,7 +42,7 @@ class ExchangeMembership:
         exchange.defer_start()
 
     def join(self, is_too_late: Callable[[], bool]) -> None:
-        """Wait for the first weights.
+        """Start the exchange, and wait until this worker has the job's weights.
 
         Args:
             is_too_late: ends the wait. Peers send no weights while they evaluate, and may wait for this rank there.

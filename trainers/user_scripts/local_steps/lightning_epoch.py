@@ -55,7 +55,7 @@ class _Batches:
 
 
 class LightningEpoch(TrainerSteps):
-    """One call of `_TrainingEpochLoop.run`."""
+    """Makes Lightning's step counters follow the job during one call of `_TrainingEpochLoop.run`."""
 
     def __init__(self, trainings: Trainings, package: Any, loop: Any, fetcher: Any) -> None:
         self._trainer = trainer = loop.trainer

@@ -36,7 +36,7 @@ class _OpenLength(int):
 
 
 class TransformersEpoch(TrainerSteps):
-    """One call of `Trainer._run_epoch`, whose arguments are `given`."""
+    """Makes the Trainer's step counter follow the job during one call of `_run_epoch`, with the arguments `given`."""
 
     def __init__(self, trainings: Trainings, trainer: Any, given: dict[str, Any]) -> None:
         self._trainer = trainer

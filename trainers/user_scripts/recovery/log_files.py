@@ -38,7 +38,7 @@ _log = logging.getLogger("gosgd")
 _BEFORE_TRAINING = -1
 _MOST_LOGS = 64
 _COARSE_S = 0.1
-"""The times of files come from a coarser clock."""
+"""The margin for comparing a file's modification time, which comes from a coarser clock."""
 _NUMBERS = re.compile(rb"[-+\d.\s]+")
 _TIMES = re.compile(rb"\d+[-/:]\d+[-/:]\d+([.,]\d+)?")
 
@@ -124,7 +124,7 @@ class _Log:
                 file.flush()
 
     def measure(self, position: int) -> None:
-        """Take note that the log has all that belongs to the steps before a position."""
+        """Flush the log, and store its size as complete up to a position."""
         self.flush()
         with contextlib.suppress(OSError):
             if self.was_opened:
@@ -135,7 +135,7 @@ class _Log:
 
 
 class LogFiles:
-    """The logs of one rank. Without `follow`, it only discards what `FileProtection` gives it.
+    """Redirects the logs of one rank in a replay. Without `follow`, it only discards writes for `FileProtection`.
 
     Args:
         folder: has the records of all ranks.
@@ -167,7 +167,7 @@ class LogFiles:
         return self._thread == (os.getpid(), threading.get_ident())
 
     def follow(self) -> None:
-        """Read the record of the earlier processes, and take note of all files that the script opens from now on."""
+        """Read the logs' sizes that earlier processes have recorded, and track all files opened from now on."""
         self._thread = os.getpid(), threading.get_ident()
         record = _read_record(self._path_of_record(self._rank))
         self._logs = {name: _Log(*entry) for name, entry in record.get("logs", {}).items()}
@@ -185,7 +185,7 @@ class LogFiles:
         wrap("python", threading, "excepthook")(self._show_error_of_thread)
 
     def _show_error_of_thread(self, original: Function, failure: threading.ExceptHookArgs) -> None:
-        """A replay discards the standard error, although this thread may not have failed the first time."""
+        """Log a thread's exception as a warning during a replay, which discards the standard error."""
         if self._logs["stderr"].sink is not None and failure.exc_type is not SystemExit:
             lines = traceback.format_exception(failure.exc_type, failure.exc_value, failure.exc_traceback)
             _log.warning("a thread of rank %d has failed in the replay: %s%s", self._rank, lines[-1], "".join(lines))
@@ -258,7 +258,7 @@ class LogFiles:
         return self._open_sink(log, original, file, mode.replace("x", "w"), *arguments, **options)
 
     def end_discarding(self) -> None:
-        """Undo `discard`."""
+        """Reconnect the files of `discard` that are still open to the real ones, and forget the others."""
         for name, log in list(self._logs.items()):
             if log.position == END and log.open_files():
                 log.release(lambda held: b"")
@@ -278,7 +278,7 @@ class LogFiles:
                 log.divert(is_held=True)
 
     def begin_training(self, continues: bool, shown_until: int = 0) -> None:
-        """Take note of whether the script `continues` the earlier processes, and has not resumed by itself.
+        """Discard what the script logs again if it `continues` earlier processes, and otherwise let it write.
 
         Args:
             shown_until: the position up to which they have printed, for lack of their record.
@@ -316,7 +316,7 @@ class LogFiles:
         return self._logs["stdout"].sink is not None
 
     def begin_step(self, position: int) -> None:
-        """Take note that a step begins."""
+        """Record the size of each log at the start of a step, or switch it from discarding to holding to writing."""
         self._position, self._calls, has_news = position, 0, False
         for name, log in list(self._logs.items()):
             if log.sink is not None and log.position >= position:
@@ -336,13 +336,13 @@ class LogFiles:
             self._write_record()
 
     def release(self) -> None:
-        """Take note that the script has ended."""
+        """Append the held lines that the logs lack, and end all redirection, because the script has ended."""
         for log in self._logs.values():
             if log.sink is not None and log.position != END and not log.is_replaced:
                 self._release(log)
 
     def note_end(self, position: int) -> None:
-        """Take note that the script has written all its files."""
+        """Record that the script has run to its end, so that a resume overwrites none of its files."""
         if self.is_followed:
             self.ended_at = position
             self._write_record()
@@ -379,7 +379,7 @@ class LogFiles:
         return float(self._remembered["began_at"])
 
     def remember(self, kind: str, make: Callable[[], Any]) -> tuple[Any, bool]:
-        """Return the plain value that `make` has given an earlier process at this call, and whether there is one."""
+        """Return the value that an earlier process has stored at this call and True, or else `make()` and False."""
         self._counts[kind] += 1
         name = f"remembered-{self._rank}-{kind}-{self._counts[kind]}"
         if name not in self._remembered and (record := self._board.get(name)):  # the rank has been on another host
@@ -397,7 +397,7 @@ class LogFiles:
         return self._folder / f"logs-{rank}.json"
 
     def _write_record(self) -> None:
-        """One write replaces it, which a kill cannot interrupt."""
+        """Store the logs' sizes and the remembered values, in a single write that a kill cannot interrupt."""
         streams = ((name, one) for name, one in self._logs.items() if one.is_stream)
         logs = {name: (one.path, one.position, one.size, *one.further) for name, one in streams}
         facts = {"last_call": self._last_call, "remembered": self._remembered, "ended_at": self.ended_at}

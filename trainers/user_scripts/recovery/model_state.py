@@ -122,7 +122,7 @@ class ModelState:
 
 
 def _copy_to_host(tensor: Tensor) -> Tensor:
-    """With the small pages that torch gets, the first touch of new memory takes several times as long as the copy."""
+    """Copy a tensor to host memory. A large one gets NumPy's huge pages, which are much faster to touch first."""
     if tensor.nbytes < _HUGE_PAGES_BYTES or type(tensor) is not Tensor or tensor.is_quantized:
         return tensor.to("cpu", copy=True)
     memory = torch.from_numpy(np.empty(tensor.nbytes, np.uint8))

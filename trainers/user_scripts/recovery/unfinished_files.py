@@ -17,7 +17,7 @@ _log = logging.getLogger("gosgd")
 
 @contextlib.contextmanager
 def writing(ranks: Ranks, path: Path, last_file: str = "") -> Iterator[None]:
-    """Take note that a block writes a file of `torch.save`, or a folder that is complete once it has `last_file`."""
+    """Record on the board that a block writes a file, or a folder that is complete once it has `last_file`."""
     is_outermost = ranks.board.put(_record(ranks), os.fsencode(f"{path.absolute()}\0{last_file}"))
     try:
         yield
@@ -27,7 +27,7 @@ def writing(ranks: Ranks, path: Path, last_file: str = "") -> Iterator[None]:
 
 
 def remove_unfinished(ranks: Ranks) -> None:
-    """Call this before the script of a restarted process begins."""
+    """Remove the incomplete checkpoint that this rank's predecessor has left, before the script begins."""
     record = ranks.board.get(_record(ranks))
     if record is None:
         return

@@ -15,7 +15,7 @@ from gosgd.trainers.user_scripts.synchronous.passes import Passes
 
 @contextlib.contextmanager
 def following(process: ScriptProcess, passes: Passes, fit_loop: Any) -> Iterator[None]:
-    """Let the steps go on without rank 0, and a restarted script repeat them."""
+    """Patch a Trainer in a block, so that rows can move, no step needs rank 0, and a replay saves nothing again."""
     trainer = fit_loop.trainer
     redirect, logs = trainer.strategy._forward_redirection, trainer._logger_connector
     log_step, prepare_all_reduce = logs.update_train_step_metrics, trainer.strategy.pre_backward

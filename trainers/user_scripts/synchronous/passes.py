@@ -37,7 +37,11 @@ from gosgd.trainers.user_scripts.synchronous.step.models import DDPModel
 from gosgd.trainers.user_scripts.trees import tensors_of_output
 
 _SETUP_S, _SETUP_S_PER_TENSOR = 0.2, 0.03
-"""An experiment watches each operation in Python, and these grow with the parameter tensors of a model."""
+"""The assumed seconds of an experiment beside its computation, in all and for each parameter tensor.
+
+It watches each operation in Python. For Llama, ViT and ResNet that takes 8 to 16 ms of CPU time for a tensor, and the
+owner may have a slow CPU.
+"""
 _OBSERVED_STEPS = 2
 """The steps before a process measures its free memory. The first one creates the state of the optimizer."""
 
@@ -238,7 +242,7 @@ class Passes:
 
     @property
     def has_journal(self) -> bool:
-        """Whether the steps that this process repeats have true numbers."""
+        """Whether a replay has a journal, and so shows the script its original losses."""
         return self._replay.journal.end != OPEN
 
     @property

@@ -71,7 +71,7 @@ class AccumulatedBatches:
 
     @property
     def mode(self) -> Mode:
-        """What moves in the job."""
+        """Whether rows, accumulated batches or nothing can move in the job."""
         return self._division.plan.mode
 
     # ---- one step, in the order of the calls
@@ -145,7 +145,7 @@ class AccumulatedBatches:
         return self.has_moved and self._group.members == self._members
 
     def values_of_members(self, own: Any) -> list[Any]:
-        """Return a small value of each member."""
+        """All-gather a small JSON value among the members."""
         return self._group.gather(own)
 
 

@@ -83,7 +83,7 @@ class WorkLedger:
         return sum(one.signed_number for one in self._of(models)) % _MODULUS
 
     def settle(self, models: Collection[int], parameters: Sequence[Tensor], reports: Iterable[StepReport]) -> None:
-        """Forget the work for some models after their sum, and correct their gradients if that is needed."""
+        """Clear the list for some models after their all-reduce, and correct `.grad` if a counterpart was missing."""
         entries = self._of(models)
         self.clear(models)
         if sum(int(one.ledger) for one in reports) % _MODULUS:

@@ -42,7 +42,7 @@ class _TensorSample(NamedTuple):
 
 
 class LocalGradients:
-    """Follows a few tensors of each model from a backward pass without a sum to the next use of the model."""
+    """Samples some gradients and weights after a backward pass under `no_sync`, to notice changes of them."""
 
     def __init__(self) -> None:
         self._unsummed: dict[DDPModel, tuple[_TensorSample, _TensorSample]] = {}

@@ -13,7 +13,7 @@ from gosgd.trainers.user_scripts.synchronous.step.models import DDPModel
 
 
 def make_empty_pass(models: Iterable[DDPModel]) -> None:
-    """Let the DDP of some models sum their gradients."""
+    """Make DDP all-reduce the current gradients of some models, by a backward pass that adds nothing."""
     due = [(model, model.summed_parameters()) for model in models]
     if parameters := [one for _, its in due for one in its]:
         with torch.enable_grad():

@@ -63,7 +63,7 @@ class DDPModel:
 
     @property
     def defers(self) -> bool:
-        """Whether DDP waits for its sums only at the end of the backward pass."""
+        """Whether DDP waits for no all-reduce before the end of the backward pass."""
         return self.may_defer and not (self.syncs == 0 and self.has_static_graph)
 
     @property
@@ -77,7 +77,7 @@ class DDPModel:
         return bool(getattr(self.ddp(), "static_graph", False))
 
     def lacks_buckets(self, ranks: Ranks) -> bool:
-        """Return whether the others have ordered their buckets before this process has made a sum."""
+        """Return whether the other ranks have rebuilt their buckets before this process's first all-reduce."""
         return self.syncs == 0 and ranks.board.has(self._buckets_record())
 
     def _buckets_record(self) -> str:
@@ -119,13 +119,13 @@ class DDPModel:
             self._paused = None
 
     def skip_forward(self, ddp: Any) -> None:
-        """Do with the buffers what DDP does in a forward pass that is not computed."""
+        """Apply the lowest rank's buffers and set DDP's flag for them, as a skipped forward pass would have done."""
         if ddp.require_forward_param_sync:
             self.buffers.take_received()
         ddp.require_forward_param_sync = torch.is_grad_enabled() and ddp.require_backward_grad_sync
 
     def prepare_all_reduce(self, roots: Sequence[Tensor]) -> None:
-        """Do what a forward pass outside `no_sync` does, for the backward pass from some tensors."""
+        """Prepare DDP's reducer to all-reduce in the backward pass from `roots`, as a forward pass would."""
         ddp = self.ddp()
         self.reducer.prepare_for_forward()
         self.reducer.prepare_for_backward(list(roots) if ddp.find_unused_parameters and not ddp.static_graph else [])

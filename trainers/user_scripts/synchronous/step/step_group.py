@@ -203,7 +203,7 @@ class StepGroup:
         is_deferred: bool = False,
         prepare_restore: Callable[[], Restore | None] | None = None,
     ) -> StepWork:
-        """Begin a sum, or a broadcast from the lowest member; see `StepWork`. By default its inputs get a backup."""
+        """Begin an all-reduce, or a broadcast from the lowest member. By default its inputs get a backup."""
         work = StepWork(self, call, is_deferred, prepare_restore or (lambda: call.back_up(call.device)))
         if not self.members:
             work.complete()
@@ -421,7 +421,7 @@ class StepGroup:
         return status is not None and status.generation == seat.generation and ranks.responds(rank, status)
 
     def _sees_return(self) -> bool:
-        """Return whether a rank that is no member is being restarted, so that the next sum should wait for it."""
+        """Return whether a missing rank is being restarted, so that the next all-reduce should wait for it."""
         ranks = self._ranks
         return any(
             ranks.is_returning(rank, ranks.status(rank)) for rank in range(ranks.size) if rank not in self.members

@@ -41,7 +41,7 @@ class MissingRows:
             self._blocks, self._fetch = self._fetch(), None
 
     def write_into(self, output: Tensor) -> None:
-        """Complete an output."""
+        """Fetch the missing rows, and copy them into an output."""
         self.fetch()
         for start, block in self._blocks:
             output.narrow(self._dim, start, block.shape[self._dim]).copy_(block)

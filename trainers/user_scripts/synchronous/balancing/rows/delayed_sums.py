@@ -18,13 +18,13 @@ _MARK = "gosgd model"
 
 
 class DelayedSums:
-    """The models whose next backward pass would sum their gradients under torchrun."""
+    """Postpones DDP's preparation for its all-reduce from the forward pass to the script's own backward pass."""
 
     def __init__(self) -> None:
         self._due: set[DDPModel] = set()
 
     def clear(self) -> None:
-        """Forget the forward passes so far."""
+        """Forget which models have an all-reduce due."""
         self._due.clear()
 
     def begin_forward(self, model: DDPModel, ddp: Any) -> None:
@@ -46,7 +46,7 @@ class DelayedSums:
         return sorted(found, key=lambda model: model.number)
 
     def prepare(self, models: Iterable[DDPModel], roots: Sequence[Tensor]) -> None:
-        """Let the backward pass from some tensors sum the gradients of those models that are due."""
+        """Prepare DDP to all-reduce in the backward pass from `roots`, for the models that have one due."""
         for model in self._take_due(models):
             model.prepare_all_reduce(roots)
 

@@ -92,7 +92,7 @@ def summarize(probe: Probe) -> Summary:
 
 
 class Experiment:
-    """One experiment of an owner.
+    """Tests on a few rows whether a module has the same outputs and gradients in parts as in one pass.
 
     Args:
         fits: the fraction of a batch that is known to fit into its memory.

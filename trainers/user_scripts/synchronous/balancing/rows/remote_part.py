@@ -40,7 +40,7 @@ class PartResult(NamedTuple):
 
     @classmethod
     def of(cls, call: Computation, inputs: Inputs, output: Tree) -> PartResult:
-        """Describe a pass."""
+        """Return the detached outputs of a pass, and which parameters it has used."""
         reached = {id(leaf) for leaf in Graph.between(differentiable(inputs), output.tensors).leaves}
         parameters = [index for index, one in enumerate(call.module.parameters()) if id(one) in reached]
         leaves = [
