@@ -15,6 +15,7 @@ def install(torch):
     torch.cuda.current_blas_handle = lambda: 0
     batch_norm_kernels.register()
     _patch_storages(torch)
+    _patch_batches(torch.distributed)
 
 
 def _properties(index):
@@ -55,3 +56,18 @@ def _patch_storages(torch):
         return torch.empty(arguments or 0, dtype=torch.uint8, **options).untyped_storage()
 
     torch.UntypedStorage.resize_, torch.UntypedStorage.__new__ = resize_storage, new_storage
+
+
+def _patch_batches(dist):
+    """NCCL runs a batch of messages at once. The stand-in runs them in turn, so all ranks must agree on their order."""
+    run = dist.batch_isend_irecv
+
+    def sender_and_receiver(operation):
+        return (dist.get_rank(), operation.peer) if operation.op is dist.isend else (operation.peer, dist.get_rank())
+
+    def batch_isend_irecv(p2p_op_list):
+        if all(operation.tensor.is_cuda for operation in p2p_op_list):
+            p2p_op_list = sorted(p2p_op_list, key=sender_and_receiver)
+        return run(p2p_op_list)
+
+    dist.batch_isend_irecv = batch_isend_irecv
