@@ -52,6 +52,7 @@ def test_balanced_sync_is_timed_beside_fully_sync_and_compared_with_one_process_
     assert "sums by gloo" in capsys.readouterr().out
 
 
+@pytest.mark.nightly
 @pytest.mark.gpu(devices=2)
 @pytest.mark.usefixtures("forked_launchers")
 def test_the_memory_of_a_script_is_measured_with_and_without_a_limit(tmp_path):
