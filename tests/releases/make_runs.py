@@ -27,6 +27,7 @@ TRACED = [*DIGITS, "exchange.trace=updates"]
 ADAM = "optimizer={name: adam, lr: 0.01, schedule: {name: cosine}}"
 GPT = ["data={name: text, path: text.txt, context: 8, batch_size: 4}", "optimizer.schedule.warmup=2"]
 GPT += ["model={name: gpt, layers: 1, heads: 1, width: 4}", *COMMON]
+PUSH_SUM = "{method: matrix, schedule: [[0.9, 0.2], [0.1, 0.8]], trace: updates}"
 RUNS = {
     "gosgd": ["digits", *TRACED, "exchange.rho=0.5", "regularizers=[{name: shade, weight: 0.001}]"],
     "gosgd_events": ["digits", *DIGITS, ADAM, "exchange.rho=0.5", "exchange.trace=events"],
@@ -41,6 +42,7 @@ RUNS = {
     "balanced_sync": ["digits", *DIGITS, ADAM, "exchange={method: balanced_sync}"],
     "regularized": ["digits_persyn", *TRACED, "exchange.tau=5", "regularizers=[{name: shade}, {name: vcl}]"],
     "matrix": ["digits", *DIGITS, "exchange={method: matrix, schedule: 'stored_schedule:pull', trace: updates}"],
+    "shards": ["digits", *DIGITS, "data.partition={name: dirichlet, alpha: 1}", f"exchange={PUSH_SUM}"],
     "gpt": ["gpt", *GPT],
 }
 COMMANDS = {name: ["train", *arguments, f"run.dir={name}"] for name, arguments in RUNS.items()}
