@@ -35,7 +35,7 @@ class NumberModels(list):
     """`Models` and `ScriptState` for a `Model`."""
 
     are_warm = False
-    difference = nothing
+    difference = prepare_state = nothing
 
     def __init__(self, model):
         self._model, self.state = model, self

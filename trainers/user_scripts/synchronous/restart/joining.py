@@ -84,7 +84,7 @@ class Joining:
         """At the first forward pass, begin to train, to resume from the checkpoint, or to replay behind the members."""
         machine, ranks, own = self._machine, self._ranks, self._ranks.own
         self._run.begin()
-        self._models.state.weight_bytes()  # it has to see the models before they change
+        self._models.prepare_state()  # it has to see the models before they change
         machine.on_training_start(self.first_position())
         own.position = machine.position.for_status()
         if machine.is_member:

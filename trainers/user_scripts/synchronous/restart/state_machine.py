@@ -150,6 +150,11 @@ class StateMachine:
         starts_late: whether the job has trained before this process began, as for a restarted rank or an extra worker.
 
     Attributes:
+        is_followed: whether the training has begun, and does not run as under torchrun. Like the next three, it
+            follows from the role.
+        trains: whether this process has the job's weights, and updates them.
+        is_member: whether it takes part in the all-reduces.
+        is_behind: whether the job has already made the present step.
         updates: the optimizer steps that the weights contain.
         updates_in_step: those since `step_start`. A GAN has two in a step.
         updates_of_peer: those in the state with which this process is `REJOINING`.
@@ -161,6 +166,7 @@ class StateMachine:
     def __init__(self, starts_late: bool) -> None:
         self.starts_late = starts_late
         self.role = Role.STARTING
+        self.is_followed = self.trains = self.is_member = self.is_behind = False
         self.position = self.step_start = FIRST_POSITION
         self.gradients = Gradients.APPLIED
         self.updates = self.updates_in_step = 0
@@ -177,26 +183,11 @@ class StateMachine:
         assert role is self.role or role in TRANSITIONS[self.role], f"{self.role} cannot become {role}"
         self.role = role
         self.resume = None
-
-    @property
-    def is_followed(self) -> bool:
-        """Whether the training has begun, and does not run as under torchrun."""
-        return self.role is not Role.STARTING and self.role is not Role.PLAIN
-
-    @property
-    def trains(self) -> bool:
-        """Whether this process has the job's weights, and updates them."""
-        return self.role is Role.TRAINING
-
-    @property
-    def is_member(self) -> bool:
-        """Whether this process takes part in the all-reduces."""
-        return self.role is Role.TRAINING or self.role is Role.RESUMING
-
-    @property
-    def is_behind(self) -> bool:
-        """Whether the job has already made the current step."""
-        return self.role is Role.REPLAYING or self.role is Role.RESUMING
+        # These are no properties, because the journal reads them in each operation of torch.
+        self.is_followed = role is not Role.PLAIN
+        self.trains = role is Role.TRAINING
+        self.is_member = role in (Role.TRAINING, Role.RESUMING)
+        self.is_behind = role in (Role.REPLAYING, Role.RESUMING)
 
     def on_training_start(self, position: LoopPosition) -> None:
         """Take the first role. A late script that has loaded a checkpoint of its own starts at that one's position."""
