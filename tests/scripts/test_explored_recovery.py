@@ -107,6 +107,14 @@ def test_a_kill_at_any_event_of_a_resume_leaves_no_trace():
     assert len(explore(scenario, Fault.KILL, faults=stop)) > 40
 
 
+def test_a_rank_that_dies_in_a_resume_from_swapped_weights_saves_the_trained_ones():
+    scenario = Scenario(SWAPS)
+    stopped_at = first_event(scenario, 0, "an evaluation")
+    faults = {stopped_at: Fault.KILL_AND_STOP}
+    faults[run(scenario, faults).events.index((0, "a forward pass"), stopped_at)] = Fault.KILL
+    assert run(scenario, faults).files == run(scenario, {}).files
+
+
 # ---- the explorer finds defects that are planted in the state machine
 
 

@@ -60,6 +60,8 @@ class EvaluationWeights:
         # A resumed job keeps them again, for its own checkpoints.
         if machine.trains or (machine.is_member and not recorder.has_stale_weights):
             with recorder.safeguard:
+                if machine.is_at_checkpoint:  # the model may now have weights that the script had swapped in
+                    self._server.keep_again(self._store.read_evaluated(self._ranks.own.position))
                 self._server.keep_weights(is_needed or not (machine.trains or journal.replays))
         if is_needed:
             with recorder.safeguard:

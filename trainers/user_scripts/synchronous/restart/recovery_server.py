@@ -168,6 +168,11 @@ class RecoveryServer:
         if ranks.board.put(f"keeps-{position}-{ranks.own.host}") and not self._snapshots.has_kept(position):
             self._snapshots.keep(StateSnapshot(position, state.read(is_whole=lacks_rank)), is_news=lacks_rank)
 
+    def keep_again(self, kept: StateSnapshot | None) -> None:
+        """Put weights that an earlier job has kept on the board, so that `keep_weights` keeps no others there."""
+        if kept is not None and not self._snapshots.has_kept(kept.position):
+            self._snapshots.keep(kept, is_news=not self._group.has_all_initial_ranks)
+
     def publish_fingerprint(self) -> None:
         """Publish this position under a hash of the weights, for a restarted script that loads them from its file."""
         position, weights = self._ranks.own.position, self._fingerprint()
