@@ -115,6 +115,23 @@ def test_a_rank_that_dies_in_a_resume_from_swapped_weights_saves_the_trained_one
     assert run(scenario, faults).files == run(scenario, {}).files
 
 
+@pytest.mark.nightly
+@pytest.mark.parametrize("script", [LOGS, SWAPS], ids=["logs", "swaps"])
+@pytest.mark.parametrize(("ranks", "slow"), [(2, 0), (2, 1), (3, 0), (3, 1), (3, 2)])
+def test_a_fault_at_any_event_leaves_no_trace_with_a_slow_rank(script, ranks, slow):
+    for fault in Fault:
+        assert len(explore(Scenario(script, ranks, Schedule(slow, restart_rounds=2)), fault)) > 40
+
+
+@pytest.mark.nightly
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(
+    ("first", "second"), [(Fault.KILL, Fault.KILL), (Fault.KILL, Fault.STOP), (Fault.KILL_AND_STOP, Fault.KILL)]
+)
+def test_two_faults_at_any_two_events_leave_no_trace(first, second):
+    assert len(explore(Scenario(Script(steps=2, logs=True, swaps=True)), first, second)) > 1000
+
+
 # ---- the explorer finds defects that are planted in the state machine
 
 
