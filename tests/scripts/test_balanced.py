@@ -78,6 +78,7 @@ def test_the_others_wait_for_a_dead_rank_and_end_with_the_result_of_torchrun(run
         for rank in (0, 1):
             torch.testing.assert_close(result(run, f"result-{rank}.pt"), result(with_torchrun(traits)))
         assert "was killed" in run.output and "lacks" not in run.output and "left out" not in run.output
+        assert "deviations" not in run.output
         assert ("all ranks start again" in run.output) == ("always_sync" in traits)
         assert [line[:7] for line in run.output.splitlines() if line.startswith("epoch")] == [
             f"epoch {epoch}" for epoch in range(3)

@@ -25,6 +25,7 @@ def check_result(run, tmp_path_factory, with_libraries):
                 assert repr(found.get(name)).split(",") == repr(expected.get(name)).split(","), name
             assert not results.compare(found, expected).unequal
             assert "gosgd: warning" not in run.output and "not exact" not in run.output
+            assert "deviations" not in run.output
 
     return check
 

@@ -235,8 +235,15 @@ class ModuleState:
             if is_right or slot.kind is not SlotKind.ATTRIBUTE:  # trained values are nearer than initial ones
                 self._set(slot, value)
 
-    def end_replay(self) -> dict[str, Flaw]:
-        """Begin to observe the slots again, and return the `flaws`."""
+    def end_replay(self, is_after_update: bool = False) -> dict[str, Flaw]:
+        """Begin to observe the slots again, and return the `flaws`.
+
+        Args:
+            is_after_update: whether the rank joins between two updates of a step. A peer there sends present values.
+        """
+        for slot in self.index.slots.values() if is_after_update else ():
+            if slot.changes_in_step and slot.is_shared and slot not in self.own:
+                self.flaws[slot.name] = Flaw.MID_STEP
         for slot in self.own:
             slot.has_changed = slot.is_active = True
         self.changes.search()

@@ -27,14 +27,14 @@ from gosgd.trainers.user_scripts.state.module_state import ModuleState
 from gosgd.trainers.user_scripts.state.own_record import OwnRecord, RecordedValue
 from gosgd.trainers.user_scripts.state.recovery_check import RecoveryCheck
 from gosgd.trainers.user_scripts.state.slots import SlotKind
-from gosgd.trainers.user_scripts.synchronous.restart.state_machine import StateMachine
+from gosgd.trainers.user_scripts.synchronous.restart.state_machine import Role, StateMachine
 from gosgd.trainers.user_scripts.synchronous.step.models import DDPModel, Models
 
 _GRAPHS, _STEP = "graphs", "step"
 
 
 class StepReplay:
-    """What a process records in its steps, and what takes the place of their work when it repeats them.
+    """What a process records in its steps, and what takes the place of their work when it replays them.
 
     Args:
         log: shows a line on the terminal, with a level.
@@ -110,7 +110,13 @@ class StepReplay:
 
     def begin_pass(self) -> None:
         """Remember that the modules may no longer have their state of the beginning of the step."""
-        self._has_begun_pass = True
+        machine, self._has_begun_pass = self._machine, True
+        if (
+            machine.role is Role.REJOINING
+            and machine.updates_in_step
+            and machine.may_rejoin_all_reduce(machine.updates)
+        ):
+            self._accept_weights()  # the peer's state has the first update of a GAN, which this rank has skipped
 
     def end_pass(self, sums: bool) -> None:
         """Record or restore the modules' state after a backward pass. One that `sums` calls this before its commit."""
@@ -240,6 +246,9 @@ class StepReplay:
     def load(self, state: Mapping[str, Any], with_schedules: bool) -> None:
         """Take a state that the job has had; see `ScriptState.write`."""
         self._models.state.write(state, with_schedules)
+        self._accept_weights()
+
+    def _accept_weights(self) -> None:
         self._stand_ins.clear(self._trained(self._models))
         self.recorder.has_stale_weights = False
 
@@ -251,7 +260,7 @@ class StepReplay:
     def end(self) -> str:
         """Report the deviations of the replay, and free its memory. Return the end of a line for the user."""
         self.journal.end_replay()
-        flaws = self._slots.end_replay()
+        flaws = self._slots.end_replay(is_after_update=self._machine.updates_in_step > 0)
         for part in (self.journal, self._stand_ins, self._layouts, self.batches, self.calls):
             part.forget()
         self.forget_gradients()
