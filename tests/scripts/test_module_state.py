@@ -15,13 +15,16 @@ from torch import nn
 
 from gosgd.gossip.weights.state_tree import from_tree, to_tree
 from gosgd.trainers.user_scripts.journal.frames import Entry, Frame, Key, bytes_of
+from gosgd.trainers.user_scripts.journal.journal import Journal
 from gosgd.trainers.user_scripts.journal.stand_ins import Origin, StandIns
 from gosgd.trainers.user_scripts.ranks.board import Board
+from gosgd.trainers.user_scripts.ranks.status import Position
 from gosgd.trainers.user_scripts.state.built_objects import BuiltObjects
 from gosgd.trainers.user_scripts.state.changes import is_scan_due
 from gosgd.trainers.user_scripts.state.earlier_formats import UnnamedRecords
 from gosgd.trainers.user_scripts.state.module_state import Flaw, ModuleState
 from gosgd.trainers.user_scripts.state.own_record import OWN_BYTES, OwnRecord
+from gosgd.trainers.user_scripts.state.recovery_check import RecoveryCheck
 from gosgd.trainers.user_scripts.state.thread_draws import ThreadDraws
 
 LARGE = OWN_BYTES // 4 + 1
@@ -200,3 +203,13 @@ def test_the_unnamed_buffers_and_numbers_of_journal_version_1_are_assigned_by_th
     assert found.pop("0.0.momentum") == 0.5
     expected = {"0.0.running_mean": [1, 2], "0.0.running_var": [3, 4], "0.0.num_batches_tracked": 7}
     assert {name: one.tolist() for name, one in found.items()} == expected
+
+
+@pytest.mark.parametrize(("loss", "is_deviation"), [(2.000001, False), (2.001, True)])
+def test_a_repeated_pass_is_compared_with_the_loss_of_the_predecessor(tmp_path, caplog, loss, is_deviation):
+    own = SimpleNamespace(position=Position(1, 0, 3))
+    ranks = SimpleNamespace(board=Board(tmp_path), rank=0, own=own, is_extra_worker=False)
+    RecoveryCheck(ranks, journal := Journal(ranks), None).check_loss(torch.tensor(2.0), trains=True)
+    journal.cut(7)
+    RecoveryCheck(ranks, Journal(ranks), None).check_loss(torch.tensor(loss), trains=False)
+    assert (f"with the loss {loss} instead of 2;" in caplog.text) == is_deviation

@@ -24,13 +24,13 @@ CASES = [
     *((pattern, fault) for pattern in (*PUBLIC, "large_perturbation", "noise_in_thread") for fault in ("kill", "stop")),
     *((pattern, "late_kill") for pattern in ("sharpness_aware", "center_loss", "momentum_contrast")),
     *((pattern, "kill_and_stop") for pattern in ("plain", "local_perturbation", "counter_in_hook")),
+    *((pattern, fault) for pattern in ("adapters_and_metric", "average_on_rank_0") for fault in ("kill", "stop")),
     ("recomputed_activations", "kill_of_first"),
 ]
 IN_CI = [
     ("hidden_state", "kill"),
     ("local_perturbation", "kill"),
     ("large_perturbation", "kill"),
-    ("counter_in_hook", "kill_and_stop"),
 ]
 REASONS = {
     ("large_queue", "kill"): "the script changes `keys` in the middle of a step",

@@ -323,6 +323,37 @@ def recomputed_activations():
     return usual(Recomputing(network(norm=nn.BatchNorm1d), network(2**15)))
 
 
+def adapters_and_metric():
+    """Modules of libraries: a frozen Llama with adapters, and a metric."""
+    import peft
+    import torchmetrics
+    import transformers
+
+    sizes = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
+    llama = transformers.LlamaForCausalLM(transformers.LlamaConfig(vocab_size=WIDTH, **sizes))
+    model, optimizer = prepare(peft.get_peft_model(llama, peft.LoraConfig()))
+    metric = kept(torchmetrics.ConfusionMatrix("multiclass", num_classes=WIDTH))
+    metric.persistent(True)
+
+    def train(x, y):
+        descend(optimizer, (output := model(y[None], labels=y[None])).loss)
+        metric.update(output.logits[0], y)
+
+    return train
+
+
+def average_on_rank_0():
+    descent = usual(net := network(norm=nn.BatchNorm1d))
+    average = kept(copy.deepcopy(net)) if rank == 0 else nn.Module()
+
+    def train(x, y):
+        descent(x, y)
+        for name, mean in average.state_dict().items():
+            mean.copy_(0.9 * mean + 0.1 * net.state_dict()[name])
+
+    return train
+
+
 def hidden_state():
     class Recurrent(nn.LSTMCell):
         state = None
