@@ -14,6 +14,7 @@ from gosgd.launch.errors import say
 
 def add_arguments(parser: ArgumentParser) -> None:
     add_config(parser)
+    parser.add_argument("--workers", type=int, metavar="N", help="also check the exchange for so many workers")
 
 
 def run(given: Namespace) -> int:
@@ -21,8 +22,8 @@ def run(given: Namespace) -> int:
     from gosgd.launch.programs.load_config import exchange_options, read
     from gosgd.launch.programs.regularized_layers import describe_regularized_layers
 
-    loaded = read(given.config, given.overrides)
-    if "workers" in loaded.config.run.model_fields_set:  # otherwise --workers or torchrun gives their number
+    loaded = read(given.config, given.overrides, given.workers)
+    if "workers" in loaded.config.run.model_fields_set:  # otherwise `gosgd train` or torchrun gives their number
         _, exchange = exchange_options(loaded)
         for warning in exchange.with_seed(loaded.config.seed).warnings(loaded.config.run.workers):
             say(f"warning: {warning}")

@@ -50,7 +50,7 @@ def test_live_workers_with_push_sum_confirm_the_theory(job, capsys):
 
 def test_a_disconnected_graph_gets_a_warning_before_the_work(job, capsys):
     np.save("k.npy", schedules.halves(0, 4))
-    job_words = [*of("k.npy"), "run.workers=4"]
+    job_words = [*of("k.npy"), "--workers", "4"]
     simulation = ["consensus", "--methods", "k.npy", "--workers", "4", "--steps", "2"]
     for command in (["validate", *job_words], ["train", *job_words, "--dry-run"], simulation):
         assert main(command) == 0
