@@ -45,7 +45,12 @@ class MatrixFunction:
     def __init__(
         self, name: str, function: Callable[..., Any], options: Mapping[str, Any], workers: int, seed: int
     ) -> None:
-        self.parameters = signature(function).parameters
+        found = signature(function)
+        try:
+            found.bind_partial(0, workers)
+        except TypeError:
+            raise UserError(f"schedule {name!r}: got the parameters {found}, expected (step, workers)") from None
+        self.parameters = found.parameters
         needs_seed = "seed" in list(self.parameters)[2:] and self.parameters["seed"].default is inspect.Parameter.empty
         self._options = {**options, "seed": seed} if needs_seed else options
         check_call("schedule", name, function, 0, workers, **self._options)

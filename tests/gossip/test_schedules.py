@@ -153,6 +153,7 @@ def test_push_sum_ends_when_a_worker_has_lost_its_mass():
         ({"schedule": schedules.average_every, "every": 2}, "unexpected keyword argument 'every'"),
         ({"schedule": schedules.average_every, "period": 0}, r"ZeroDivisionError.*schedules.py, line \d+"),
         ({"schedule": "missing.csv"}, "missing.csv: cannot be read"),
+        ({"schedule": lambda workers: None}, r"got the parameters \(workers\), expected \(step, workers\)"),
         ({"schedule": 3}, "got 3, expected a graph"),
         ({"schedule": [np.eye(7), 2 * np.eye(7)]}, "matrix 2: got a sum of 2"),
     ],
