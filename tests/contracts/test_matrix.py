@@ -93,7 +93,7 @@ def test_the_central_variable_starts_with_the_weights_where_no_checkpoint_of_wor
         ("support.schedules:wrong_shape", r"step 0: got a matrix of shape \[4, 4\], expected \[2, 2\] .*1 workers"),
         ("support.schedules:wrong_sum", r"step 0: got a sum of 0\.9 in row 1, expected 1"),
         ("support.schedules:no_matrix", "step 0: got str, expected a matrix of numbers"),
-        ("support.schedules:of_step_only", r"schedule 'support.schedules:of_step_only': too many positional arguments"),
+        ("support.schedules:of_step_only", r"schedule 'support.schedules:of_step_only': got the parameters"),
         ("support.schedules:nothing", "module 'support.schedules' has no 'nothing'"),
         ("support.schedules:np", "is a module, expected a function of step and workers"),
     ],
