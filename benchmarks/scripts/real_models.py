@@ -36,9 +36,9 @@ class Case(NamedTuple):
 CASES = {
     "equal-llama": Case("narrow-llama", 200, 4, turns=3),
     "equal-vit": Case("narrow-vit", 200, 4, turns=3),
-    "slow-llama": Case("llama", 400, 32, busy_loops=2),
-    "slow-vit": Case("vit", 400, 32, busy_loops=2),
-    "slow-resnet": Case("resnet", 60, 32, turns=2, busy_loops=2),
+    "slow-llama": Case("llama", 300, 32, busy_loops=2),
+    "slow-vit": Case("vit", 300, 32, busy_loops=2),
+    "slow-resnet": Case("resnet", 60, 32, busy_loops=2),
     "memory-128k": Case("narrow-128k", 2, 8, options=("--exchange=split=[3,1]",)),
     "memory-distilgpt2": Case("distilgpt2", 2, 4, options=("--exchange=split=[3,1]",)),
 }
