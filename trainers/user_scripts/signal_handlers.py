@@ -58,14 +58,14 @@ class SignalHandlers:
 
     def install_for_plain_script(self) -> None:
         """Pass the launcher's signal on to a script that runs as under torchrun, where no training calls `install`."""
-        exit_at_once = signal.getsignal(signal.SIGTERM)
-        assert callable(exit_at_once)
+        previous = signal.getsignal(signal.SIGTERM)
 
         def stop(number: int, frame: FrameType | None) -> None:
-            if current_process() is None or not self._marks.is_plain():
-                exit_at_once(number, frame)
-            self.call_script(number, frame)
-            self.end_unless_handled()
+            if current_process() is not None and self._marks.is_plain():
+                self.call_script(number, frame)
+                self.end_unless_handled()
+            elif callable(previous):  # it exits in the first process of a worker, and does nothing in the others
+                previous(number, frame)
 
         signal.signal(signal.SIGTERM, stop)
 
