@@ -62,7 +62,7 @@ def newer_directory(run):
     path.write_text(json.dumps(json_of(path) | {"format_version": 17}))
     with (run / "config.resolved.yaml").open("a") as file:
         file.write("key_of_the_future: 1\n")
-    return path, 6
+    return path, RUN_DIRECTORY.version
 
 
 RESUME = ["train", "run/config.resolved.yaml", "train.steps=20", "--resume", "auto"]

@@ -51,7 +51,7 @@ def test_status_and_report_read_the_run_of_a_script(name, capsys):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", [5, 6])
+@pytest.mark.parametrize("version", [5, 6, 7])
 def test_a_script_with_balanced_sync_continues_with_its_optimizer_state(version, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     shutil.copy(STORED / "train_with_ddp.py", tmp_path)
@@ -99,14 +99,15 @@ def test_a_stopped_script_with_gossip_makes_only_its_remaining_steps(undisturbed
 
 
 @pytest.mark.slow
-def test_a_script_that_was_stopped_in_an_operation_replays_its_journal_segments(tmp_path, monkeypatch, capsys):
+@pytest.mark.parametrize("release", ["8466932", "directory_7"])
+def test_a_script_that_was_stopped_in_an_operation_replays_its_journal_segments(release, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     shutil.copy(STORED / "train_with_average.py", tmp_path)
     words = ["--standalone", "--nproc-per-node=2", "train_with_average.py", "0"]
     with Command(tmp_path, words, environment(), torchrun) as process:
         assert process.wait() == 0, process.output(1)
     expected = torch.load(Path("result.pt").rename("of_torchrun.pt"))
-    run = copy_of("8466932/script_stopped_in_operation")
+    run = copy_of(f"{release}/script_stopped_in_operation")
     assert any(run.glob("journal/*.segment"))
     assert main(["run", "--workers", "2", "--resume", str(run), "train_with_average.py", "0"]) == 0
     assert "the script repeats 8 steps" in capsys.readouterr().err

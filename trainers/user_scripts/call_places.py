@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import sysconfig
 from collections.abc import Iterator
 from types import CodeType, FrameType
@@ -16,6 +17,7 @@ KNOWN_LIBRARIES = (
     "pytorch_lightning",
 )
 """Modules that gather single numbers in a step only to log their mean, or to scale the loss by it."""
+_STARTER = "gosgd.launch.workers.script_main"
 
 
 def stack(frame: FrameType | None) -> Iterator[FrameType]:
@@ -37,7 +39,9 @@ def place_of(frame: FrameType) -> int:
 
 def frames_of_script(frame: FrameType) -> list[FrameType]:
     """Return a frame and its callers, without those of gosgd and those that start the script."""
-    return [one for one in stack(frame) if not _module_of(one).startswith(("gosgd.", "runpy"))]
+    # A forked worker also has the frames of its launcher, which differ between `gosgd` and `python -m gosgd`.
+    frames = itertools.takewhile(lambda one: _module_of(one) != _STARTER, stack(frame))
+    return [one for one in frames if not _module_of(one).startswith(("gosgd.", "runpy"))]
 
 
 def _module_of(frame: FrameType) -> str:
