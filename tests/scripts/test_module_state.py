@@ -213,3 +213,15 @@ def test_a_repeated_pass_is_compared_with_the_loss_of_the_predecessor(tmp_path, 
     journal.cut(7)
     RecoveryCheck(ranks, Journal(ranks), None).check_loss(torch.tensor(loss), trains=False)
     assert (f"with the loss {loss} instead of 2;" in caplog.text) == is_deviation
+
+
+def test_the_state_of_a_module_whose_line_was_edited_is_not_dropped_silently(restart, tmp_path):
+    _, _, snapshot = restart(after_update=lambda rank, _: rank.teacher.bias.add_(1))
+
+    class Edited(Rank):
+        def register(self, objects):
+            objects.add(self.teacher, sys._getframe())
+
+    resumed = Edited(Board(tmp_path / "later"), 0, None)
+    resumed.state.write(snapshot, {}, is_at_step=True)
+    assert [flaw.name for flaw in resumed.state.flaws.values()] == ["NO_MODULE"]

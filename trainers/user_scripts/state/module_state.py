@@ -29,6 +29,8 @@ class Flaw(Enum):
     """The rank has no record of it, and a peer has another value."""
     MID_STEP = auto()
     """The peer had changed it in the step that this rank makes again."""
+    NO_MODULE = auto()
+    """This rank had its module, and has not built it again with the same lines."""
 
 
 class SentSlot(NamedTuple):
@@ -194,7 +196,11 @@ class ModuleState:
         for name, fields in state["slots"].items():
             sent = SentSlot(*fields)
             if (slot := self.index.find(name, SlotKind(sent.kind))) is None:
+                if "@" in name and sent.tensors and (sent.is_shared or self.sender == self._rank):
+                    self.flaws[name] = Flaw.NO_MODULE
                 continue
+            if self.flaws.get(name) is Flaw.NO_MODULE:  # the script has built it since the last load
+                del self.flaws[name]
             slot.has_changed = slot.is_active = True
             slot.is_shared, slot.changes_in_step = sent.is_shared, sent.changes_in_step
             slot.is_replaced |= sent.is_replaced

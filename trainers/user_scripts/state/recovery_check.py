@@ -66,6 +66,11 @@ class RecoveryCheck:
                 f"the script changes {describe_slots(names)} in the middle of a step, and rank {rank} begins this step"
                 f" with the changed values, because the journal has at most {limit} of the earlier ones"
             )
+        if names := [name for name, flaw in flaws.items() if flaw is Flaw.NO_MODULE]:
+            deviations.warn(
+                f"rank {rank} has no module for the saved {describe_slots(names)}; a module outside DDP is recognised"
+                " by the lines that build it, so leave those unchanged for a resume"
+            )
 
     def end_replay(self, flaws: Mapping[str, Flaw]) -> None:
         """Report the flaws of a rank that begins to train, and ask all ranks for a scan after the current step."""
