@@ -46,7 +46,7 @@ def _uncompiled(function: Function) -> Function:
 
 
 class _WatchedSampler:
-    """Stands for the batch sampler of a loader, inside its iterator only."""
+    """Wraps the batch sampler in a loader's iterator, so that the strategy can count, skip or replace its batches."""
 
     def __init__(self, loader: DataLoader[Any], sampler: Any) -> None:
         self._sampler = sampler

@@ -59,7 +59,7 @@ class Batch:
 
     @property
     def structure(self) -> tuple[Any, ...] | None:
-        """What is the same in batches for which one experiment holds; None if `dims` do not fit this one."""
+        """The nesting and the types, without shapes. Equal ones share an experiment. None if `dims` do not fit."""
         leaves = self.tree.leaves
         if len(leaves) != len(self.dims):
             return None

@@ -97,7 +97,7 @@ class RemotePart:
         return PartResult.of(self._call, inputs, self._call.run_aside(inputs, self.number, keeps_activations=False))
 
     def attach(self, result: PartResult, own: Sequence[Any]) -> list[Any]:
-        """Connect the helper's outputs to this rank's autograd graph. `own` are the outputs of its own rows."""
+        """Return the helper's outputs as part of this rank's graph. Absent ones are NaN with the dtype of `own`."""
         parameters = list(self._call.module.parameters())
         self._parameters = [parameters[index] for index in result.parameters]
         leaves = [
