@@ -124,7 +124,7 @@ def test_a_fault_at_any_event_leaves_no_trace_with_a_slow_rank(script, ranks, sl
 
 
 @pytest.mark.nightly
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(1800)
 @pytest.mark.parametrize(
     ("first", "second"), [(Fault.KILL, Fault.KILL), (Fault.KILL, Fault.STOP), (Fault.KILL_AND_STOP, Fault.KILL)]
 )

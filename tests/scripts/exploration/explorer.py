@@ -150,7 +150,8 @@ class Job:
         if not self._stops:
             return {process.rank: process.result for process in self._processes if process.result}
         saved = self.disk.checkpoint.at.updates if self.disk.checkpoint else 0
-        assert self._may_lose_checkpoint or saved >= max(self.stopped_after, default=0), "a stop has lost training"
+        # After a death one survivor may lack the last commit. If that one saves, the resume computes the step again.
+        assert self._may_lose_checkpoint or saved >= min(self.stopped_after, default=0), "a stop has lost training"
         return None
 
 

@@ -54,7 +54,7 @@ class NumberModels(list):
 
 
 class NumberReplay:
-    """A `Replay` with the real journal, but without modules and loaders."""
+    """A `StepReplay` with the real journal, but without modules and loaders."""
 
     batches = SimpleNamespace(lead=4)
     follow_saved_buffers = nothing

@@ -26,7 +26,7 @@ class StepAbandonedError(RuntimeError):
 
 
 class FaultHandler:
-    """The `Listener` of the group, and the handler of stop signals.
+    """The `GroupListener` of the group, and the handler of stop signals.
 
     Attributes:
         is_in_backward: whether the script is inside `backward_pass`.
