@@ -193,6 +193,7 @@ class Worker:
             self._ranks.own.all_begun = self._ranks.waits.begun
             self._member.complete()
             self._ranks.move_to(Position(END))
+            self._process.event("the summary")
         except Stopped as end:
             if end.code:
                 raise

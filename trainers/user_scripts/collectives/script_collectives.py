@@ -126,8 +126,12 @@ class ScriptCollectives:
             results = list(map(_COMBINATIONS[call.reduction], results, values))
         return [result / len(group.members) for result in results] if call.reduction == Reduction.AVG else results
 
-    def close(self) -> None:
-        """Publish the last results, whose operations may still fail on a slower rank, and end all connections."""
+    def publish_last_results(self) -> None:
+        """Publish the results of the last operations, which may still fail on a slower rank."""
         self._results.publish()
+
+    def close(self) -> None:
+        """End all connections."""
+        self.publish_last_results()
         for group in self._groups.values():
             group.roll_calls.close()

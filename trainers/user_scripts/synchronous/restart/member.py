@@ -258,6 +258,7 @@ class ScriptMember:
             LostRankError: the script has ended before it had replayed its earlier steps.
         """
         ending = self._machine.on_script_end(self._handlers.were_called)
+        self._collectives.publish_last_results()  # if this rank dies from here on, no restart may repeat them
         self._store.wait_for_checkpoint()
         is_too_early = ending is Ending.IN_REPLAY and self.catch_up.members_are_past(self._ranks.own.position)
         if is_too_early or ending is Ending.BEFORE_CHECKPOINT:
