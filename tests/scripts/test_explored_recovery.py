@@ -67,6 +67,11 @@ def test_a_rank_that_has_ended_leaves_its_last_results_to_one_whose_operation_fa
     assert not run(scenario, {first_event(scenario, 0, "the end"): Fault.KILL}).deviations
 
 
+def test_a_replay_may_end_while_another_rank_writes_its_summary():
+    scenario = Scenario(Script(steps=2), schedule=Schedule(slow=0), summary_s=10)
+    assert not run(scenario, {first_event(scenario, 0, "an evaluation"): Fault.KILL}).deviations
+
+
 def restart_late(event, **options):
     """Kill rank 1 in the last of ten steps, whose replay takes several times as long as the script's timeout."""
     scenario = Scenario(Script(steps=10, logs=True), timeout_s=200, round_s=5, may_deviate=True, **options)

@@ -60,6 +60,7 @@ class Scenario(NamedTuple):
     timeout_s: float = math.inf
     round_s: float = 0.25
     replayed_step_s: float = 0.0
+    summary_s: float = 0.0
     may_deviate: bool = False
 
 

@@ -194,6 +194,9 @@ class Worker:
             self._member.complete()
             self._ranks.move_to(Position(END))
             self._process.event("the summary")
+            written_at = self._job.now + self._job.scenario.summary_s
+            while self._job.now < written_at:
+                self._process.sleep()
         except Stopped as end:
             if end.code:
                 raise

@@ -100,7 +100,8 @@ class CatchUp:
     def members_are_past(self, position: Position) -> bool:
         """Return whether the training has gone on after a position."""
         reached = [status.position for status in self._members() if status is not None]
-        return position < max(reached, default=START) or position < self.end < NEVER
+        # A member that has completed the script is at `NEVER` until its process ends.
+        return any(position < other < NEVER for other in [*reached, self.end])
 
     @property
     def end(self) -> Position:
