@@ -7,6 +7,7 @@ step (`queued`).
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import math
 import random
@@ -18,8 +19,10 @@ from typing import Any, Literal, Protocol, get_args
 
 import numpy as np
 from numpy.typing import NDArray
+from threadpoolctl import ThreadpoolController
 
 from gosgd.configs.support.errors import UserError
+from gosgd.configs.support.usable_processors import usable_processors
 from gosgd.gossip.communication_matrices import Flush, Move, Rule, Schedule, Together, WithCenter
 from gosgd.gossip.schedules.push_sum import Masses
 
@@ -328,6 +331,15 @@ def compare(methods: Sequence[Method], settings: Settings, measure: Iterable[int
     ]
 
 
+@contextlib.contextmanager
+def _one_free_processor() -> Iterator[None]:
+    """Keep BLAS from using all processors, because its threads spin between two products."""
+    blas = ThreadpoolController().select(user_api="blas")
+    threads = min([usable_processors() - 1, *(library["num_threads"] for library in blas.info())])
+    with blas.limit(limits=max(1, threads)):
+        yield
+
+
 def _updates(settings: Settings) -> Iterator[tuple[NDArray[Any], NDArray[Any] | None]]:
     """Random updates of each step and, with the clock `tick`, the active workers [R]."""
     generator = np.random.Generator(np.random.SFC64([settings.seed, 0]))
@@ -346,7 +358,7 @@ def _updates(settings: Settings) -> Iterator[tuple[NDArray[Any], NDArray[Any] | 
 
     # Drawing takes half of the time of a large simulation, so a thread draws the next block meanwhile.
     is_large = math.prod(shape) > _BLOCK
-    with ThreadPoolExecutor(1) as thread:
+    with ThreadPoolExecutor(1) as thread, _one_free_processor() if is_large else contextlib.nullcontext():
         ahead = None
         for start in range(0, settings.steps, block):
             noise, active = ahead.result() if ahead else draw(next(buffers))
