@@ -15,6 +15,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -23,7 +24,12 @@ from benchmarks.scripts import launchers
 
 
 class Case(NamedTuple):
-    """A job of real_training.py. Its rank 1 shares a core with some busy loops."""
+    """A job of real_training.py. Its rank 1 shares a core with some busy loops.
+
+    Attributes:
+        interleaved: whether the jobs of both launchers take turns every few steps. The speed of a shared machine
+            changes more between two jobs than the launchers differ.
+    """
 
     model: str
     steps: int
@@ -31,11 +37,12 @@ class Case(NamedTuple):
     turns: int = 1
     busy_loops: int = 0
     options: tuple[str, ...] = ()
+    interleaved: bool = False
 
 
 CASES = {
-    "equal-llama": Case("narrow-llama", 200, 4, turns=3),
-    "equal-vit": Case("narrow-vit", 200, 4, turns=3),
+    "equal-llama": Case("narrow-llama", 200, 4, turns=3, interleaved=True),
+    "equal-vit": Case("narrow-vit", 200, 4, turns=3, interleaved=True),
     "slow-llama": Case("llama", 300, 32, busy_loops=2),
     "slow-vit": Case("vit", 300, 32, busy_loops=2),
     "slow-resnet": Case("resnet", 60, 32, busy_loops=2),
@@ -59,29 +66,42 @@ def busy_loops(count: int) -> Iterator[None]:
         yield
 
 
-def run_job(case: Case, launcher: str) -> dict[str, Any]:
+def run_job(case: Case, launcher: str, **variables: str) -> dict[str, Any]:
     """Return the figures of a job. "by hand" is torchrun with batches in the ratio of the cores' speeds."""
     slow_rows = 2 * case.rows // (case.busy_loops + 2) if launcher == "by hand" else case.rows
     numbers = case.steps, 2 * case.rows - slow_rows, slow_rows
     script = [str(Path(__file__).with_name("real_training.py")), case.model, *map(str, numbers)]
     command = [*launchers.gosgd_run(2), *case.options] if launcher == "gosgd" else launchers.torchrun(2)
     with tempfile.TemporaryDirectory() as folder, busy_loops(case.busy_loops):
-        output = launchers.run(command, script, Path(folder))
+        output = launchers.run(command, script, Path(folder), **variables)
         first, second = (json.loads(Path(folder, f"{rank}.json").read_text()) for rank in (0, 1))
     estimate = _ESTIMATE.search(output)
     return {
         "estimated_ratio": estimate and float(estimate[1]) / float(estimate[2]),
-        "job_s": first["wall_s"][-1] - first["wall_s"][0],
-        "step_ms": _median_step_ms(first["wall_s"]),
-        "step_cpu_ms": _median_step_ms(first["cpu_s"]),
+        "job_s": sum(first["wall_s"]),
+        "step_ms": 1000 * statistics.median(first["wall_s"]),
+        "step_cpu_ms": 1000 * statistics.median(first["cpu_s"]),
         "peak_mib_0": first["peak_mib"],
         "peak_mib_1": second["peak_mib"],
         "lines": [line for line in output.splitlines() if line.startswith("batches:") or "timed steps" in line],
     }
 
 
-def _median_step_ms(times_s: list[float]) -> float:
-    return 1000 * statistics.median(end - start for start, end in itertools.pairwise(times_s))
+def run_jobs(case: Case, order: list[str]) -> dict[str, dict[str, Any]]:
+    """Return the figures of each launcher's job."""
+    if not case.interleaved:
+        return {launcher: run_job(case, launcher) for launcher in order}
+    with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as pipes, ThreadPoolExecutor() as threads:
+        for launcher, rank in itertools.product(order, (0, 1)):
+            os.mkfifo(path := Path(folder, f"{launcher}-{rank}"))
+            pipe = pipes.enter_context(path.open("r+b", buffering=0))  # a pipe that nobody has open loses its bytes
+            if launcher == order[0]:
+                pipe.write(b".")
+        jobs = {
+            own: threads.submit(run_job, case, own, OWN_TURN=f"{folder}/{own}", OTHER_TURN=f"{folder}/{other}")
+            for own, other in itertools.permutations(order)
+        }
+        return {launcher: job.result() for launcher, job in jobs.items()}
 
 
 def main(arguments: list[str] | None = None) -> None:
@@ -98,7 +118,7 @@ def main(arguments: list[str] | None = None) -> None:
         case = CASES[name]._replace(steps=given.steps or CASES[name].steps, turns=given.turns or CASES[name].turns)
         rivals = ["torchrun", "by hand"] if case.busy_loops else ["torchrun"]
         orders = itertools.cycle([[*rivals, "gosgd"], ["gosgd", *rivals]])
-        results[name] = turns = [{one: run_job(case, one) for one in next(orders)} for _ in range(case.turns)]
+        results[name] = turns = [run_jobs(case, next(orders)) for _ in range(case.turns)]
         estimates = [ratio for turn in turns if (ratio := turn["gosgd"]["estimated_ratio"])]
         for rival in rivals:
             ratios = ([turn["gosgd"][figure] / turn[rival][figure] for turn in turns] for figure in _FIGURES)

@@ -8,14 +8,18 @@ from __future__ import annotations
 import json
 import os
 import resource
+import select
 import sys
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import torch
 import torch.distributed as dist
 import transformers
+
+STEPS_OF_A_TURN = 10
 
 
 def build(name: str, rows: int) -> tuple[Any, dict[str, torch.Tensor]]:
@@ -40,6 +44,20 @@ def build(name: str, rows: int) -> tuple[Any, dict[str, torch.Tensor]]:
     return model, {"input_ids": tokens, "labels": tokens}
 
 
+def in_turns(steps: int, rank: int) -> Iterator[int]:
+    """Count the steps. If the environment names two pipes for each rank, take turns with another job through them."""
+    if "OWN_TURN" not in os.environ:
+        yield from range(steps)
+        return
+    own, other = (os.open(f"{os.environ[name]}-{rank}", os.O_RDWR) for name in ("OWN_TURN", "OTHER_TURN"))
+    for first in range(0, steps, STEPS_OF_A_TURN):
+        if not select.select([own], [], [], 300)[0]:
+            raise TimeoutError("the other job has not ended its turn")
+        os.read(own, 1)
+        yield from range(first, min(steps, first + STEPS_OF_A_TURN))
+        os.write(other, b".")
+
+
 def train(name: str, steps: int, rows: list[int]) -> None:
     """Train, with a moving average in a Python loop for a ViT."""
     rank = int(os.environ["RANK"])
@@ -49,15 +67,16 @@ def train(name: str, steps: int, rows: list[int]) -> None:
     net, batch = build(name, rows[rank])
     model, optimizer = torch.nn.parallel.DistributedDataParallel(net), torch.optim.AdamW(net.parameters(), 1e-4)
     averages = [(one.detach().clone(), one) for one in net.parameters() if name.endswith("vit")]
-    wall_s, cpu_s = [time.perf_counter()], [time.process_time()]
-    for _ in range(steps):
+    wall_s, cpu_s = [], []
+    for _ in in_turns(steps, rank):
+        began, cpu_began = time.perf_counter(), time.process_time()
         optimizer.zero_grad()
         model(**batch).loss.backward()
         optimizer.step()
         for average, parameter in averages:
             average.mul_(0.99).add_(parameter.data, alpha=0.01)
-        wall_s.append(time.perf_counter())
-        cpu_s.append(time.process_time())
+        wall_s.append(time.perf_counter() - began)
+        cpu_s.append(time.process_time() - cpu_began)
     peak_mib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024
     Path(f"{rank}.json").write_text(json.dumps({"wall_s": wall_s, "cpu_s": cpu_s, "peak_mib": peak_mib}))
     dist.barrier()
