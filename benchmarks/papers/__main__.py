@@ -3,7 +3,7 @@
 NAME is a recipe; `list` shows all recipes. `all` runs every recipe; `kept` repeats those with results in --pages;
 `pages` only rewrites pages and plots from the JSON files.
 
-Completed runs are not repeated, and interrupted ones continue from their last checkpoint.
+Completed runs in --out are not repeated, and interrupted ones continue from their last checkpoint.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.common import consensus_figure, report, synthetic_files, synthetic_images
-from benchmarks.papers import plots, recipe, recipe_runs, result_pages
+from benchmarks.papers import plots, recipe, recipe_runs, result_index, result_pages
 from benchmarks.papers.recipe import SCALES, Recipe
 from gosgd.configs.support.errors import UserError
 from gosgd.launch.argument_parser import Parser
@@ -74,6 +74,11 @@ def kept(folder: Path) -> list[tuple[str, Recipe, Found]]:
     return [(name, recipe.read(name), one) for name, one in found.items()]
 
 
+def index(folder: Path) -> str:
+    """Index of the results in a folder."""
+    return result_index.index(folder, {name: found for name, _, found in kept(folder)})
+
+
 def _read(path: Path) -> Found:
     with contextlib.suppress(ValueError, TypeError):
         found: Found = json.loads(path.read_text())
@@ -88,7 +93,7 @@ def rewrite(folder: Path) -> None:
         write(name, found, folder)
         if wanted.shows != "simulation":
             plots.draw(wanted, found, folder / f"{name}.png")
-    (folder / "README.md").write_text(result_pages.index(kept(folder)))
+    (folder / "README.md").write_text(index(folder))
 
 
 def make(
@@ -106,7 +111,8 @@ def make(
         runs.mkdir(parents=True, exist_ok=True)
         root = pretended if pretended and scale == "smoke" else given.data_root
         backgrounds = None if scale == "smoke" else given.backgrounds
-        earlier = _read(folder / f"{name}.json")["rows"] if (folder / f"{name}.json").is_file() else ()
+        reuses_results = given.names[0].lower() != "kept" and (folder / f"{name}.json").is_file()
+        earlier = _read(folder / f"{name}.json")["rows"] if reuses_results else ()
         place = recipe_runs.Workplace(runs, root, backgrounds, earlier)
         try:
             if scale == "smoke":
@@ -116,7 +122,7 @@ def make(
             what = "is skipped" if isinstance(error, recipe_runs.MissingDataError) else "failed"
             report.progress(f"{name} {what}: {error}")
             whole = False
-    (folder / "README.md").write_text(result_pages.index(kept(folder)))
+    (folder / "README.md").write_text(index(folder))
     return whole
 
 

@@ -15,6 +15,7 @@ from benchmarks.papers.recipe import Recipe, best_arms
 from gosgd.launch.output import load_pyplot
 
 Found = dict[str, Any]
+Values = dict[tuple[str, str], dict[int, float]]
 
 _LETTERS = 11
 """Characters per inch of a title."""
@@ -147,8 +148,14 @@ def number(name: str) -> float:
 
 
 def table(pyplot: Any, recipe: Recipe, rows: list[Found]) -> Any:
-    """Bars grouped by row, with the standard deviation over seeds; marks show the figures of the paper."""
-    found = values(rows)
+    """Bars grouped by row, with the standard deviation over seeds; marks show the figures of the paper.
+
+    With a control the bars are differences from it, because only those can be compared between two scales.
+    """
+    found, label = values(rows), recipe.quantity
+    paper = {(name, arm): {0: value} for name, own in recipe.paper.items() for arm, value in own.items()}
+    if paired := differences(found, recipe.control):
+        found, paper, label = paired, differences(paper, recipe.control), f"{label}: difference from {recipe.control}"
     names, arms = (list(dict.fromkeys(key[at] for key in found)) for at in (0, 1))
     figure, axis = pyplot.subplots(figsize=(max(5.0, 0.55 * len(found) + 2), 4.2), constrained_layout=True)
     width = 0.8 / len(arms)
@@ -157,13 +164,12 @@ def table(pyplot: Any, recipe: Recipe, rows: list[Found]) -> Any:
         x = [place + (at - (len(arms) - 1) / 2) * width for place, _ in own]
         spread = [statistics.stdev(one) if len(one) > 1 else 0.0 for _, one in own]
         axis.bar(x, [statistics.fmean(one) for _, one in own], width, yerr=spread, capsize=2, label=arm or recipe.title)
-        marks = [(a, recipe.paper.get(names[place], {}).get(arm)) for a, (place, _) in zip(x, own, strict=True)]
-        axis.plot(
-            *zip(*[mark for mark in marks if mark[1] is not None] or [(np.nan, np.nan)], strict=True), "k_", ms=12
-        )
-    axis.plot([], [], "k_", ms=12, label="paper")
+        marks = [(a, paper.get((names[place], arm), {}).get(0)) for a, (place, _) in zip(x, own, strict=True)]
+        axis.plot(*zip(*[mark for mark in marks if mark[1] is not None] or [(np.nan, np.nan)], strict=True), "kD")
+    axis.plot([], [], "kD", label="paper")
     axis.set_xticks(range(len(names)), names)
-    axis.set_ylabel(recipe.quantity)
+    axis.set_ylabel(label)
+    axis.axhline(0, color="k", lw=0.8)
     figure.legend(fontsize=8, ncols=3, loc="outside lower center")
     return figure
 
@@ -186,14 +192,24 @@ def densities(pyplot: Any, recipe: Recipe, rows: list[Found]) -> Any:
     return figure
 
 
-def values(rows: list[Found]) -> dict[tuple[str, str], dict[int, float]]:
+def values(rows: list[Found]) -> Values:
     """Results by row and arm, then by seed; multiple figures of one run become separate arms."""
-    found: dict[tuple[str, str], dict[int, float]] = {}
+    found: Values = {}
     for row in rows:
         figures = row["figures"] if isinstance(row["figures"], dict) else {row["arm"]: row["figures"]}
         for arm, value in figures.items():
             found.setdefault((row["row"], arm), {})[row["seed"]] = value
     return found
+
+
+def differences(found: Values, control: str | None) -> Values:
+    """Results of the other arms minus that of the control in the same row, for the seeds that both have."""
+    paired: Values = {}
+    for (name, arm), own in found.items():
+        base = found.get((name, control), {}) if control is not None and arm != control else {}
+        if pairs := {seed: value - base[seed] for seed, value in own.items() if seed in base}:
+            paired[name, arm] = pairs
+    return paired
 
 
 _FORMS: dict[str, Callable[[Any, Recipe, list[Found]], Any]] = {

@@ -90,7 +90,7 @@ class Recipe(Config):
         runs_of: recipe whose runs this one reuses.
         scales: size of the runs by scale.
         text: comparison with the paper at the scale `cpu`.
-        short: summary of the comparison.
+        short: whether the result at that scale agrees with the paper, for the index.
     """
 
     title: str

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from benchmarks.common.report import grid
-from benchmarks.papers.plots import compared, values
+from benchmarks.papers.plots import Values, compared, differences, values
 from benchmarks.papers.recipe import Recipe, Reported
 
 Found = dict[str, Any]
@@ -55,33 +55,6 @@ def _measured(found: Found) -> str:
     return f"Measured on {' and '.join(names)}, one thread per worker."
 
 
-def index(pages: Sequence[tuple[str, Recipe, Found]]) -> str:
-    """Index of all pages."""
-    lines = [
-        f"| [{recipe.title}]({name}.md) | {recipe.short if found['scale'] == 'cpu' else ''} |"
-        for name, recipe, found in pages
-    ]
-    return "\n".join(
-        [
-            "# Results",
-            "",
-            "These pages repeat figures and tables of [the thesis](../README.md#sources) at a smaller scale.",
-            "",
-            "Each recipe pins its algorithm, so the figures do not depend on the defaults. For the thesis, gossip has",
-            "`peers: uniform` and `compensate: false`. Most stored runs also lack the",
-            "[merge before the update](../methods/gosgd.md#times-of-merges), which no option turns off.",
-            "",
-            "`python -m benchmarks.papers kept --data-root DIR` repeats them all, with the data sets in `DIR`.",
-            "`python -m benchmarks.papers list` lists the recipes for the other figures and tables of the papers.",
-            "",
-            "| figure or table | result |",
-            "| --- | --- |",
-            *lines,
-            "",
-        ]
-    )
-
-
 def table(recipe: Recipe, found: Found) -> str:
     """Table of rows and arms: mean ± standard deviation over seeds, figure of the paper, gain over the control."""
     measured = values(found["rows"])
@@ -112,9 +85,8 @@ def _reported(across: str, reported: Reported) -> str:
     return grid([across, *arms], rows)
 
 
-def _gain(recipe: Recipe, measured: dict[tuple[str, str], dict[int, float]], name: str, arm: str) -> str:
-    base = measured.get((name, str(recipe.control)), {})
-    own = spread([value - base[seed] for seed, value in measured[name, arm].items() if seed in base], 1, "+")
+def _gain(recipe: Recipe, measured: Values, name: str, arm: str) -> str:
+    own = spread([*differences(measured, recipe.control).get((name, arm), {}).values()], 1, "+")
     paper = recipe.paper.get(name, {})
     if arm not in paper or recipe.control not in paper:
         return own

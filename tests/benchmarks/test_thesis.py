@@ -11,7 +11,7 @@ import pytest
 
 from benchmarks.common import consensus_figure, evaluation_curves, synthetic_files
 from benchmarks.papers import __main__ as thesis
-from benchmarks.papers import plots, recipe, recipe_runs, result_pages
+from benchmarks.papers import plots, recipe, recipe_runs, result_index, result_pages
 from gosgd.launch.programs.resources import with_periodic_checkpoints
 from gosgd.launch.supervisor.fork_server import ForkServer
 from gosgd.trainers.config import Run
@@ -174,6 +174,14 @@ def test_the_kept_results_are_made_again_at_their_scale(tmp_path, capsys, monkey
     assert page.read_text().partition("\nMeasured")[0] == made.partition("\nMeasured")[0]
 
 
+@pytest.mark.slow
+def test_kept_trains_again_what_the_pages_already_show(tmp_path):
+    pages = ["--pages", str(tmp_path / "pages")]
+    thesis.main(["figure_5_1", "--scale", "smoke", *pages, "--out", str(tmp_path / "first")])
+    thesis.main(["kept", *pages, "--out", str(tmp_path / "second")])
+    assert attempts(tmp_path / "second") == attempts(tmp_path / "first") > 0
+
+
 @pytest.mark.parametrize("name", [path.stem for path in sorted(RESULTS.glob("*.json"))])
 def test_a_page_of_results_matches_its_stored_metrics(name):
     found = json.loads((RESULTS / f"{name}.json").read_text())
@@ -194,7 +202,20 @@ def test_a_recipe_has_the_settings_of_its_stored_runs_and_fixes_the_compensation
 
 
 def test_the_index_lists_all_stored_results():
-    assert (RESULTS / "README.md").read_text() == result_pages.index(thesis.kept(RESULTS))
+    assert (RESULTS / "README.md").read_text() == thesis.index(RESULTS)
+    assert all(f"({page.name})" in thesis.index(RESULTS) for page in RESULTS.glob("*.md") if page.stem != "README")
+
+
+def test_the_index_has_every_recipe_of_a_paper_and_our_means_beside_its_values(tmp_path):
+    of_papers = {name for name in recipe.names() if recipe.read(name).source.startswith(("Thesis", "Variance"))}
+    assert of_papers - {figure.recipe for figure in result_index.figures()} == {"figure_a_1"}, "which is figure 2.3"
+    found = {"none": [20.0, 22.0], "REVE": [19.0, 20.0]}
+    rows = [
+        {"row": "AlexNet", "arm": arm, "seed": seed, "figures": found[arm][seed]} for arm in found for seed in (0, 1)
+    ]
+    index = result_index.index(tmp_path, {"table_5_1": {"scale": "paper", "rows": rows}})
+    assert "| 15.62, 13.92 | 21.0, 19.5 | `paper`, 2 seeds |  |" in index
+    assert "`table_5_2` | the same | 7.68, 6.55 | not run |" in index
 
 
 def test_a_derived_recipe_inherits_the_runs_but_not_the_text():
@@ -291,6 +312,16 @@ def test_a_curve_averages_evaluations_of_the_same_step():
     figure = plots.curves(pyplot, wanted, rows)
     (line,) = figure.axes[0].lines
     assert line.get_xydata().tolist() == [[10, 10], [30, 30]]
+    pyplot.close(figure)
+
+
+def test_bars_and_the_marks_of_the_paper_are_differences_from_the_control():
+    rows = [{"row": "AlexNet", "arm": arm, "seed": 0, "figures": error} for arm, error in (("none", 50), ("REVE", 48))]
+    pyplot = plots.load_pyplot("figures")
+    figure = plots.table(pyplot, recipe.read("table_5_1"), rows)
+    assert [bar.get_height() for bar in figure.axes[0].patches] == [-2]
+    marks = [y for line in figure.axes[0].lines if line.get_marker() == "D" for y in line.get_ydata()]
+    assert marks == [pytest.approx(13.92 - 15.62)]
     pyplot.close(figure)
 
 

@@ -28,19 +28,22 @@ rows:
   gossip_rho_1_qhm_balanced: {exchange: {method: gosgd, rho: 1, compensate: false}, optimizer: {name: qhm, weight_decay: 1.0e-4}, data: {balanced: true}}
   fully_sync_qhm_balanced: {exchange: {method: fully_sync}, optimizer: {name: qhm, weight_decay: 1.0e-4}, data: {balanced: true}}
 arms:
+  "750": {train: {steps: 750}, optimizer: {schedule: {name: cosine, warmup: 40}}, run: {log_every: 25, eval_every: 125}}
   "1500": {train: {steps: 1500}, optimizer: {schedule: {name: cosine, warmup: 75}}, run: {log_every: 30, eval_every: 250}}
   "4000": {train: {steps: 4000}, optimizer: {schedule: {name: cosine, warmup: 200}}, run: {log_every: 80, eval_every: 500}}
   "20000": {train: {steps: 20000}, optimizer: {schedule: {name: cosine, warmup: 1000}}, run: {log_every: 400, eval_every: 1000}}
 scales:
   smoke: {change: {run: {workers: 2}}, over: {data: {batch_size: 8}, train: {steps: 10}, optimizer: {schedule: {warmup: 1}}, run: {log_every: 5, eval_every: 5}}, rows: [fully_sync, gossip_qhm], arms: ["1500"]}
-  cpu: {seeds: 3, arms: ["1500", "4000"]}
+  cpu:
+    seeds: 3
+    rows: [none, fully_sync, gossip, gossip_qhm, gossip_rho_7_qhm, fully_sync_qhm]
+    arms: ["750"]
+    change: {model: {width: 0.5}}
+    less: half the width; eight workers share two cores.
   paper: {seeds: 3, arms: ["20000"]}
-short: with the optimizer `qhm`, gossip is ahead of `fully_sync` with SGD, and at ρ = 7 within one point of `fully_sync` with `qhm`
 text: |
-  `gossip` pushes to the default peers, and `gossip_uniform` by the rule of the thesis; both run without
-  [compensation](../methods/gosgd.md#compensation). `qhm` stands for this optimizer instead of SGD, and `balanced` for
-  `data.balanced: true`. ρ is 0.1 unless the name contains another one.
+  Gossip pushes to the default peers without [compensation](../methods/gosgd.md#compensation), and ρ is 0.1 unless the name
+  contains another one. `qhm` stands for this optimizer instead of SGD. No learning rate was tuned for this scale.
 
-  With `qhm`, gossip is more accurate than `fully_sync` with SGD, in about 0.7 of its time. With the same optimizer
-  `fully_sync` is ahead, and a higher ρ narrows the gap. At ρ = 7 each worker pushes to all seven others after each step.
-  Differences of a tenth in time are not significant.
+  With the same optimizer, `fully_sync` is 7 to 8 points ahead of gossip at ρ = 0.1. At ρ = 7, where each worker pushes to all
+  seven others after each step, the gap closes. `qhm` gains about 12 points with both methods.

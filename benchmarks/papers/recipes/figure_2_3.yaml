@@ -7,7 +7,7 @@ scales:
   smoke: {change: {repeats: 3, dimension: 10, steps: 60}}
   cpu: {change: {repeats: 100, dimension: 1000, steps: 1000}}
   paper: {}
-short: saw-tooth and order agree; GoSGD is 4 to 5 times as high as PerSyn, also at 0.4
+short: "in order, but not in distance"
 text: |
   As in the thesis, PerSyn forms a saw-tooth, and GoSGD varies less around a higher level while it sends half as many messages.
 

@@ -22,12 +22,13 @@ arms:
 scales:
   smoke: {change: {run: {workers: 2}}, over: {data: {batch_size: 8}, train: {steps: 10}, run: {log_every: 5, eval_every: 5}}, arms: [one worker, PerSyn 0.4, GoSGD 0.4]}
   cpu:
-    change: {train: {steps: 1600}, run: {log_every: 40, eval_every: 200}}
-    less: 1,600 updates per worker and one seed; eight workers share two cores; evaluations during training use 2,000 test images.
+    seeds: 3
+    change: {model: {width: 0.5}, train: {steps: 1000, channels_last: true}, run: {log_every: 40, eval_every: 200}}
+    less: half the width, 1,000 updates per worker, three seeds; eight workers share two cores; evaluations during training use 2,000 test images.
   paper: {seeds: 3}
-short: order agrees; the distance is larger
+short: "yes; the distance is larger at ρ = 0.4"
 text: |
-  As in the thesis, PerSyn ends ahead of GoSGD at every rate, and both end ahead of a single worker. At rho = 0.01 their
-  accuracies are equivalent, as in its figure 2.6. Unlike in the thesis, the difference at rho = 0.4 is not slight.
+  As in the thesis, PerSyn ends ahead of GoSGD, and both end ahead of a single worker. At rho = 0.01, three seeds do not
+  separate their training losses. Unlike in the thesis, the difference at rho = 0.4 is not slight.
 
   The single worker is ahead by time because the others share two cores. The times of PerSyn exclude evaluations.

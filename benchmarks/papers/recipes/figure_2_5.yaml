@@ -18,10 +18,11 @@ arms:
 scales:
   smoke: {over: {data: {batch_size: 8}, train: {steps: 10}, run: {workers: 2, log_every: 5, eval_every: 5}}}
   cpu:
-    change: {train: {steps: 1600}, run: {log_every: 40, eval_every: 200}}
-    less: 1,600 updates per worker and one seed; eight workers share two cores, so there is no slow machine or network to wait for; evaluations during training use 2,000 test images.
+    seeds: 3
+    change: {model: {width: 0.5}, train: {steps: 1000, channels_last: true}, run: {log_every: 40, eval_every: 200}}
+    less: half the width, 1,000 updates per worker, three seeds; eight workers share two cores, so there is no slow machine or network to wait for.
   paper: {seeds: 3}
-short: GoSGD is ahead by step; by time only of asynchronous EASGD
+short: "no: slightly ahead by step, and level by time"
 text: |
-  As in the thesis, GoSGD has the lower training loss at every evaluation. By time it is ahead only of asynchronous EASGD,
-  because a waiting worker leaves its core to another one here, so that waiting costs nothing.
+  GoSGD ends with the lowest losses, but is not clearly ahead by time. A waiting worker leaves its core to another one here,
+  so that EASGD's waits cost nothing.

@@ -27,8 +27,12 @@ scales:
   smoke: {over: {data: {batch_size: 10}, train: {steps: 10}}, rows: ["100"]}
   cpu:
     seeds: 3
-    rows: ["100", "250", "500", "1,000"]
-    arms: [none, SHADE]
-    change: {train: {steps: 500}}
-    less: 500 steps, three seeds, weight 0.01 as chosen on a validation split by benchmarks.accuracy.small_sample.
+    rows: ["100", "250", "1,000"]
+    change: {train: {steps: 500, channels_last: true}}
+    less: 500 steps, three seeds, three of the sizes.
   paper: {seeds: 5}
+short: "yes, but a plain penalty on activations gains as much"
+text: |
+  Below 1,000 samples, [SHADE](../regularizers/shade.md) gains more than in the thesis. The control
+  [mean(y²)](../regularizers/mean_square.md) gains about as much, so this experiment does not show that SHADE's two modes matter.
+  Both weights were [chosen on validation images](../../benchmarks/README.md#few-samples).

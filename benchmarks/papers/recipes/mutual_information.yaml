@@ -1,6 +1,6 @@
 title: VGG-16 with mutual-information regularization, weight decay and dropout
 source: Mutual-information abstract (MINE on the information plane of VGG-16)
-claim: A bound on I(X;T) as a regularizer is said to outperform weight decay and dropout.
+claim: A bound on I(X;T) as a regularizer stabilizes the test accuracy and reduces its variance.
 shows: table
 across: data
 job:

@@ -1,6 +1,6 @@
 title: Two groups of four processes
 source: A GPT with 2 layers of width 64; eight processes with 16 sequences each, as two workers or as eight
-claim: Held-out loss of the consensus model in nats per byte after 400 steps with Muon.
+claim: Held-out loss of the consensus model in nats per byte, with Muon.
 shows: comparison
 measure: points
 better: low
@@ -25,10 +25,15 @@ scales:
   smoke:
     over: {data: {batch_size: 4, test_tokens: 1024}, train: {steps: 10}, optimizer: {schedule: {warmup: 2}}, run: {workers: 1, log_every: 5, eval_every: 5}}
     rows: [fully_sync, "two groups, rho auto"]
-  cpu: {seeds: 1}
+  cpu:
+    seeds: 3
+    rows: [fully_sync, "two groups, rho 0.1", "eight workers, rho 0.1"]
+    change: {data: {context: 16}, train: {steps: 200}, optimizer: {schedule: {warmup: 20}}}
+    less: 200 steps with sequences of 16 bytes from Python's standard library.
   paper: {seeds: 3}
-short: two groups are 0.02 to 0.04 nats behind `fully_sync`, and eight single workers 0.09 to 0.24
 text: |
-  Every row makes steps of 128 sequences in all, with a learning rate of 0.016, which was not tuned for each row. `fully_sync` computes them in two processes,
-  which gives the gradient of eight. With one seed, differences of 0.01 nats are not significant. The seconds say nothing about GPUs: on
-  two shared cores, the four processes of a group wait for their turns in every collective operation.
+  Two groups fall a fifth as far behind `fully_sync` as eight single workers do.
+
+  Every row makes steps of 128 sequences in all, with a learning rate of 0.016, which was not tuned for each row. `fully_sync`
+  computes them in two processes, which gives the gradient of eight. The seconds say nothing about GPUs: on two shared cores,
+  the four processes of a group wait for their turns in every collective operation.

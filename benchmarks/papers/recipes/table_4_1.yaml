@@ -33,7 +33,13 @@ paper:
 scales:
   smoke: {over: {data: {batch_size: 16}, model: {width: 0.1}, train: {epochs: 0.1}}, rows: [MLP]}
   cpu:
-    rows: [MLP, AlexNet]
-    change: {data: {train_samples: 10000}, train: {epochs: 5}}
-    less: 10,000 training images, 5 epochs, one seed, the two smaller networks, weights not searched.
+    seeds: 3
+    rows: [MLP]
+    change: {data: {train_samples: 5000}, train: {epochs: 30}}
+    less: the MLP only, 5,000 training images, 30 epochs, three seeds, weights not searched.
   paper: {seeds: 3}
+short: "no: the gain is a tenth as large"
+text: |
+  [SHADE](../regularizers/shade.md) has the highest mean, but three seeds do not separate it from weight decay or from the control
+  mean(y²). The thesis searched the weight of each regularizer. In a small network with batch normalization, SHADE
+  [gains nothing](../../benchmarks/README.md#with-batch-normalization) even after such a search.

@@ -29,7 +29,12 @@ paper:
 scales:
   smoke: {over: {data: {batch_size: 16}, model: {width: 0.1}, train: {epochs: 0.1}}, rows: [AlexNet]}
   cpu:
+    seeds: 3
     rows: [AlexNet]
-    change: {data: {train_samples: 10000}, train: {epochs: 5}}
-    less: 10,000 training images, 5 epochs, one seed, AlexNet only.
+    change: {model: {width: 0.25}, data: {train_samples: 2000, batch_size: 64}, train: {epochs: 50, channels_last: true}}
+    less: AlexNet only, at a quarter of the width; 2,000 training images, batches of 64, 50 epochs, three seeds, weights not searched.
   paper: {seeds: 3}
+short: "yes"
+text: |
+  [REVE](../regularizers/reve.md) lowers the error with each seed, by about as much as in the thesis. Three seeds do not
+  separate its three forms.
