@@ -51,7 +51,6 @@ NOT_HERE = {
     r"gosgd train .*--hosts .*--run": "starts torchrun on three hosts: tests/launch/test_hosts_option.py",
     r"gosgd (train|preview) finetune": "downloads a model: tests/trainers/test_pretrained.py",
     r"gosgd (sample|merge)": "needs a language model: tests/trainers/test_final_language_model.py",
-    r"gosgd sweep examples/shards": "downloads Fashion-MNIST; tests/launch/test_train_shards.py checks the file",
     r"gosgd chaos": "takes two runs: tests/launch/test_chaos.py",
     r"gosgd doctor": "tests/launch/test_doctor.py",
     r"torchrun --nnodes": "needs several hosts: tests/launch/test_train_hosts.py",
