@@ -22,10 +22,10 @@
   paper: GoSGD is much faster
 - name: Thesis, figure 2.6
   recipe: figure_2_6
-  compares: accuracy of PerSyn and GoSGD at ρ = 0.01
-  arms: [PerSyn 0.01, GoSGD 0.01]
+  compares: accuracy of PerSyn and GoSGD at ρ = 0.01, and at 0.4
+  arms: [PerSyn 0.01, GoSGD 0.01, PerSyn 0.4, GoSGD 0.4]
   key: accuracy
-  paper: equivalent
+  paper: equivalent at 0.01; GoSGD's is higher at 0.4
 - name: Thesis, figure 3.1
   paper: AlexNet's filters form pairs of opposite sign (from Shang et al.)
 - name: Thesis, table 3.1

@@ -70,7 +70,7 @@ class Recipe(Config):
     Attributes:
         title: title of the page.
         source: paper, number and section.
-        claim: statement of the paper.
+        claim: statement of the paper, or what a comparison of our own measures.
         like: recipe whose settings this one inherits and changes.
         shows: `curves` of evaluations during training, `comparison` of the rows by their curves at each arm, `table` of
             rows and arms, `lines` of arms over numeric rows, `densities` of neurons, or `simulation` of the consensus

@@ -22,9 +22,10 @@ def render(name: str, recipe: Recipe, found: Found) -> str:
     """Page of one recipe."""
     scale = found["scale"]
     extent = recipe.scales[scale]
+    claim = recipe.claim if recipe.shows == "comparison" else f"**The paper's result:** {recipe.claim}"
     parts = [
         f"# {recipe.title}",
-        f"{recipe.source}. {recipe.claim}",
+        f"{recipe.source}. {claim}",
         f"```\npython -m benchmarks.papers {name} --scale {scale}{_places(recipe)}\n```",
         f"![Plot of the result]({name}.png)",
         _FORMS[recipe.shows](recipe, found),

@@ -9,7 +9,7 @@ scales:
   paper: {}
 short: "in order, but not in distance"
 text: |
-  As in the thesis, PerSyn forms a saw-tooth, and GoSGD varies less around a higher level while it sends half as many messages.
+  As in the thesis, PerSyn forms a saw-tooth, and GoSGD has a higher level with half as many messages. Relative to that level it varies less.
 
   Unlike in appendix A.3, the error of GoSGD is 4 to 5 times that of PerSyn at every rate, and above PerSyn's highest value.
   Messages are merged at once, and levels are means over the second half of the steps.

@@ -22,7 +22,7 @@ scales:
     change: {model: {width: 0.5}, train: {steps: 1000, channels_last: true}, run: {log_every: 40, eval_every: 200}}
     less: half the width, 1,000 updates per worker, three seeds; eight workers share two cores, so there is no slow machine or network to wait for.
   paper: {seeds: 3}
-short: "no: slightly ahead by step, and level by time"
+short: "in part: GoSGD is slightly faster"
 text: |
-  GoSGD ends with the lowest losses, but is not clearly ahead by time. A waiting worker leaves its core to another one here,
-  so that EASGD's waits cost nothing.
+  GoSGD has the final training loss of synchronous EASGD after 800 steps and 34 s instead of 39 s. The gain is about the deviation
+  of its times. A waiting worker leaves its core to another one here, so EASGD's waits cost nothing.

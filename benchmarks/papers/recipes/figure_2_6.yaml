@@ -1,10 +1,11 @@
 title: Held-out accuracy of PerSyn and GoSGD at three rates of exchange
 source: Thesis, figure 2.6, section 2.5.2
-claim: At rho = 0.01 both reach equivalent accuracy although PerSyn is ahead in training loss.
+claim: At rho = 0.01 both reach equivalent accuracy although PerSyn is ahead in training loss. At 0.4 GoSGD is more accurate.
 like: figure_2_4
 runs_of: figure_2_4
 panels: [[step, test_accuracy], [seconds, test_accuracy]]
-short: "yes, within the deviation over seeds"
+short: "at ρ = 0.01, but not at 0.4"
 text: |
   These are the runs of [figure 2.4](figure_2_4.md). At rho = 0.01 the accuracies differ by about their deviation over seeds.
-  At the higher rates PerSyn is ahead by more than four points.
+  At the higher rates PerSyn is ahead by more than four points. The thesis explains GoSGD's lead by less overfitting, and these
+  runs are too short to overfit.

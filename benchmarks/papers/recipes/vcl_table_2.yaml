@@ -1,4 +1,4 @@
-title: Error on CIFAR-10 without normalization, with batch normalization, layer or group normalization, and VCL
+title: Error on CIFAR-10 with normalization layers and with VCL
 source: Variance Constancy Loss paper, table 2
 claim: ELU with VCL has the lowest error.
 shows: table
