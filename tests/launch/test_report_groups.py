@@ -153,6 +153,16 @@ def test_a_sweep_has_rows_for_runs_that_never_started_and_needs_no_matplotlib(tm
     assert "matplotlib is not installed" in (tmp_path / "report.html").read_text()
 
 
+def test_the_terminal_names_the_best_of_the_finished_runs(tmp_path):
+    write_run(tmp_path / "a", loss=0.5, seed=0, summary={"accuracy": 0.8})
+    write_run(tmp_path / "b", loss=0.6, seed=1, summary={"accuracy": 0.9})
+    write_run(tmp_path / "c", loss=0.1, seed=2, summary={"accuracy": 1.0, "interrupted": True})
+    write_run(tmp_path / "d", loss=0.7, seed=3, summary={"accuracy": None})
+    *_, accuracy, loss = tables.terminal_table(group_runs(read_all([tmp_path]))).splitlines()
+    assert accuracy.startswith("highest accuracy: b (90.0")
+    assert loss.startswith("lowest loss: a (0.5")
+
+
 def test_no_colour_repeats():
     assert len(set(map(color_of, range(300)))) == 300
 

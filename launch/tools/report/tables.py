@@ -7,7 +7,7 @@ import io
 import math
 import statistics
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from gosgd.configs.support.byte_sizes import size
@@ -51,8 +51,12 @@ def results(run: RunData) -> dict[str, Any]:
 
 def values(group: Group, key: str) -> list[float]:
     """Return an entry of `results` for each finished run that has it."""
-    found = [results(run).get(key) for run in group.finished]
-    return [value for value in found if isinstance(value, int | float) and math.isfinite(value)]
+    return list(_by_name(group.finished, key).values())
+
+
+def _by_name(runs: Sequence[RunData], key: str) -> dict[str, float]:
+    found = {run.name: results(run).get(key) for run in runs}
+    return {name: value for name, value in found.items() if isinstance(value, int | float) and math.isfinite(value)}
 
 
 def statistic(group: Group, key: str) -> Statistic:
@@ -82,13 +86,26 @@ def group_rows(groups: Sequence[Group]) -> list[list[str]]:
 
 
 def terminal_table(groups: Sequence[Group]) -> str:
-    """Return a narrow table of the groups."""
+    """Return a narrow table of the groups, and lines with the best runs."""
     columns = task_columns(groups)[:2]
     rows = [["mean ± deviation", "runs", *(column.title for column in columns)]]
     for group in groups:
-        label = group.label if group.label.isprintable() else ascii(group.label)
+        label = _printable(group.label)
         rows.append([label, _count(group), *(_mean_and_deviation(group, column) for column in columns)])
-    return table(rows)
+    return "\n".join([table(rows), *_best_runs(groups)])
+
+
+def _best_runs(groups: Sequence[Group]) -> Iterator[str]:
+    """Yield a line for each metric whose better direction is known, which excludes a user's own."""
+    runs = [run for group in groups for run in group.finished]
+    for word, key, choose in (("highest", "accuracy", max), ("lowest", "loss", min)):
+        if found := _by_name(runs, key):
+            name = choose(found, key=found.__getitem__)
+            yield f"{word} {key}: {_printable(name)} ({found[name]:{figure_format(key)}})"
+
+
+def _printable(text: str) -> str:
+    return text if text.isprintable() else ascii(text)
 
 
 def run_rows(groups: Sequence[Group]) -> list[list[str]]:
