@@ -26,7 +26,7 @@ from gosgd.launch.output import figure_format, number, table
 from gosgd.launch.supervisor.job_spec import JobSpec
 from gosgd.launch.supervisor.new_metrics import NewMetrics
 from gosgd.launch.supervisor.shard_results import format_shards
-from gosgd.trainers.run_files.run_directory import RunDirectory
+from gosgd.trainers.run_files.run_directory import RunDirectory, read_last_line
 from gosgd.trainers.run_files.run_summary import task_figures
 
 _PERIOD_S = 0.5
@@ -233,6 +233,8 @@ def format_summary(summary: dict[str, Any], where: Path) -> str:
     }
     if summary.get("diverged"):
         figures["loss"] = "not finite (diverged); lower optimizer.lr or set train.clip"
+    directory = RunDirectory(where)
+    after_exchange = read_last_line(directory.metrics).get("consensus_error_after_exchange")
     rows = [
         ("method", summary["method"]),
         ("workers", str(summary["workers"])),
@@ -242,10 +244,11 @@ def format_summary(summary: dict[str, Any], where: Path) -> str:
         ("seconds", f"{summary['seconds']:.1f}"),
         *([] if summary["mass_total"] is None else [("mass", f"{summary['mass_total']:.6f}")]),
         ("consensus error", number(summary["consensus_error"], ".3e")),
+        ("after the exchange", number(after_exchange, ".3e")),
         ("run directory", str(where)),
     ]
     if summary["method"] == "none" and not summary["steps"]:  # a script whose steps gosgd has not followed
         rows = [row for row in rows if row[0] in ("workers", "run directory")]
     rows = [row for row in rows if row[1] != "-" or row[0] in figures]  # a script does not tell every figure
     title = "consensus model on held-out data" if figures else "result"
-    return format_shards(RunDirectory(where)) + f"{title}\n" + textwrap.indent(table(rows, left=2), "  ")
+    return format_shards(directory) + f"{title}\n" + textwrap.indent(table(rows, left=2), "  ")

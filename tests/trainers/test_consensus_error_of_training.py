@@ -7,6 +7,7 @@ import pytest
 from support.run_files import lines
 from support.train_workers import train
 
+from gosgd.launch.supervisor.progress import format_summary
 from gosgd.trainers.checkpoints.file_format import read
 
 CONFIG = """
@@ -56,6 +57,8 @@ def test_the_error_is_measured_before_the_exchange(source, tmp_path, error_of_fi
         assert line["consensus_error_after_exchange"] == pytest.approx(remaining * line["consensus_error"], rel=1e-4)
     summary = json.loads((tmp_path / "run" / "final" / "summary.json").read_text())
     assert summary["consensus_error"] == last["consensus_error"] > 0
+    shown = format_summary(summary, tmp_path / "run")
+    assert f"after the exchange  {last['consensus_error_after_exchange']:.3e}" in shown
 
 
 @pytest.mark.slow

@@ -62,6 +62,7 @@ _NO_SPACE = (errno.ENOSPC, errno.EDQUOT, errno.ENOENT, errno.EEXIST)
 """Errors of a full disk, or of a path at which no directory can be created."""
 _SAVE_TIMEOUT_S = 8.0
 """Time for the workers of a killed launcher to save and leave."""
+_TAIL_BYTES = 1 << 16
 
 
 class Running(NamedTuple):
@@ -420,6 +421,17 @@ def read_lines(path: Path) -> list[dict[str, Any]]:
     """The objects with a time in a file of JSON lines, sorted by time; damaged lines are skipped."""
     text = path.read_text(errors="replace") if path.is_file() else ""
     return sorted(timed_objects(text), key=lambda one: one["time"])
+
+
+def read_last_line(path: Path) -> dict[str, Any]:
+    """The last whole object with a time in a file of JSON lines, or an empty one. It reads only the end."""
+    try:
+        with path.open("rb") as file:
+            file.seek(max(0, file.seek(0, os.SEEK_END) - _TAIL_BYTES))
+            lines = list(timed_objects(file.read().decode(errors="replace")))
+    except OSError:
+        return {}
+    return lines[-1] if lines else {}
 
 
 def environment() -> dict[str, Any]:

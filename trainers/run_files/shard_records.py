@@ -4,17 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import os
 from collections.abc import Sequence
-from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from gosgd.configs.support.atomic_files import to_json, write_atomically
 from gosgd.trainers.data.shards import ShardContents
-from gosgd.trainers.run_files.run_directory import RunDirectory, read_object, timed_objects
+from gosgd.trainers.run_files.run_directory import RunDirectory, read_last_line, read_object
 
 _FILE = "shards.json"
-_TAIL_BYTES = 1 << 16
 
 
 class ShardResult(NamedTuple):
@@ -42,22 +39,12 @@ def write_shards(directory: RunDirectory, shards: Sequence[ShardContents], class
 
 def read_results(directory: RunDirectory) -> list[ShardResult]:
     """Return the results of a finished job by rank; none if it had no partition."""
-    shares = dict(enumerate(_last_line(directory.metrics).get("step_shares", [])))
+    shares = dict(enumerate(read_last_line(directory.metrics).get("step_shares", [])))
     steps = directory.read_environment().get("steps", 0)
     results = []
     for rank, shard in enumerate(read_object(directory.path / _FILE).get("shards", [])):
-        line = _last_line(directory.path / "workers" / str(rank) / "metrics.jsonl")
+        line = read_last_line(directory.path / "workers" / str(rank) / "metrics.jsonl")
         has_finished = max(line.get("step", 0), line.get("job_step", 0)) >= steps
         metrics = {name.removeprefix("test_"): value for name, value in line.items() if name.startswith("test_")}
         results.append(ShardResult(shard["samples"], shares.get(rank), metrics if has_finished else {}))
     return results
-
-
-def _last_line(path: Path) -> dict[str, Any]:
-    try:
-        with path.open("rb") as file:
-            file.seek(max(0, file.seek(0, os.SEEK_END) - _TAIL_BYTES))
-            lines = list(timed_objects(file.read().decode(errors="replace")))
-    except OSError:
-        return {}
-    return lines[-1] if lines else {}
