@@ -12,7 +12,7 @@ from typing import Any
 
 from gosgd.launch.errors import INVALID_INPUT, RunFailedError
 from gosgd.launch.supervisor.exit_message import describe_ranks
-from gosgd.launch.supervisor.script_output import FAILURE, ScriptOutput
+from gosgd.launch.supervisor.script_output import FAILURE, WARNING, ScriptOutput
 from gosgd.launch.supervisor.supervised_process import WorkerProcess
 from gosgd.launch.supervisor.supervisor import Exit, Supervisor
 from gosgd.trainers.user_scripts.files.job_marks import JobMarks
@@ -97,10 +97,18 @@ class ScriptSupervisor(Supervisor):
     def _collect_exits(self) -> list[Exit]:
         failures = super()._collect_exits()
         self._output.show_news(self._workers)
+        self._report_full_disk()
         for worker in list(self._raised):
             if self._trains_again(worker):
                 del self._raised[worker]
         return failures
+
+    def _report_full_disk(self) -> None:
+        """Warn of what the workers could not write. Their own warnings would go through logs on the same disk."""
+        directory = self.plan.directory
+        if directory.unwritten_summary is None and (summary := self._marks.unwritten_summary()):
+            directory.unwritten_summary = summary
+            self._progress.say(f"{WARNING}{directory.summary} could not be written; check the space on its disk")
 
     def _trains_again(self, worker: WorkerProcess) -> bool:
         member = None if worker.rank is None else self._view.newest(worker.rank)

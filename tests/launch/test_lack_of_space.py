@@ -117,6 +117,43 @@ def test_a_script_saves_its_model_and_checkpoint_although_shared_memory_has_fill
     assert (job / "runs/train/checkpoints/consensus.safetensors").exists()
 
 
+WITH_DDP = """
+import os, sys
+
+import torch
+import torch.distributed as dist
+
+dist.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
+optimizer = torch.optim.SGD(model.parameters(), 0.01)
+for step in range(6):
+    if step == 2 and dist.get_rank() == 0:
+        os.system("cat /dev/zero > {folder}/filler 2> /dev/null")
+    optimizer.zero_grad()
+    model(torch.ones(2, 4)).square().mean().backward()
+    optimizer.step()
+{trained}
+if dist.get_rank() == 0:
+    torch.save(model.state_dict(), "model.pt")
+"""
+
+
+def run_and_fill(job, *options, trained=""):
+    with disk(4000) as folder:
+        (job / "train.py").write_text(WITH_DDP.format(folder=folder, trained=trained))
+        return run(job, ["run", "--workers", "2", "--run-dir", f"{folder}/run", *options, "train.py"], environment())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["balanced_sync", "gosgd"])
+def test_a_script_succeeds_and_shows_its_deviations_although_its_summary_does_not_fit(job, method):
+    code, error = run_and_fill(job, "--exchange", f"method={method}")
+    assert code == 0, error
+    assert error.count("final/summary.json could not be written") == 1
+    assert ("the workers train with the method gosgd" in error) == (method == "gosgd")
+    assert (job / "model.pt").exists()
+
+
 FILLS = """
 import os
 

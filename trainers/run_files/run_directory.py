@@ -73,7 +73,11 @@ class Running(NamedTuple):
 
 
 class RunDirectory:
-    """Paths of one run, and the lock that keeps other jobs out of its directory."""
+    """Paths of one run, and the lock that keeps other jobs out of its directory.
+
+    Attributes:
+        unwritten_summary: in a launcher, the summary of its job if the disk has no room for it.
+    """
 
     def __init__(self, path: Path | str) -> None:
         self.path = Path(path)
@@ -89,6 +93,7 @@ class RunDirectory:
         self.traces = self.path / "trace"
         self.final = self.path / "final"
         self.summary = self.final / "summary.json"
+        self.unwritten_summary: dict[str, Any] | None = None
         self.secret = self.path / "secret"
         self._job = self.path / "job.json"
         self._lock: int | None = None
@@ -380,9 +385,9 @@ class RunDirectory:
         return summary if summary.get("job", job) == job else {}
 
     def read_summary(self) -> dict[str, Any] | None:
-        """Contents of `final/summary.json`; None until the present job has written it."""
+        """Contents of `final/summary.json`, or `unwritten_summary`; None until the present job has one."""
         summary = self.stored_summary()
-        return summary if summary.get("job") == self.job_number() else None
+        return summary if summary.get("job") == self.job_number() else self.unwritten_summary
 
     def pid_file(self, rank: int | None) -> Path:
         """File with the process id of a worker, or of the server for None."""

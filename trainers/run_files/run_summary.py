@@ -85,8 +85,12 @@ def empty_summary(name: str, method: str, workers: int, directory: RunDirectory)
     }
 
 
-def write_summary(directory: RunDirectory, summary: RunSummary, figures: Mapping[str, float | None]) -> None:
-    """Write the summary with the figures of the task, which are None if the model has not been evaluated."""
+def summary_text(summary: RunSummary, figures: Mapping[str, float | None]) -> str:
+    """Return the summary as JSON, with the figures of the task, which are None if the model has not been evaluated."""
     diverged = not math.isfinite(figures.get("loss") or 0.0)
-    text = to_json({**summary, "diverged": diverged, **task_figures(figures)}, indent=2) + "\n"
-    write_atomically(directory.summary, lambda draft: draft.write_text(text))
+    return to_json({**summary, "diverged": diverged, **task_figures(figures)}, indent=2) + "\n"
+
+
+def write_summary(directory: RunDirectory, summary: RunSummary, figures: Mapping[str, float | None]) -> None:
+    """Write `summary_text` to the run directory."""
+    write_atomically(directory.summary, lambda draft: draft.write_text(summary_text(summary, figures)))

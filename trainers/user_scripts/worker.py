@@ -203,7 +203,7 @@ class ScriptWorker(ScriptProcess):
         if not self.strategy.has_trained and is_first and ranks.own.earlier == START:
             self.marks.keep_summary(records.summary_without_training())
         if (summary := self.marks.kept_summary()) is not None:
-            records.write_summary(summary)
+            records.write_final_summary(summary, self.marks)
 
     def end_without_rank(self) -> str:
         """Save the model after a `LostRankError`, keep the job from going on, and return where the model is."""

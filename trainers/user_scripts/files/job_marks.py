@@ -6,10 +6,11 @@ import contextlib
 import json
 from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
 from gosgd.configs.support.atomic_files import to_json, write_atomically, write_text_in_job
 from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.trainers.run_files.run_directory import RunDirectory
+from gosgd.trainers.run_files.run_directory import RunDirectory, read_object
 from gosgd.trainers.run_files.run_summary import RunSummary
 
 
@@ -27,6 +28,7 @@ class JobMarks:
     def __init__(self, job: JobDirectory, directory: RunDirectory) -> None:
         self._job = job
         self._summary = job.path / "summary.json"
+        self._unwritten_summary = job.path / "unwritten-summary.json"
         self._deaths = job.path / "deaths.json"
         self._signal = job.path / "stop-signal"
         self._failed_rows = job.path / "failed-rows"
@@ -131,3 +133,11 @@ class JobMarks:
     def kept_summary(self) -> RunSummary | None:
         """Return the summary of the last training, or None if none has ended on this host."""
         return json.loads(self._summary.read_text()) if self._summary.exists() else None
+
+    def keep_unwritten_summary(self, text: str) -> None:
+        """Give the supervisor the summary of the job, which cannot be written to the run directory."""
+        write_text_in_job(self._unwritten_summary, text)
+
+    def unwritten_summary(self) -> dict[str, Any] | None:
+        """Return the summary of `keep_unwritten_summary`, or None."""
+        return read_object(self._unwritten_summary) or None

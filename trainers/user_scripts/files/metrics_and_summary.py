@@ -11,9 +11,10 @@ from typing import Any
 from gosgd.gossip.methods import Exchange
 from gosgd.trainers.run_files import loggers
 from gosgd.trainers.run_files.run_directory import RunDirectory
-from gosgd.trainers.run_files.run_summary import RunSummary, empty_summary, summarize, write_summary
+from gosgd.trainers.run_files.run_summary import RunSummary, empty_summary, summarize, summary_text, write_summary
 from gosgd.trainers.user_scripts.config import ScriptRun
 from gosgd.trainers.user_scripts.deviations import Deviations
+from gosgd.trainers.user_scripts.files.job_marks import JobMarks
 
 
 class ScriptRecords:
@@ -108,6 +109,13 @@ class ScriptRecords:
         """Write the summary, which tells the launcher that the job is done."""
         summary["deviations"] = self._deviations.entries()
         write_summary(self._directory, summary, self._final_figures)
+
+    def write_final_summary(self, summary: RunSummary, marks: JobMarks) -> None:
+        """Write the summary of a script that has succeeded. If the disk is full, only the launcher gets it."""
+        try:
+            self.write_summary(summary)
+        except OSError:
+            marks.keep_unwritten_summary(summary_text(summary, self._final_figures))
 
     def close(self) -> None:
         """Close the metrics."""
