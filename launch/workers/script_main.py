@@ -31,11 +31,12 @@ from gosgd.launch.supervisor.script_output import FAILURE, REMARK, WARNING
 from gosgd.launch.supervisor.supervised_process import ATTEMPT
 from gosgd.launch.workers.group_processes import group_processes, run_in_group
 from gosgd.launch.workers.script_reporter import ScriptReporter
+from gosgd.launch.workers.script_streams import discard_while_disk_is_full
 from gosgd.launch.workers.worker_main import run_as_worker
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.user_scripts.collectives.roll_call import LostRankError
 from gosgd.trainers.user_scripts.config import HOST_MEMORY, Script, ScriptOptions, ScriptRun
-from gosgd.trainers.user_scripts.files.job_marks import Stopped
+from gosgd.trainers.user_scripts.files.job_marks import JobMarks, Stopped
 from gosgd.trainers.user_scripts.patches.lightning import patch_lightning
 from gosgd.trainers.user_scripts.patches.transformers import patch_transformers
 from gosgd.trainers.user_scripts.signal_handlers import SignalHandlers
@@ -75,6 +76,8 @@ def _work_with_group(directory: RunDirectory) -> int:
 
 def _work(directory: RunDirectory, job: Job) -> int:
     run = load(directory.resolved, [], ScriptRun).config
+    for stream in (sys.stdout, sys.stderr):  # before a restarted worker silences them
+        discard_while_disk_is_full(stream, JobMarks(job.directory, directory).mark_lost_output)
     worker = ScriptWorker(run, directory, job)
     reporter = ScriptReporter(job, worker)
     reporter.start()

@@ -123,12 +123,13 @@ import os, sys
 import torch
 import torch.distributed as dist
 
+filler = "{folder}/filler"
 dist.init_process_group("gloo")
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
 optimizer = torch.optim.SGD(model.parameters(), 0.01)
 for step in range(6):
     if step == 2 and dist.get_rank() == 0:
-        os.system("cat /dev/zero > {folder}/filler 2> /dev/null")
+        os.system(f"cat /dev/zero > {{filler}} 2> /dev/null")
     optimizer.zero_grad()
     model(torch.ones(2, 4)).square().mean().backward()
     optimizer.step()
@@ -152,6 +153,30 @@ def test_a_script_succeeds_and_shows_its_deviations_although_its_summary_does_no
     assert error.count("final/summary.json could not be written") == 1
     assert ("the workers train with the method gosgd" in error) == (method == "gosgd")
     assert (job / "model.pt").exists()
+
+
+@pytest.mark.slow
+def test_a_script_can_print_while_the_disk_of_its_logs_is_full(job):
+    trained = """
+for stream in (sys.stdout, sys.stderr):
+    print("x" * 100_000, file=stream, flush=True)
+dist.barrier()
+if dist.get_rank() == 0:
+    os.remove(filler)
+    print("there is room again", file=sys.stderr)
+"""
+    code, error = run_and_fill(job, trained=trained)
+    assert code == 0, error
+    assert error.count("is full; the job goes on") == 1
+    assert "there is room again" in error
+    assert (job / "model.pt").exists()
+
+
+@pytest.mark.slow
+def test_a_script_that_prints_to_its_own_file_gets_the_error_of_a_full_disk(job):
+    code, _ = run_and_fill(job, trained="os.dup2(os.open('/dev/full', os.O_WRONLY), 1)\nprint('result')")
+    assert code == 1
+    assert not (job / "model.pt").exists()
 
 
 FILLS = """

@@ -101,6 +101,14 @@ class JobMarks:
         """Return why a pass with moved rows has ended a worker of this host, or None."""
         return self._failed_rows.read_text() if self._failed_rows.exists() else None
 
+    def mark_lost_output(self) -> None:
+        """Record that the output of a script did not fit into its log."""
+        self._job.claim("lost-output")
+
+    def has_lost_output(self) -> bool:
+        """Return whether a worker of this host has discarded output, because the disk was full."""
+        return (self._job.path / "lost-output").exists()
+
     def keep_stop_signal(self, number: int) -> None:
         """Record the signal that the launcher has got, before it sends SIGTERM to the workers."""
         with contextlib.suppress(OSError):  # they have to stop even if the shared memory is full

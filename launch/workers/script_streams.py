@@ -1,0 +1,31 @@
+"""Standard output and standard error of a script, which go to logs in the run directory."""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Callable
+from typing import Any, TextIO
+
+
+def discard_while_disk_is_full(stream: TextIO, report: Callable[[], None]) -> None:
+    """Let a stream discard what does not fit into its log, and call `report` then.
+
+    Under torchrun the script would print to the terminal, where a full disk raises no error. The stream is changed in
+    place, because libraries have references to it.
+    """
+    file: Any = getattr(stream.buffer, "raw", stream.buffer)  # with PYTHONUNBUFFERED, the buffer is the file
+    log = os.fstat(file.fileno())
+    write: Callable[[bytes], int | None] = file.write
+
+    def write_or_discard(data: bytes) -> int | None:
+        try:
+            return write(data)
+        except OSError as error:
+            is_log = os.path.samestat(log, os.fstat(file.fileno()))  # the script may have redirected the stream
+            if not (is_log and error.errno in (errno.ENOSPC, errno.EDQUOT)):
+                raise
+            report()
+            return len(data)
+
+    file.write = write_or_discard
