@@ -33,7 +33,7 @@ class ScriptSupervisor(Supervisor):
         self._killed: set[WorkerProcess] = set()
         self._failure_after_training: Exit | None = None
         self._is_saving = False
-        self._has_lost_output = False
+        self._has_reported_lost_output = False
         self._new_starts = 0
         self._deaths: Counter[int] = Counter()
         self._shown_errors: set[str] = set()
@@ -107,8 +107,8 @@ class ScriptSupervisor(Supervisor):
     def _report_full_disk(self) -> None:
         """Warn of what the workers could not write. Their own warnings would go through logs on the same disk."""
         directory = self.plan.directory
-        if not self._has_lost_output and self._marks.has_lost_output():
-            self._has_lost_output = True
+        if not self._has_reported_lost_output and self._marks.has_lost_output():
+            self._has_reported_lost_output = True
             lost = "the script's output, gosgd's warnings and new checkpoints are lost until you delete files there"
             self._progress.say(f"{WARNING}the disk of {directory.path} is full; the job goes on, but {lost}")
         if directory.unwritten_summary is None and (summary := self._marks.unwritten_summary()):

@@ -76,8 +76,9 @@ def _work_with_group(directory: RunDirectory) -> int:
 
 def _work(directory: RunDirectory, job: Job) -> int:
     run = load(directory.resolved, [], ScriptRun).config
+    marks = JobMarks(job.directory, directory)
     for stream in (sys.stdout, sys.stderr):  # before a restarted worker silences them
-        discard_while_disk_is_full(stream, JobMarks(job.directory, directory).mark_lost_output)
+        discard_while_disk_is_full(stream, marks.mark_lost_output)
     worker = ScriptWorker(run, directory, job)
     reporter = ScriptReporter(job, worker)
     reporter.start()
