@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import difflib
+import errno
 from collections.abc import Iterable
 from typing import Any
 
 KeyPath = tuple[str | int, ...]
+
+DISK_FULL = (errno.ENOSPC, errno.EDQUOT)
+"""Values of `OSError.errno` for a disk without room, or a quota that is used up."""
 
 
 class UserError(ValueError):

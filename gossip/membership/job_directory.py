@@ -23,7 +23,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from gosgd.configs.support.atomic_files import write_text_in_job
-from gosgd.configs.support.errors import UserError
+from gosgd.configs.support.errors import DISK_FULL, UserError
 from gosgd.gossip.membership import open_file_limit
 from gosgd.gossip.membership.liveness_locks import is_held, keep, lock, renamed, try_lock, unlock, unlock_all
 from gosgd.gossip.membership.member import Member
@@ -81,7 +81,7 @@ def map_file(path: Path, size: int, create: bool = False, load: bool = True) -> 
     except OSError as error:
         if create:
             path.unlink(missing_ok=True)
-        if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
+        if error.errno in (*DISK_FULL, errno.EFBIG):
             raise UserError(no_room(path.parent, size)) from None
         raise
     finally:

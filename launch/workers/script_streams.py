@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import errno
 import os
 from collections.abc import Callable
 from typing import Any, TextIO
+
+from gosgd.configs.support.errors import DISK_FULL
 
 
 def discard_while_disk_is_full(stream: TextIO, report: Callable[[], None]) -> None:
@@ -23,7 +24,7 @@ def discard_while_disk_is_full(stream: TextIO, report: Callable[[], None]) -> No
             return write(data)
         except OSError as error:
             is_log = os.path.samestat(log, os.fstat(file.fileno()))  # the script may have redirected the stream
-            if not (is_log and error.errno in (errno.ENOSPC, errno.EDQUOT)):
+            if not (is_log and error.errno in DISK_FULL):
                 raise
             report()
             return len(data)

@@ -45,7 +45,7 @@ from gosgd.configs.loader import Loaded, dump
 from gosgd.configs.support import format_versions
 from gosgd.configs.support.atomic_files import private_folder, write_atomically
 from gosgd.configs.support.byte_sizes import size
-from gosgd.configs.support.errors import UserError
+from gosgd.configs.support.errors import DISK_FULL, UserError
 from gosgd.configs.support.format_versions import RUN_DIRECTORY, SUMMARY
 from gosgd.configs.support.installed_packages import installed_version
 from gosgd.gossip.analysis import trace
@@ -58,7 +58,7 @@ _KEPT_NOTICES = 100
 
 RESOLVED = "config.resolved.yaml"
 """Configuration of a run with all defaults."""
-_NO_SPACE = (errno.ENOSPC, errno.EDQUOT, errno.ENOENT, errno.EEXIST)
+_NO_SPACE = (*DISK_FULL, errno.ENOENT, errno.EEXIST)
 """Errors of a full disk, or of a path at which no directory can be created."""
 _SAVE_TIMEOUT_S = 8.0
 """Time for the workers of a killed launcher to save and leave."""

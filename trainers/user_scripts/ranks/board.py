@@ -9,7 +9,6 @@ Here a record appears whole or not at all, and no operation waits.
 from __future__ import annotations
 
 import contextlib
-import errno
 import io
 import itertools
 import mmap
@@ -22,7 +21,7 @@ from collections.abc import Callable, Iterable, Iterator
 from enum import IntEnum
 from pathlib import Path
 
-from gosgd.configs.support.errors import UserError
+from gosgd.configs.support.errors import DISK_FULL, UserError
 from gosgd.configs.support.usable_memory import free_memory
 from gosgd.gossip.membership.job_directory import no_room
 from gosgd.trainers.user_scripts.ranks.journal_names import is_versioned
@@ -229,7 +228,7 @@ class Board:
                 written += memoryview(part).nbytes
         except BaseException as error:
             os.unlink(path)
-            if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
+            if isinstance(error, OSError) and error.errno in DISK_FULL:
                 raise UserError(no_room(Path(path).parent, size)) from None
             raise
         finally:
