@@ -16,7 +16,7 @@ Batch = tuple[Tensor, Tensor]
 
 
 class BinaryActivation(nn.Module):
-    """m · 1(y >= m), where m is the mean of the positive part of each neuron or channel (thesis 4.4.4).
+    """m · 1(y >= m), where m is the mean of the positive values of each neuron or channel (thesis 4.4.4).
 
     Args:
         mean: m, [D] or [C]; for inputs [N, D] or [N, C, ...].
@@ -50,16 +50,20 @@ def relus(model: nn.Module) -> dict[str, nn.ReLU]:
 
 
 def positive_means(model: nn.Module, name: str, batches: Iterable[Batch]) -> Tensor:
-    """Mean output of the ReLU `name` for each neuron or channel, in evaluation mode."""
+    """Mean of the positive inputs of the ReLU `name` for each neuron or channel, in evaluation mode; 0 without any.
+
+    The thesis says "positive part", which could include the ReLU's zeros. The SHADE paper has the same table, and
+    averages the positive values alone.
+    """
     relu = {name: model.get_submodule(name)}
     sums: list[Tensor] = []
-    count = 0
+    counts: list[Tensor] = []
     for x, _ in batches:
         for _, output in probe(model, relu, x)[name]:
             by_unit = output.transpose(0, 1).flatten(1)
             sums.append(by_unit.sum(1))
-            count += by_unit.shape[1]
-    return torch.stack(sums).sum(0) / count
+            counts.append((by_unit > 0).sum(1))
+    return torch.stack(sums).sum(0) / torch.stack(counts).sum(0).clamp_min(1)
 
 
 def binarized(model: nn.Module, name: str, batches: Iterable[Batch]) -> tuple[nn.Module, list[nn.Parameter]]:

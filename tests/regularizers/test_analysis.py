@@ -142,13 +142,18 @@ def test_the_binary_activation_gives_zero_or_the_value_of_its_neuron():
     assert torch.equal(binary(maps), binary(y)[:, :, None, None].expand(-1, -1, 2, 2))
 
 
+def test_the_threshold_is_the_mean_of_the_positive_values_alone():
+    x = torch.tensor([[1.0, -1.0, 2.0], [3.0, -2.0, 4.0], [-5.0, 0.0, 6.0], [-7.0, -3.0, 8.0]])
+    model = nn.Sequential(nn.ReLU())
+    assert positive_means(model, "0", [(x[:1], None), (x[1:], None)]).tolist() == [2, 0, 5]
+    assert positive_means(model, "0", [(x.mT[None], None)]).tolist() == [2, 0, 5], "positions count as samples"
+
+
 def test_one_bit_a_neuron_is_enough_once_the_layers_behind_are_tuned():
     model, (x, y) = network(), points()
     batches = [(x[at : at + 50], y[at : at + 50]) for at in range(0, 400, 50)]
     tune(model, list(model.parameters()), batches * 20, lr=1e-2)
     assert accuracy(model, x, y) > 0.95
-    means = positive_means(model, "3", batches)
-    assert torch.allclose(means, model[:3](x).relu().mean(0), atol=1e-6)
     before = {name: value.clone() for name, value in model.state_dict().items()}
     changed, later = binarized(model, "1", batches)
     assert [tuple(p.shape) for p in later] == [(16, 16), (16,), (2, 16), (2,)]
