@@ -31,7 +31,11 @@ from gosgd.launch.cli import parser as command_line
 ROOT = Path(__file__).parent.parent
 DOCS = ROOT / "docs"
 BENCHMARKS, RESULTS = ROOT / "benchmarks/README.md", sorted((DOCS / "results").glob("*.md"))
-PAGES = [ROOT / "README.md", BENCHMARKS, *sorted(page for page in DOCS.rglob("*.md") if page not in RESULTS)]
+PAGES = [
+    ROOT / "README.md",
+    *sorted((ROOT / "benchmarks").rglob("README.md")),
+    *sorted(page for page in DOCS.rglob("*.md") if page not in RESULTS),
+]
 """Results are written by the benchmarks, whose tests run their commands."""
 REALLY_RUN = [*(DOCS / "extending").glob("*.md"), *(DOCS / "regularizers").glob("*.md")]
 """Pages on which `gosgd train` takes code of the reader's own, or losses that only a step shows to work."""
@@ -49,9 +53,7 @@ NOT_HERE = {
     r"gosgd chaos": "takes two runs: tests/launch/test_chaos.py",
     r"gosgd doctor": "tests/launch/test_doctor.py",
     r"torchrun .* -m gosgd train": "tests/launch/test_train.py",
-    r"torchrun .* replicated.py": "tests/contracts/test_replicated_exchange.py",
-    r"torchrun .* sharded.py": "tests/contracts/test_sharded_replicas.py",
-    r"gosgd run .* train_(gpt2|lightning).py": "tests/trainers/test_integrations.py runs them under torchrun",
+    r"gosgd run .* examples/train_": "tests/trainers/test_integrations.py runs them under torchrun",
     r"(torchrun|gosgd run) .* train.py": "a script of the reader: tests/launch/test_run.py",
     r"(OUT=\S+ )?(ba)?sh benchmarks/|python -m benchmarks": "minutes to hours; tests/benchmarks run them scaled down",
     r"gosgd launch slurm (train\.py|-m) ": "needs the reader's script; see tests/launch/test_launch_scripts.py",

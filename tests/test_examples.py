@@ -43,3 +43,15 @@ def test_an_example_runs_with_the_command_in_its_first_lines(tmp_path, monkeypat
     monkeypatch.chdir(tmp_path)
     assert gosgd(command.split()) == 0
     assert "consensus of 3 workers" in capfd.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("script", "model"), [("replicated.py", "consensus.pt"), ("sharded.py", "consensus/.metadata")], ids=["ddp", "fsdp"]
+)
+@pytest.mark.in_ci("ddp")
+def test_workers_of_two_processes_save_the_consensus(script, model, tmp_path):
+    words = ["--standalone", "--nproc-per-node=4", str(ROOT / "examples" / script)]
+    with Command(tmp_path, words, environment(), torchrun) as process:
+        _, err = process.communicate()
+    assert process.returncode == 0, err
+    assert (tmp_path / model).exists()

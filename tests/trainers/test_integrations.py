@@ -24,10 +24,10 @@ CHECKPOINTS = {
 }
 
 
-def with_callback(page):
-    """Return the script of a page after the change that it shows for the callback."""
-    text = (ROOT / "docs" / page).read_text()
-    script, change = (re.search(rf"^```{kind}\n(.*?)^```", text, re.M | re.S)[1] for kind in ("python", "diff"))
+def with_callback(example, page):
+    """Return an example after the change that a page shows for the callback."""
+    script = (ROOT / "examples" / example).read_text()
+    change = re.search(r"^```diff\n(.*?)^```", (ROOT / "docs" / page).read_text(), re.M | re.S)[1]
     (before,), (imports, _, after) = (re.findall(rf"^[{sign}](.*)", change, re.M) for sign in "-+")
     assert before in script
     return script.replace(before, f"{imports}\n{after}")
@@ -39,8 +39,8 @@ def test_the_callbacks_gossip_under_torchrun_and_all_workers_end_with_the_consen
     for script in scripts:
         script.parent.mkdir()
     shutil.copy(ROOT / "examples/accelerate_loop.py", scripts[0])
-    for page, script in zip(("extras/transformers.md", "extras/lightning.md"), scripts[1:], strict=True):
-        script.write_text(with_callback(page))
+    scripts[1].write_text(with_callback("train_gpt2.py", "extras/transformers.md"))
+    scripts[2].write_text(with_callback("train_lightning.py", "extras/lightning.md"))
     (tmp_path / "best").mkdir()
     best = shutil.copy(ROOT / "tests/support/best_models.py", tmp_path / "best")
     one_after_another = ["--standalone", "--nproc-per-node=2", "-m", "support.traced_scripts"]
