@@ -15,7 +15,12 @@ from gosgd.trainers.user_scripts.ranks.status import Position, Status
 
 
 class ExchangeState(Enum):
-    """Whether a process takes part in the exchange of weights. docs/development/script_internals.md has the diagram."""
+    """Whether a process takes part in the exchange of weights.
+
+    REPLAYS --has reached the job--> JOINS --weights arrive--> TRAINS --> LEFT
+       ^                               |
+       +------the job has moved on-----+
+    """
 
     REPLAYS = auto()
     """It has no weights of the job, so its steps have no effect."""

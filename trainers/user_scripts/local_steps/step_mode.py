@@ -30,7 +30,11 @@ class Obstacle(NamedTuple):
 
 
 class Choice(Enum):
-    """How the steps of a training are divided."""
+    """How the steps of a training are divided. An epoch uses `StepsBySpeed` unless the choice is EQUAL at its start.
+
+    OBSERVING --two safe updates--> BY_SPEED --obstacle before a batch has moved--> EQUAL
+        +-----------------------------obstacle----------------------------------------^
+    """
 
     OBSERVING = auto()
     """The first steps are equal in any case."""

@@ -31,7 +31,12 @@ _SMALL = 16
 
 
 class EpochPhase(Enum):
-    """Where the loop of a script is. docs/development/script_internals.md has the diagram."""
+    """Where the loop of a script is.
+
+    BETWEEN_EPOCHS --backward--> HAS_GRADIENTS --update--> HAS_UPDATED --end of the loader--> BETWEEN_EPOCHS --> OVER
+                                       ^                        |
+                                       +--------backward--------+
+    """
 
     BETWEEN_EPOCHS = auto()
     """Also before the first one."""

@@ -1,4 +1,8 @@
-"""Decides for each slot whether a recovering rank keeps its own value or takes a peer's, and what is not exact."""
+"""Decides for each slot whether a recovering rank keeps its own value or takes a peer's, and what is not exact.
+
+Periodic hashes show which values change, whether they change in the middle of a step, and whether they are equal on all
+ranks. A module outside DDP is matched to its saved state by the source lines that created it.
+"""
 
 from __future__ import annotations
 

@@ -4,7 +4,15 @@ A method `on_...` is an event. It changes the state, and returns what the caller
 the state. Nothing here waits, or uses torch, a socket, a file or a clock; facts about other ranks come as arguments.
 
 A *step* begins with the first forward pass after an optimizer step. A *member* is a process that takes part in the
-all-reduces of the gradients. docs/development/script_internals.md has the diagram of the roles.
+all-reduces of the gradients. The roles follow each other like this:
+
+    STARTING --initial rank--> TRAINING --the run has a checkpoint--> RESUMING --reaches it--> TRAINING
+        |                         |                                      |
+     restarted, or                +------------left behind---------------+
+     an extra worker              v
+        +--------------------> REPLAYING <--> REJOINING --is admitted, or joins the waiting all-reduce--> TRAINING
+
+    STARTING or TRAINING --the script does what gosgd cannot follow--> PLAIN
 """
 
 from __future__ import annotations
