@@ -8,7 +8,7 @@ project = "gosgd"
 release = gosgd.__version__
 
 root_doc = "README"
-include_patterns = ["README.md", "CHANGELOG.md", "benchmarks/README.md", "docs/**.md"]
+include_patterns = ["README.md", "CHANGELOG.md", "benchmarks/**README.md", "docs/**.md"]
 exclude_patterns = [".*", "build", "data", "gosgd", "runs", "src", "tests"]  # not searched at all
 extensions = [
     "myst_parser",

@@ -39,7 +39,7 @@ SLOWED = 5.0
 PAIRS = 5
 TURN = 20
 LIMIT_S = 180.0
-PAGE = Path(__file__).parents[2] / "docs" / "development/other_libraries.md"
+PAGE = Path(__file__).with_name("README.md")
 QUICK = {"engines": "none,gosgd,persyn,ddp,averager", "models": "200k", "rounds": 1, "steps": 40, "patience": 5.0}
 
 
@@ -163,7 +163,7 @@ def main(arguments: list[str] | None = None) -> None:
         "--page",
         type=Path,
         metavar="JSON",
-        help="only update docs/development/other_libraries.md from the JSON of an earlier run",
+        help="only update this benchmark's README.md from the JSON of an earlier run",
     )
     parser.add_argument(
         "--patience",

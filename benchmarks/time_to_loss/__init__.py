@@ -1,1 +1,1 @@
-"""Seconds until the consensus model reaches DDP's final held-out loss; see docs/development/time_to_loss.md."""
+"""Seconds until the consensus model reaches DDP's final held-out loss; see this benchmark's README.md."""

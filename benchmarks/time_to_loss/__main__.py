@@ -1,7 +1,7 @@
 """Seconds until the model of four workers has the held-out loss that DDP has at its end.
 
 A small GPT is trained with the methods of gosgd and with their strongest rivals, each at its best settings. The runs
-have a simulated clock, and runs in real time confirm them. docs/development/time_to_loss.md describes the method.
+have a simulated clock, and runs in real time confirm them. This benchmark's README.md describes the method.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ def _parser() -> Parser:
     output = command_line.output
     add("--results", type=output, metavar="FILE.jsonl", help="save each run, so that the benchmark can continue")
     add("--plot", type=output, metavar="FILE.png", help="plot the times")
-    add("--page", action="store_true", help="update docs/development/time_to_loss.md; needs --json")
+    add("--page", action="store_true", help="update this benchmark's README.md; needs --json")
     add(
         "--phase",
         choices=["tune", "measure", "report"],

@@ -1,4 +1,4 @@
-"""The tables of the results, for the terminal and for docs/development/time_to_loss.md."""
+"""The tables of the results, for the terminal and for this benchmark's README.md."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from benchmarks.time_to_loss.comparisons import USUAL_BATCHES
 from benchmarks.time_to_loss.search import Row
 from benchmarks.time_to_loss.trial import ENGINES, SCENARIOS
 
-PAGE = Path(__file__).parents[2] / "docs" / "development/time_to_loss.md"
+PAGE = Path(__file__).with_name("README.md")
 OPTIMIZERS = {"adamw": "AdamW", "muon": "Muon"}
 _SHORT_NAMES = ENGINES | {"diloco": "DiLoCo", "isoloco": "orthogonal DiLoCo"}
 Table = tuple[list[str], list[list[str]]]

@@ -35,6 +35,8 @@ def _append_toctrees(app: Sphinx, page: str, source: list[str]) -> None:
         source[0] += _sidebar(Path(app.srcdir, _INDEX).read_text())
     elif page == "docs/results/README":
         source[0] += _toctree(":glob:", ["*"])
+    elif page == "benchmarks/README":
+        source[0] += _toctree(":glob:", ["*/README"])
 
 
 def setup(app: Sphinx) -> None:
