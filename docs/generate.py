@@ -97,8 +97,8 @@ def _generated(kind: str, words: str) -> str:
         rows = "".join(f"| {rule.situation} | {rule.choice} |\n" for rule in RULES)
         return f"\n| Your cluster | Recommendation |\n| --- | --- |\n{rows}\n"
     section, name = words.split()
-    shared = _keys_of_all(section)
-    own = [key for key in keys(REGISTRIES[section].config(name)) if key not in shared]
+    every, common = keys(REGISTRIES[section].config(name)), _common_keys(section)
+    own, shared = [key for key in every if key not in common], [key for key in every if key in common]
     if not getattr(REGISTRIES[section].config(name), "records_traces", True):
         shared = [key for key in shared if key.name != "trace"]
     if getattr(REGISTRIES[section].config(name), "averages_gradients", False):
@@ -106,8 +106,7 @@ def _generated(kind: str, words: str) -> str:
     if not shared:
         return f"\n{table(own)}\n\n"
     link = f"[`{'`, `'.join(key.name for key in shared)}`](../reference/configuration.md#{section})"
-    common = f"The configuration reference describes the common options: {link}."
-    return f"\n{table(own)}\n\n{common}\n\n" if own else f"\n{common}\n\n"
+    return f"\n{table(own)}\n\nCommon options: {link}.\n\n" if own else f"\nCommon options: {link}.\n\n"
 
 
 def configuration() -> str:
@@ -146,21 +145,23 @@ def _groups(section: str) -> dict[tuple[str, ...], list[Key]]:
     return dict(sorted(groups.items(), key=lambda group: -len(group[0])))
 
 
-def _keys_of_all(section: str) -> list[Key]:
-    return _groups(section).get(tuple(_tables(section)), [])
+def _common_keys(section: str) -> list[Key]:
+    """The keys that most components of a section share. `weight` stays on each page, whose advice refers to it."""
+    groups = [rows for users, rows in _groups(section).items() if 2 * len(users) > len(_tables(section))]
+    return [key for rows in groups for key in rows if key.name != "weight"]
 
 
 def _section(section: str, registry: Registry[Any]) -> str:
     names = registry.names()
     if folder := PAGES_OF.get(section):
         pages = ", ".join(f"[`{name}`](../{folder}/{name}.md)" for name in names)
-        introduction = f"`{registry.key}` is one of {pages}. Each page lists its own options. These are common to all:"
-        return f"{introduction}\n\n{table(_keys_of_all(section))}"
+        introduction = f"`{registry.key}` is one of {pages}. Each page lists its own options. These are common:"
+        return f"{introduction}\n\n{table(_common_keys(section))}"
     groups = _groups(section)
     parts = [f"`{registry.key}` is one of {_listed(names)}."]
     for users, rows in groups.items():
         if len(users) > 1:
-            parts += ["Common options:" if len(users) == len(names) else f"Options of {_listed(users)}:", table(rows)]
+            parts += [_shared_by(users, names), table(rows)]
     for name in names:
         own = groups.get((name,))
         if (text := about(registry.config(name))) or own:
@@ -169,6 +170,13 @@ def _section(section: str, registry: Registry[Any]) -> str:
         options = [key for key in keys(registry.custom) if key.name != registry.key]
         parts += [f"### {section}: user-defined", USER_DEFINED[section], table(options)]
     return "\n\n".join(filter(None, parts))
+
+
+def _shared_by(users: Sequence[str], names: Sequence[str]) -> str:
+    others = [name for name in names if name not in users]
+    if not others:
+        return "Common options:"
+    return f"Options of all except {_listed(others)}:" if 2 * len(others) < len(users) else f"Options of {_listed(users)}:"
 
 
 def _listed(names: Iterable[str]) -> str:

@@ -111,7 +111,7 @@ class ReveConfig(RegularizerConfig):
     Attributes:
         layers: name of the classifier, if it is not the model's last linear layer or 1×1 convolution.
         at: has no effect, because REVE takes the input of the classifier.
-        variance: σ² of the noise on the representation.
+        variance: variance σ² of the noise on the representation.
         draws: number of noise samples per input; S in the thesis.
         variable: `z`, the part of the representation that the classifier uses, or `y`, the whole representation.
         density: density of each coordinate: a `mixture` of two Gaussians, or a single `gaussian`.

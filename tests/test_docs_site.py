@@ -11,7 +11,7 @@ pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parent.parent
 FILES = {
     "README.md": "# Project\n",
-    "docs/README.md": "# Index\n\n## First steps\n\n| page |\n| --- |\n| [Start](start.md) |\n",
+    "docs/README.md": "# Index\n\n## First steps\n\n- [Start](start.md): the first page\n",
     "docs/start.md": "# Begin\n\n[A folder](../code) and [a file](../code/a.py).\n\n$$x^2$$\n",
     "code/a.py": "ANSWER = 42\n",
     "code/inner/b.txt": "<b>\n",

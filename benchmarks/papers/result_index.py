@@ -40,9 +40,14 @@ which writes to `runs/thesis`. `python -m benchmarks.papers list` shows all reci
 
 _NOT_RUN = """## Not run
 
-These experiments need a GPU at the paper's scale. So do the larger networks of the experiments above.
-To train those, pass `--scale paper` with the recipe `table_3_1`, `table_4_1`, `table_4_2`, `table_5_1`, `figure_5_1`,
-`figure_5_3` or `vcl_table_2`."""
+These experiments need a GPU. Train one with this command:
+
+```
+python -m benchmarks.papers RECIPE --scale paper --data-root DIR
+```
+
+It also trains the larger networks of the experiments above, with the recipes `table_3_1`, `table_4_1`, `table_4_2`,
+`table_5_1`, `figure_5_1`, `figure_5_3` and `vcl_table_2`."""
 
 _HEADER = ["source", "comparison", "paper", "ours", "scale", "agreement"]
 
@@ -86,7 +91,7 @@ def index(folder: Path, results: Mapping[str, Found]) -> str:
             compared.append([figure.name, figure.compares, paper, *ours])
         elif figure.recipe:
             reported = f"{figure.compares}: {paper}" if figure.compares else paper
-            not_run.append([figure.name, reported, f"`{result_pages.command(figure.recipe, 'paper')}`"])
+            not_run.append([figure.name, reported, f"`{figure.recipe}`"])
     without_recipe = "\n".join(f"- {figure.name}: {figure.paper}." for figure in figures() if not figure.recipe)
     parts = [
         _INTRODUCTION,
@@ -96,7 +101,7 @@ def index(folder: Path, results: Mapping[str, Found]) -> str:
         _ABOUT_THE_PLAN,
         _progress(results),
         _NOT_RUN,
-        grid(["source", "paper", "command"], not_run),
+        grid(["source", "paper", "recipe"], not_run),
         "The following have no recipe. The papers' remaining figures are diagrams or sample images.",
         without_recipe,
     ]

@@ -1,4 +1,4 @@
-"""Makes the sidebar from the tables in docs/README.md, so that a page is listed in one place."""
+"""Makes the sidebar from the lists in docs/README.md, so that a page is listed in one place."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from sphinx.application import Sphinx
 
 _INDEX = "docs/README.md"
 _SECTION = re.compile(r"^## (.*)\n((?:(?!## ).*\n)*)", re.MULTILINE)
-_PAGE_IN_FIRST_CELL = re.compile(r"^\| \[([^]]+)\]\(([^)]+)\.md\)", re.MULTILINE)
+_LISTED_PAGE = re.compile(r"^- \[([^]]+)\]\(([^)]+)\.md\)", re.MULTILINE)
 
 
 def _toctree(options: str, entries: Iterable[str]) -> str:
@@ -19,10 +19,10 @@ def _toctree(options: str, entries: Iterable[str]) -> str:
 
 
 def _sidebar(index: str) -> str:
-    """Return a group of pages for each section of the index that has a table."""
+    """Return a group of pages for each section of the index that lists some."""
     groups = [_toctree("", ["Overview <self>", f"All pages <{_INDEX}>"])]
     for caption, text in _SECTION.findall(index):
-        pages = _PAGE_IN_FIRST_CELL.findall(text)
+        pages = _LISTED_PAGE.findall(text)
         entries = [f"{title} <{posixpath.normpath(f'docs/{page}')}>" for title, page in pages]
         if entries:
             groups.append(_toctree(f":caption: {caption}", entries))

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
-from support.commands import ROOT, Command, environment
+from support.commands import Command, environment
 from support.gpus import gosgd_with_forks
 from support.remote_objects import RemoteError, in_new_process, reaped
 
@@ -138,18 +138,17 @@ def test_collective_operations_use_nccl_if_each_worker_has_a_gpu_of_its_own(mach
 
 
 @pytest.mark.parametrize(
-    ("name", "workers", "gpus", "error", "memory"),
+    ("workers", "gpus", "error", "memory", "devices", "remark"),
     [
-        ("no GPU", 4, [], "", "shared memory"),
-        ("one GPU", 4, [H200], "", "GPU memory (verified)"),
-        ("eight GPUs without peer access", 8, [RTX] * 8, "", "host memory"),
-        ("eight GPUs whose peer access returns wrong data", 8, [RTX] * 8, "", "host memory"),
-        ("a driver that is too old for torch", 4, [H200], OLD_DRIVER, "shared memory"),
+        (4, [], "", "shared memory", "the CPU", ""),
+        (4, [H200], "", "GPU memory (verified)", "1 H200 (shared)", ""),
+        (8, [RTX] * 8, "", "host memory", "8 GeForce RTX 4090", ""),
+        (4, [H200], OLD_DRIVER, "shared memory", "the CPU", f"; not used: 1 GPU: {OLD_DRIVER}"),
     ],
 )
-def test_workers_and_messages_are_placed_on_the_documented_devices(machine, name, workers, gpus, error, memory):
+def test_the_first_line_names_the_devices_in_use(machine, workers, gpus, error, memory, devices, remark):
     said = machine(*gpus, error=error)("description", workers, memory)
-    assert f"| {name} | `{said}` |" in (ROOT / "docs" / "guide/gpus.md").read_text()
+    assert said == f"{workers} workers on {devices}, messages in {memory}, precision auto{remark}"
 
 
 def test_the_memory_of_adam_is_estimated_without_a_gpu(machine):
