@@ -176,7 +176,9 @@ def _shared_by(users: Sequence[str], names: Sequence[str]) -> str:
     others = [name for name in names if name not in users]
     if not others:
         return "Common options:"
-    return f"Options of all except {_listed(others)}:" if 2 * len(others) < len(users) else f"Options of {_listed(users)}:"
+    return (
+        f"Options of all except {_listed(others)}:" if 2 * len(others) < len(users) else f"Options of {_listed(users)}:"
+    )
 
 
 def _listed(names: Iterable[str]) -> str:

@@ -3,7 +3,7 @@
 gosgd run --workers 2 examples/train_lightning.py
 """
 
-import lightning as L
+import lightning as L  # noqa: N812 (the name in its documentation)
 import torch
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
