@@ -91,4 +91,6 @@ def check_call(kind: str, path: str, function: Callable[..., Any], /, *arguments
     try:
         parameters.bind(*arguments, **options)
     except TypeError as error:
-        raise UserError(f"{kind} {path!r}: {error}; got {sorted(options)}, expected options of {parameters}") from error
+        raise UserError(
+            f"{kind} {path!r}: {error}; got {sorted(options)}, expected options that match the signature {parameters}"
+        ) from error

@@ -77,7 +77,7 @@ class Edm(Regularizer):
         wide = {name: layer for name, layer in layers.items() if (width(layer) or 0) >= self.options.groups}
         if not wide:
             sizes = ", ".join(f"{name} ({width(layer)} units)" for name, layer in layers.items())
-            raise UserError(f"got groups {self.options.groups}, more than any layer has units: {sizes}")
+            raise UserError(f"got groups {self.options.groups}, more than any layer has units: {sizes}; lower `groups`")
         return wide
 
     def observe(self, layer: str, inputs: tuple[Tensor, ...], output: Tensor) -> Tensor:

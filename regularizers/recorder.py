@@ -162,8 +162,8 @@ class Recorder:
             )
         if self._seen and self.before_first_pass is not None:
             self.warn_once(
-                "only parts of the model were called, so the regularizer sees the outputs of its layers before any"
-                " normalization; pass example_inputs, or at='layer'"
+                "submodules were called instead of the whole model, so the regularizer sees the outputs of its layers"
+                " before any normalization; pass example_inputs, or at='layer'"
             )
         seen, masked = self._seen, self.masked
         self._clear()

@@ -200,7 +200,7 @@ class Reve(Regularizer):
         if name is None or not is_head(layers[name]) or getattr(layers[name], "groups", 1) != 1:
             got = "no linear layer" if name is None else f"{name!r} ({type(layers[name]).__name__})"
             raise UserError(
-                f"got {got} at the end of {type(model).__name__}, expected a linear layer or a convolution 1x1 that"
+                f"got {got} at the end of {type(model).__name__}, expected a linear layer or a 1x1 convolution that"
                 " returns the logits; name it with layers: [NAME]"
             )
         if named and len(layers) > 1:

@@ -51,7 +51,9 @@ def vcl_loss(x: Tensor, beta: Tensor, n: int) -> Tensor:
         UserError: n is below 2, or the batch has fewer than 2n samples.
     """
     if n < 2 or 2 * n > len(x):
-        raise UserError(f"got a batch of {len(x)} and n = {n}, expected n of at least 2 and a batch of at least 2n")
+        raise UserError(
+            f"got a batch of {len(x)} and subset size n = {n}, expected n of at least 2 and a batch of at least 2n"
+        )
     first, second = _variance(x[:n]), _variance(x[n : 2 * n])
     return (1 - first / (second + beta)).square().mean()
 
@@ -149,7 +151,7 @@ class VarianceConstancy(Regularizer):
     def _check_batch(self, output: Tensor) -> None:
         if len(output) < 2 * self.options.n:
             raise UserError(
-                f"got a batch of {len(output)} and n = {self.options.n}, expected a batch of at least 2n ="
+                f"got a batch of {len(output)} and subset size n = {self.options.n}, expected a batch of at least 2n ="
                 f" {2 * self.options.n}; lower n or enlarge the batch"
             )
 

@@ -97,8 +97,8 @@ class Train(Config):
     def _check_processes(self) -> Self:
         if self.shard > 1 and self.replicate > 1:
             raise UserError(
-                f"got shard {self.shard} and replicate {self.replicate}, expected one of them; a sharded worker also"
-                " averages the gradients of its processes"
+                f"got shard {self.shard} and replicate {self.replicate}, expected one of them; set the other to 1"
+                " (shard already includes data parallelism)"
             )
         return self
 

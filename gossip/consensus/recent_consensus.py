@@ -140,7 +140,8 @@ class RecentConsensus:
         if missing and missing != self._reported:
             _log.warning(
                 "worker %d: the consensus at step %d is the mean of workers %s only; no recent weights of workers %s"
-                " have arrived. Unless these are stopped, call exchange.publish_regularly() on all before training",
+                " have arrived. If they are still running, call exchange.publish_regularly() on every worker before"
+                " training",
                 self._job.rank,
                 job_step,
                 ranks,

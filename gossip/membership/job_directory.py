@@ -366,7 +366,7 @@ def _check_private(path: Path) -> None:
     if not stat.S_ISDIR(state.st_mode) or state.st_uid != os.getuid() or state.st_mode & 0o077:
         raise UserError(
             f"got job directory {path} of user {state.st_uid} with mode {stat.filemode(state.st_mode)}, expected a"
-            f" directory of this user's ({os.getuid()}) with mode 0700: another user may have put files into it"
+            f" directory that you (user {os.getuid()}) own with mode 0700: another user may have put files into it"
         )
 
 

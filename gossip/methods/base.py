@@ -669,7 +669,10 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
             total_steps: training duration, as the total number of steps of all workers.
         """
         if total_steps < 1:
-            raise UserError(f"got total_steps={total_steps}, expected at least 1: the steps of all workers together")
+            raise UserError(
+                f"got total_steps={total_steps}, expected at least 1; pass the number of training steps, summed over"
+                " all workers"
+            )
         self.listener.plans(total_steps)
         done = min(1.0, self.total_steps(earlier=True) / total_steps)
         shard = self.job.shard

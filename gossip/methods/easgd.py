@@ -71,8 +71,8 @@ class EASGDConfig(ServerBasedConfig):
         if (together + 1) * alpha >= 2:
             raise UserError(
                 f"got alpha={alpha:g} for {together} workers, expected 0 < alpha < {2 / (together + 1):g}: the"
-                f" eigenvalue 1 - (M + 1) alpha is {1 - (together + 1) * alpha:g} and training would diverge; lower"
-                " alpha"
+                f" eigenvalue 1 - (workers + 1) x alpha is {1 - (together + 1) * alpha:g} and training would diverge;"
+                " lower alpha"
             )
         return alpha
 
@@ -163,8 +163,8 @@ class EASGDSync(EASGD, Collective):
         self._sum = torch.empty_like(self.flat.vector)
         if self.job.rank == 0 and self.job.workers * self.alpha > 1:
             log.warning(
-                "easgd: M alpha = %g is above 1: the central variable overshoots the mean of the workers, and averaged"
-                " variances (batch normalisation) may become negative; lower alpha or beta",
+                "easgd: alpha x the number of workers = %g is above 1: the central variable overshoots the mean of"
+                " the workers, and averaged variances (batch normalisation) may become negative; lower alpha or beta",
                 self.job.workers * self.alpha,
             )
 

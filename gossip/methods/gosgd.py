@@ -150,8 +150,9 @@ class GoSGD(VectorGossip):
             self._unscaled_steps += 1
             if self._unscaled_steps == _STEPS_TO_WARN:
                 log.warning(
-                    "worker %d: the consensus learns %.2f times as fast as with DDP, and the learning rate cannot be"
-                    " corrected without the optimizer; call exchange.overlap(optimizer), or set compensate=False",
+                    "worker %d: the effective learning rate of the consensus model is %.2f times that of DDP, and"
+                    " cannot be corrected without the optimizer; call exchange.overlap(optimizer), or set"
+                    " compensate=False",
                     self.me.rank,
                     1 / factor,
                 )

@@ -68,7 +68,7 @@ class MethodConfig(Config):
             UserError: the method does not define a schedule.
         """
         raise UserError(
-            f"got {type(self).__name__} without a schedule, expected it to implement `exchanges`; see"
+            f"got {type(self).__name__} without a communication schedule, expected it to implement `exchanges`; see"
             " docs/extending/exchange_method.md"
         )
 

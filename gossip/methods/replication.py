@@ -116,7 +116,10 @@ class Replication:
                 f"got process_group= with ranks {ranks}, expected consecutive ones, as dist.new_subgroups(N) gives them"
             )
         if dist.get_world_size() % len(ranks):
-            raise UserError(f"got process_group= of {len(ranks)} ranks, expected a divisor of {dist.get_world_size()}")
+            raise UserError(
+                f"got process_group= of {len(ranks)} ranks, expected a divisor of the world size"
+                f" {dist.get_world_size()}"
+            )
 
     def _build(self, method: type[Exchange], job: Job | None, seed: int, options: dict[str, Any]) -> tuple[int, ...]:
         """Build the exchange, for which the worker is this one process."""

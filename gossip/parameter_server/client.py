@@ -106,8 +106,8 @@ class RemoteAddress:
             address, port = self._hosts.get(protocol.ADDRESS, _LOOK_UP_S)
         except (DistError, TimeoutError, RuntimeError) as error:
             raise ServerLostError(
-                "the parameter server has ended, and is not restarted: worker 0 is gone, and torchrun's store with it"
-                f" ({' '.join(str(error).split())[:120]})"
+                "the parameter server has ended, and is not restarted: worker 0 and torchrun's rendezvous store are"
+                f" unreachable ({' '.join(str(error).split())[:120]})"
             ) from None
         return str(address), int(port)
 

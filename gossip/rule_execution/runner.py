@@ -109,7 +109,8 @@ class RuleRunner:
         if self._gradient_step == self._rule.step:
             raise ConfigError(
                 f"rule {self._name}: got a second gradient in step {self._rule.step}, expected one; call"
-                " exchange.step() after each update, and use no optimizer that repeats its closure"
+                " exchange.step() after each update, and do not use an optimizer that evaluates its closure several"
+                " times, such as LBFGS"
             )
         self._gradient_step = self._rule.step
         vectors = self._vectors

@@ -83,7 +83,7 @@ def checked(given: Any, workers: int, where: str) -> Matrix:
         whole[1:, 1:] = matrix
         matrix = whole
     if matrix.shape != (workers + 1, workers + 1):
-        size = f"[{workers + 1}, {workers + 1}] (row 0 for w~) or [{workers}, {workers}]"
+        size = f"[{workers + 1}, {workers + 1}] (row 0 for the central variable) or [{workers}, {workers}]"
         raise UserError(f"{where}: got a matrix of shape {list(matrix.shape)}, expected {size} for {workers} workers")
     if not np.isfinite(matrix).all() or (matrix < 0).any():
         row, column = np.argwhere(~(np.isfinite(matrix) & (matrix >= 0)))[0]
@@ -101,7 +101,7 @@ def checked(given: Any, workers: int, where: str) -> Matrix:
     else:
         row = int(np.argmax(np.abs(row_sums - 1)))
         raise UserError(
-            f"{where}: got a sum of {row_sums[row]:.7g} in row {row}, expected 1, so that equal weights stay equal;"
-            " divide each row by its sum, or each column of a matrix [M, M] for push-sum"
+            f"{where}: got a sum of {row_sums[row]:.7g} in row {row}, expected 1 (a row-stochastic matrix); divide"
+            " each row by its sum, or for push-sum, each column of a [workers, workers] matrix by its sum"
         )
     return matrix

@@ -51,7 +51,7 @@ def verify(key: bytes, name: str, record: bytes) -> Any:
     """
     digest, _, payload = record.partition(b"\n")
     if not hmac.compare_digest(digest, _digest(key, name, payload)):
-        raise ValueError("got a record with a wrong signature, expected one of this job")
+        raise ValueError("got a record with a wrong signature, expected one signed with this job's secret")
     return json.loads(payload)
 
 

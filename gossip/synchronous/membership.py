@@ -183,7 +183,7 @@ class Membership:
         self._failed_connections[members] += 1
         if self._failed_connections[members] == _MOST_FAILED_CONNECTIONS * (1 + self._was_confirmed):
             advice = (
-                "NCCL_DEBUG=WARN writes NCCL's details to the logs"
+                "set NCCL_DEBUG=WARN to see NCCL's details in the logs"
                 if "NCCL" in reason
                 else (
                     "hosts must reach each other on all ports; use a tunnel such as WireGuard, or select the network"

@@ -103,7 +103,7 @@ class GpuSlots(SlotStorage):
             placeholder = self._ipc.make(self.spare, self._spec.dtype)[0] if self.spare else None
         except DriverError as error:
             _log.warning(
-                "worker %d: room for 0 message buffers in GPU memory, so messages go through host memory: %s",
+                "worker %d: no room for message buffers in GPU memory, so messages go through host memory: %s",
                 self._me.rank,
                 error,
             )
@@ -114,7 +114,12 @@ class GpuSlots(SlotStorage):
                 made.append(self._ipc.make(self._spec.block_size, self._spec.dtype))
             except DriverError as error:
                 count //= 2
-                _log.warning("worker %d: room for %d message buffers in GPU memory: %s", self._me.rank, count, error)
+                _log.warning(
+                    "worker %d: allocation failed, so at most %d message buffers are kept in GPU memory: %s",
+                    self._me.rank,
+                    count,
+                    error,
+                )
                 while len(made) > count:
                     self._ipc.free(made.pop()[0])
         if placeholder is not None:

@@ -63,8 +63,8 @@ class AddedTensorSearch:
             self._reported.add(added.reason)
             _log.warning(
                 "worker %d: %r %s. It is not exchanged, so each worker keeps its own; such tensors are exchanged only"
-                " by the method gosgd on one host, on the device of the weights, with 16 bits or more, in a worker of"
-                " one process and without a trace",
+                " by the method gosgd on one host, with one process per worker and tracing off, and only if they are"
+                " on the same device as the weights and have a dtype of 16 bits or more",
                 self._job.rank,
                 added.name,
                 added.reason,

@@ -59,11 +59,13 @@ def _check_not_wrapped(model: nn.Module) -> None:
     fsdp = sys.modules.get("torch.distributed.fsdp")  # its import takes a second
     for module in model.modules():
         if isinstance(module, (DataParallel, DistributedDataParallel)):
-            raise UserError(f"got a model in {type(module).__name__}, expected the model itself: pass model.module")
+            raise UserError(
+                f"got a model wrapped in {type(module).__name__}, expected the model itself: pass model.module"
+            )
         if fsdp is not None and isinstance(module, fsdp.FullyShardedDataParallel):
             raise UserError(
-                "got a model in FullyShardedDataParallel, expected one that is sharded by fully_shard (FSDP2), or not"
-                " sharded"
+                "got a model wrapped in FullyShardedDataParallel, expected one that is sharded by fully_shard"
+                " (FSDP2), or not sharded"
             )
 
 

@@ -27,7 +27,10 @@ def local_tensors(modules: Sequence[nn.Module], patterns: Sequence[str]) -> dict
         for named in (module.named_parameters, module.named_buffers):
             tensors |= {(prefix, name): tensor for name, tensor in named(remove_duplicate=False)}
     if any(map(is_sharded, tensors.values())):
-        raise UserError("exchange.local: got a sharded model, expected workers of one process each")
+        raise UserError(
+            "exchange.local: got a sharded model, expected an unsharded one; remove exchange.local, or do not shard"
+            " the model"
+        )
     matched: set[int] = set()
     for pattern in patterns:
         found = {id(tensor) for (_, name), tensor in tensors.items() if fnmatchcase(name, pattern)}

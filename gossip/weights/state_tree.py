@@ -80,7 +80,8 @@ def _encode_tensor(tensor: Tensor | Scattered, path: str, tensors: dict[str, Ten
         return {"tensor": name}
     if tensor.layout != torch.strided or tensor.is_quantized or tensor.is_meta:
         raise UserError(
-            f"got a {tensor.layout} {tensor.dtype} tensor on {tensor.device} in {path}, expected a plain one"
+            f"got a {tensor.layout} {tensor.dtype} tensor on {tensor.device} in {path}, expected a dense, unquantized"
+            " tensor that is not on the meta device"
         )
     channels_last = (
         tensor.dim() == 4 and not tensor.is_contiguous() and tensor.is_contiguous(memory_format=torch.channels_last)

@@ -53,8 +53,8 @@ def run(given: Namespace) -> int:
         raise UserError(f"{path}: a run with an update rule cannot be replayed; record a run without exchange.rule")
     if custom := custom_class(METHODS.get(exchange.method)):
         say(
-            f"warning: the code of {custom.__name__} is not run. The replay applies the exchanges that it recorded,"
-            " and may mistake its other changes of the weights for local updates"
+            f"warning: the code of {custom.__name__} is not run. The replay applies the recorded exchanges, and"
+            " may mistake any other weight change made by that class for a local update"
         )
     replayed = replay(RunDirectory(path))
     if not replayed.deviations:

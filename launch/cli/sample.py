@@ -124,5 +124,8 @@ def _is_chat(given: Namespace, loaded: TextModel) -> bool:
     if given.text_as == "message" and getattr(loaded.tokenizer, "chat_template", None) is None:
         raise UserError("--as message needs a chat template, which this model does not have; use --as beginning")
     if given.text_as is None and loaded.is_guessed and loaded.inputs.is_chat:
-        say("TEXT is taken as a chat message, because the tokenizer has a template; `--as beginning` continues it")
+        say(
+            "TEXT is taken as a chat message, because the tokenizer has a chat template; to continue it as plain text,"
+            " pass `--as beginning`"
+        )
     return loaded.inputs.is_chat if given.text_as is None else bool(given.text_as == "message")

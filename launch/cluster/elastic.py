@@ -59,8 +59,8 @@ def explain_length(job: NodeJob) -> None:
         return
     if job.method_kind.divides_batches:
         say(
-            "with --elastic, the global batch size stays that of one node's workers; set exchange.batch_size to change"
-            " it"
+            "with --elastic, the global batch size stays that of one node's workers, however many nodes join; set"
+            " exchange.batch_size to change it"
         )
     elif steps := job.run.train.steps:
         total = steps * job.workers_per_node

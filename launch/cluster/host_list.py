@@ -105,7 +105,7 @@ def this_host(names: Sequence[str]) -> int:
         got = "none of" if not found else f"{' and '.join(names[rank] for rank in found)} of"
         raise UserError(
             f"--run: this host ({socket.gethostname()}) matches {got} --hosts {','.join(names)}, expected exactly one;"
-            " without --run, the command is printed and can be started by hand"
+            " remove --run to print the command, then run it yourself"
         )
     return found[0]
 

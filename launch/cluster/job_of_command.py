@@ -40,7 +40,9 @@ def _job(given: Namespace) -> NodeJob:
         job = check_job(given.config, given.overrides, given.nodes, given.workers_per_node, given.gpus_per_node)
         return replace(job, run=with_periodic_checkpoints(job.run))
     if given.overrides:
-        raise UserError(f"got {given.overrides[0]} after a script, expected its arguments at the end, after --")
+        raise UserError(
+            f"got {given.overrides[0]} after a script, expected the script's arguments at the end, after `--`"
+        )
     options |= script_choices(given)
     script = Script(path=given.config, is_module=given.is_module, arguments=tuple(given.script_arguments))
     gpus = given.gpus_per_node is not None

@@ -76,7 +76,10 @@ def run(given: argparse.Namespace) -> int:
     if getattr(given, "elastic", False):
         explain_length(job)
     if kind == "statefulset" and job.gpus:
-        say("warning: a StatefulSet keeps its GPUs until it is deleted, also after an error; --kind job releases them")
+        say(
+            "warning: a StatefulSet keeps its GPUs until it is deleted, even after an error; use --kind job to release"
+            " them"
+        )
     if kind == "job" and not given.storage_claim:
         say("warning: without --storage-claim, the pods stay after the training; copy the results, then delete them")
     elif kind != "statefulset" and not given.storage_claim:
@@ -251,7 +254,7 @@ def _check(given: argparse.Namespace, job: NodeJob, kind: str) -> None:
     if kind == "statefulset" and not job.method_kind.survives_any_loss:
         raise UserError(
             f"--kind: got statefulset with exchange.method {job.method_kind.method}, expected job, trainjob or"
-            " pytorchjob: its workers cannot restart alone"
+            " pytorchjob: this method cannot restart a single worker"
         )
     if kind not in ("job", "statefulset") and getattr(given, "elastic", False):
         raise UserError(f"--kind: got {kind} with --elastic, expected job or statefulset")

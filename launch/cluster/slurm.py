@@ -171,7 +171,7 @@ def check_options(given: argparse.Namespace, grace_s: float, grace_setting: str)
     if given.signal_before < grace_s:
         raise UserError(
             f"--signal-before: got {given.signal_before}, expected at least {grace_setting} = {grace_s:g},"
-            " which the workers may take to save"
+            " the seconds that workers get to save a checkpoint"
         )
     if given.time is not None:
         limit = seconds(given.time)

@@ -32,7 +32,9 @@ class Patience(NamedTuple):
         except ValueError:
             seconds = math.nan
         if not 1 <= seconds < math.inf:
-            raise UserError(f"got {HANG_S}={text}, expected 1 or more seconds; remove it to get {_DEFAULT_S:.0f}")
+            raise UserError(
+                f"got {HANG_S}={text}, expected 1 or more seconds; unset it to use the default of {_DEFAULT_S:.0f} s"
+            )
         return cls(seconds)
 
     @property

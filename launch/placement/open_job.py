@@ -194,8 +194,8 @@ class ElasticMembership(HostMembership):
         free = sorted(roster.free_ranks(capacity), key=lambda rank: rank not in earlier)
         if len(free) < self._joining:
             raise UserError(
-                f"got --workers {self._joining}, expected at most {len(free)}: of the job's {capacity} ranks"
-                f" ({self._plan.setting('max_workers')}) {capacity - len(free)} are taken"
+                f"got --workers {self._joining}, expected at most {len(free)}: the job allows {capacity} workers"
+                f" ({self._plan.setting('max_workers')}) and already has {capacity - len(free)}"
             )
         return free[: self._joining]
 

@@ -92,7 +92,9 @@ class TorchrunMembership(HostMembership):
             try:
                 self._relay.claim(lambda roster: self.ranks)
             except StoreLostError as error:
-                raise RunFailedError(f"torchrun's store is lost before the start of the workers ({error})") from None
+                raise RunFailedError(
+                    f"the connection to torchrun's store was lost before the workers started ({error})"
+                ) from None
             job.hosts.mark_running()
             self._connect(job.directory, job.hosts.key, elastic=False, interface=None)
         return job.directory

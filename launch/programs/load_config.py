@@ -136,8 +136,8 @@ def _with_workers(loaded: _Requested, workers: int) -> _Requested:
     run = loaded.config
     if not 1 <= workers <= run.run.max_workers:
         raise ConfigError(
-            f"{loaded.path}: got {workers} workers, expected 1 to run.max_workers = {run.run.max_workers}; raise it or"
-            " ask for fewer"
+            f"{loaded.path}: got {workers} workers, expected 1 to run.max_workers = {run.run.max_workers}; raise"
+            " run.max_workers or use fewer workers"
         )
     asked_for = run.run.model_copy(update={"workers": workers})
     return dataclasses.replace(loaded, config=run.model_copy(update={"run": asked_for}))

@@ -107,5 +107,5 @@ def _check_ratio(checked: BalancedSyncConfig, options: ScriptOptions) -> None:
     if isinstance(checked.split, list) and (len(checked.split) != ranks or not any(checked.split)):
         raise UserError(
             f"got split={options.exchange['split']}, expected auto, equal, or a list with one number for each rank, not"
-            f" all 0; the job begins with {ranks}"
+            f" all 0; the job begins with world size {ranks}"
         )

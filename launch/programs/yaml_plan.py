@@ -346,8 +346,8 @@ def _check_same_clock(run: Run, directory: RunDirectory) -> None:
     if stored is not None and (stored.simulate is None) != (run.simulate is None):
         got, expected = ("wall-clock" if one.simulate is None else "simulated" for one in (run, stored))
         raise UserError(
-            f"--resume: got a job in {got} time, expected {expected} time as in {directory.path}; start a new run, with"
-            f" train.init_from={directory.path} to keep the weights"
+            f"--resume: got a job in {got} time, expected {expected} time as in {directory.path}; keep that run's"
+            f" `simulate` setting, or start a new run with train.init_from={directory.path} to keep the weights"
         )
 
 
@@ -413,26 +413,28 @@ def _check_processes(run: Run, method: type[Exchange], exchange: MethodConfig, b
     count = run.train.shard
     if count > 1 and not method.kind.shards:
         raise UserError(
-            f"got shard {count} with exchange.method {run.exchange.method}, expected"
+            f"got train.shard {count} with exchange.method {run.exchange.method}, expected"
             f" {METHODS.listed(lambda kind: kind.shards)}"
         )
     if run.train.processes > 1 and exchange.local_patterns():
         raise UserError(
-            f"exchange.local needs one process per worker, but got {run.train.processes_key} {run.train.processes};"
-            " set it to 1"
+            f"exchange.local needs one process per worker, but got train.{run.train.processes_key}"
+            f" {run.train.processes}; set it to 1"
         )
     if count > 1 and run.regularizers:
         raise UserError(
-            f"got shard {count} with regularizers, which need the activations of a whole batch; remove them"
+            f"got train.shard {count} with regularizers, which need the activations of a whole batch; remove them"
         )
     if count > 1 and run.train.channels_last:
-        raise UserError(f"got shard {count} with channels_last, which FSDP2 does not support; remove one of them")
+        raise UserError(
+            f"got train.shard {count} with train.channels_last, which FSDP2 does not support; remove one of them"
+        )
     if count > 1 and exchange.trace != "off":
         raise UserError(f"exchange.trace cannot record a sharded model (shard {count}); set exchange.trace to off")
     if run.train.replicate > 1 and not supports_replication(method):
         raise UserError(
-            f"got replicate {run.train.replicate} with exchange.method {run.exchange.method}, which needs workers of"
-            " one process; choose another method"
+            f"got train.replicate {run.train.replicate} with exchange.method {run.exchange.method}, which needs one"
+            " process per worker; choose another method"
         )
     if method.kind.divides_batches and run.train.compile == "reduce-overhead":
         raise UserError(
@@ -441,4 +443,7 @@ def _check_processes(run: Run, method: type[Exchange], exchange: MethodConfig, b
         )
     key, processes = run.train.processes_key, run.train.processes
     if batch_size % processes:
-        raise UserError(f"got {key} {processes} with data.batch_size {batch_size}, expected a multiple of {processes}")
+        raise UserError(
+            f"got train.{key} {processes} with data.batch_size {batch_size}, expected a batch size that is a multiple"
+            f" of {processes}"
+        )

@@ -34,7 +34,7 @@ def plain_overrides(overrides: Iterable[str] | Mapping[str, Any], store: ObjectS
     texts = []
     for text in [overrides] if isinstance(overrides, str) else overrides:
         if not isinstance(text, str):
-            raise UserError(f"overrides: got {text!r:.60}, expected KEY=VALUE texts, or one dictionary in their place")
+            raise UserError(f"overrides: got {text!r:.60}, expected KEY=VALUE strings or a single dictionary")
         texts.append(plain(text, text.partition("=")[0], store))
     return texts
 

@@ -41,6 +41,6 @@ class RequestedRun:
         if stored is not None and (changes := changed_settings(stored, self._config)):
             raise UserError(
                 f"run.dir: got {directory.path}, which has finished with different settings ({changes[0]}); expected a"
-                " new directory, or a longer training"
+                " new directory, or more steps or epochs to continue this run"
             )
         return directory.path.absolute()

@@ -70,8 +70,8 @@ class JobMembership:
             raise UserError(f"--join: got {self._plan.directory.path}, whose job has just ended") from None
         if len(ranks) < self._added:
             raise UserError(
-                f"--join: got --workers {self._added}, expected at most {len(ranks)}: of the job's {job.capacity}"
-                f" ranks ({self._plan.setting('max_workers')}) {len(job.ranks_in_use()) - len(ranks)} are taken"
+                f"--join: got --workers {self._added}, expected at most {len(ranks)}: the job allows {job.capacity}"
+                f" workers ({self._plan.setting('max_workers')}) and already has {len(job.ranks_in_use()) - len(ranks)}"
             )
         return ranks
 

@@ -125,7 +125,9 @@ def _prepare_process(worker: ScriptWorker, options: ScriptOptions) -> None:
     log.setLevel(NOTE)
     log.propagate = False
     if shares_device:
-        log.warning("workers that share a GPU have the same LOCAL_RANK; use RANK to choose the process that writes")
+        log.warning(
+            "workers that share a GPU have the same LOCAL_RANK; use RANK to choose the process that writes files"
+        )
 
 
 def _variables_without_torchrun(worker: ScriptWorker, options: ScriptOptions) -> dict[str, str]:

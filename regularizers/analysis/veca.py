@@ -19,7 +19,9 @@ def veca(activations: Tensor) -> Tensor:
         UserError: there are fewer than two samples.
     """
     if activations.dim() != 2 or len(activations) < 2:
-        raise UserError(f"got activations of shape {list(activations.shape)}, expected [K, D] with K >= 2")
+        raise UserError(
+            f"got activations of shape {list(activations.shape)}, expected [samples, units] with at least 2 samples"
+        )
     samples, units = activations.shape
     centred = activations - activations.mean(0)
     # ‖XᵀX‖_F = ‖XXᵀ‖_F, so the smaller matrix is sufficient.

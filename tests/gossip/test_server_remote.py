@@ -331,7 +331,7 @@ def test_a_worker_whose_server_is_gone_with_the_store_learns_it_at_once(cluster,
     lost = TCPStore("127.0.0.1", store.port, wait_for_workers=False)
     del store
     monkeypatch.setattr(worker._address, "_hosts", Hosts(lost, KEY, "remote", (), ()))
-    with pytest.raises(ServerLostError, match="worker 0 is gone, and torchrun's store with it"):
+    with pytest.raises(ServerLostError, match="worker 0 and torchrun's rendezvous store are unreachable"):
         push(worker, 1)
 
 

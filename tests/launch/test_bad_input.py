@@ -32,7 +32,7 @@ FILES = {
     ),
     "a batch too small for the variance constancy loss": (
         CONFIG + "regularizers: [{name: vcl, n: 20}]\n",
-        r"bad\.yaml:9: regularizers: got a batch of 32 and n = 20, expected a batch of at least 2n = 40",
+        r"bad\.yaml:9: regularizers: got a batch of 32 and subset size n = 20, expected a batch of at least 2n = 40",
     ),
     "a pattern that fits no layer": (
         CONFIG + "regularizers: [{name: shade, layers: ['features.*']}]\n",

@@ -196,8 +196,8 @@ def test_a_worker_that_only_slows_the_others_gets_no_samples_and_the_job_says_so
         ("exchange.split=fast", "exchange.split"),
         ("exchange.trace=events", "with balanced_sync, expected off"),
         ("exchange.batch_size=5000", "fewer than one batch of 5000"),
-        ("train.shard=2", "got shard 2 with exchange.method balanced_sync"),
-        ("train.replicate=2", "got replicate 2 with exchange.method balanced_sync"),
+        ("train.shard=2", "got train.shard 2 with exchange.method balanced_sync"),
+        ("train.replicate=2", "got train.replicate 2 with exchange.method balanced_sync"),
         ("train.compile=reduce-overhead", "use compile: true"),
     ],
 )

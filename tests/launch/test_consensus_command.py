@@ -195,7 +195,10 @@ BAD = {
     "a rate that is no number": (["--rhos", "0.1,x"], "--rhos: got x, expected"),
     "no rate": (["--rhos", "0.1,,0.4"], "--rhos: got '0.1,,0.4', expected a list such as"),
     "not a number": (["--rhos", "nan"], "--rhos: got nan"),
-    "a period without end": (["--rhos", "0", "--methods", "easgd"], "got --rhos 0 for a method with a period"),
+    "a period without end": (
+        ["--rhos", "0", "--methods", "easgd"],
+        "got --rhos 0 for a method that communicates every",
+    ),
     "an unknown method": (["--methods", "gossgd"], "got unknown method 'gossgd', expected some of"),
     "a near miss": (["--methods", "gossgd"], "did you mean 'gosgd'?"),
     "no workers": (["--workers", "0"], "--workers: got 0, expected at least 1"),

@@ -145,7 +145,9 @@ def test_a_host_that_does_not_fit_ends_with_one_line_and_the_job_goes_on(host, a
     assert "has a different secret than this host; put the job's secret in GOSGD_SECRET" in refused(
         GOSGD_SECRET=SECRET + "?"
     )
-    assert "got --workers 2, expected at most 1: of the job's 2 ranks (run.max_workers)" in refused("--workers", "2")
+    assert "got --workers 2, expected at most 1: the job allows 2 workers (run.max_workers)" in refused(
+        "--workers", "2"
+    )
     assert "optimizer.lr: got 0.5 on this host and 0.1 in the running job" in refused("optimizer.lr=0.5")
     assert "got 5, expected a divisor of the job's 16 samples per step" in refused("data.batch_size=5")
     (b.folder / "parts.py").write_text(PARTS.replace("count, 4,", "count, 14,"))

@@ -115,7 +115,7 @@ def test_an_invalid_join_is_refused_in_one_line(job, capsys, announced):
     assert "got --workers 0, expected 1 or more" in refused(capsys, "--join", "run", "--workers", "0")
     (job / "🚀").symlink_to("run")  # JSON has two escapes for it, which YAML does not join
     said = refused(capsys, "--join", "🚀", "--workers", "2")
-    assert said.startswith("gosgd: --join: got --workers 2, expected at most 1: of the job's 3 ranks")
+    assert said.startswith("gosgd: --join: got --workers 2, expected at most 1: the job allows 3 workers")
     assert here.ranks_in_use() == set(), "the reserved ranks are released"
     with reaped([in_new_process(Holder, str(here.path / "2-0.lock"))]) as (other,):
         other.answer()

@@ -145,7 +145,10 @@ def test_a_node_without_the_run_directory_takes_the_method_with_which_the_first_
         ("--exchange batch_size=64", "balanced_sync accepts only the option split for scripts, got batch_size$"),
         ("--exchange split=[5,1] --steps equal", r"--steps equal conflicts with split=\[5, 1\]"),
         ("--exchange split=[5,1] --steps by-speed", "split applies only to balanced_sync, but the method is gosgd"),
-        ("--exchange split=[5,1] --group-size 2", "one number for each rank, not all 0; the job begins with 4"),
+        (
+            "--exchange split=[5,1] --group-size 2",
+            "one number for each rank, not all 0; the job begins with world size 4",
+        ),
         ("--exchange split=[0,0]", "not all 0"),
         ("--exchange split=fast", "--exchange: split: got 'fast'"),
         ("--exchange method=fully_sync", "choose balanced_sync, "),

@@ -43,7 +43,7 @@ def script(job):
         ({"config": 3}, "config: got 3"),
         ({"workers": 2.5}, "workers: got 2.5"),
         ({"resume": True}, "resume: got True"),
-        ({"overrides": [("seed", 1)]}, "expected KEY=VALUE texts"),
+        ({"overrides": [("seed", 1)]}, "expected KEY=VALUE strings"),
     ],
 )
 def test_arguments_of_a_wrong_type_are_refused(job, arguments, said):

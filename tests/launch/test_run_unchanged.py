@@ -112,7 +112,7 @@ def test_without_restarts_the_survivor_takes_all_samples_and_rank_0_saves_in_the
     during = "if rank == 0 and epoch == 1 and once('killed'):\n    os.kill(os.getpid(), signal.SIGKILL)"
     error = run(job, "--restarts", "0", during=during)
     assert "the others continue without it" in error
-    assert "all_reduce in epoch 2 lacks the part of rank 0" in error
+    assert "all_reduce in epoch 2 lacks the contribution of rank 0" in error
     assert set(rows_of(job, 2)) == set(rows_of(job, 3)) == set(range(200))
     assert {tuple(note["sum"]) for note in notes(job, "ended") if note["ended"] == 3} == {(2, 2)}  # scaled up
     check_saved_consensus(job, job)
@@ -130,7 +130,7 @@ def test_a_stopped_worker_is_left_behind_and_catches_up(job):
         os.kill(next(note["pid"] for note in notes(job, "rows") if note["rank"] == 1), signal.SIGCONT)
         (job / "continued").touch()
         assert process.wait() == 0, process.output(1)
-        assert "lacks the part of rank 1" in process.output(1)
+        assert "lacks the contribution of rank 1" in process.output(1)
     assert set(rows_of(job, 2)) == set(range(200))
     check_saved_consensus(job, job)
 

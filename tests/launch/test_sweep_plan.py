@@ -104,7 +104,7 @@ def test_every_run_gets_a_directory_of_its_own_inside_the_folder(job):
         ("", ["seed=0,1", "seed=2"], "got seed twice"),
         ("", ["optimizer.lr=0.1,1e-1"], "got the same configuration"),
         ("", ["seed=range(0,5,0)"], "got 0 values"),
-        ("", ["seed=range(a)"], r"expected range\(start,stop,step\)"),
+        ("", ["seed=range(a)"], r"invalid arguments for range\(start,stop,step\)"),
         ("", ["seed=interval(0,1)"], r"got interval\(\)"),
         ("", ["seed=range(200)", "train.steps=range(1,201)"], "got 40,000 combinations"),
         ("", ["run.dir=here"], "use --out"),

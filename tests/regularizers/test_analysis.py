@@ -22,7 +22,7 @@ def test_veca_is_the_variance_of_the_covariances_eigenvalues(shape):
     activations = np.random.default_rng(0).normal(size=shape) * np.arange(1, shape[1] + 1)
     eigenvalues = np.linalg.eigvalsh(np.atleast_2d(np.cov(activations, rowvar=False, ddof=1)))
     assert veca(torch.tensor(activations)).item() == pytest.approx(eigenvalues.var(ddof=0), rel=1e-10, abs=1e-12)
-    with pytest.raises(ValueError, match=r"shape \[1, 3\], expected \[K, D\] with K >= 2"):
+    with pytest.raises(ValueError, match=r"shape \[1, 3\], expected \[samples, units\] with at least 2 samples"):
         veca(torch.zeros(1, 3))
 
 

@@ -39,7 +39,7 @@ def test_value_and_gradients_agree_with_numpy(shape, n):
 
 @pytest.mark.parametrize(("n", "size"), [(2, 3), (1, 9), (5, 9)])
 def test_a_batch_that_is_too_small_is_refused(n, size):
-    with pytest.raises(ValueError, match=f"got a batch of {size} and n = {n}, expected"):
+    with pytest.raises(ValueError, match=f"got a batch of {size} and subset size n = {n}, expected"):
         vcl_loss(torch.randn(size, 3), torch.ones(3), n)
 
 
@@ -115,11 +115,13 @@ def test_invalid_options_and_inputs_are_refused():
     x = torch.randn(8, 2, 6, 6)
     with pytest.raises(ValueError, match="got no example_inputs, expected a batch"):
         VarianceConstancy(network())
-    with pytest.raises(ValueError, match="got a batch of 8 and n = 5, expected a batch of at least 2n = 10"):
+    with pytest.raises(
+        ValueError, match="got a batch of 8 and subset size n = 5, expected a batch of at least 2n = 10"
+    ):
         VarianceConstancy(network(), n=5, example_inputs=x)
     model = network()
     VarianceConstancy(model, n=4, example_inputs=x)
-    with pytest.raises(ValueError, match="got a batch of 7 and n = 4"):
+    with pytest.raises(ValueError, match="got a batch of 7 and subset size n = 4"):
         model(x[:7])
     model = nn.Sequential(nn.Conv2d(2, 3, 3), nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(3, 2))
     VarianceConstancy(model, n=2, example_inputs=x)

@@ -77,7 +77,7 @@ def test_a_sum_in_a_step_goes_on_without_a_dead_rank_and_says_so(run):
     parts = [torch.randn(500, generator=torch.Generator().manual_seed(rank)) for rank in range(3)]
     first, second, third = (torch.tensor(found["all_reduce"]) for found in results(run))
     assert first.equal(second) and first.equal(third)
-    is_scaled = "all_reduce lacks the part of rank 1" in run.output  # unless the restart was faster
+    is_scaled = "all_reduce lacks the contribution of rank 1" in run.output  # unless the restart was faster
     torch.testing.assert_close(first, 1.5 * (parts[0] + parts[2]) if is_scaled else sum(parts))
 
 

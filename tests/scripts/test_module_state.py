@@ -212,7 +212,7 @@ def test_a_repeated_pass_is_compared_with_the_loss_of_the_predecessor(tmp_path, 
     RecoveryCheck(ranks, journal := Journal(ranks), None).check_loss(torch.tensor(2.0), trains=True)
     journal.cut(7)
     RecoveryCheck(ranks, Journal(ranks), None).check_loss(torch.tensor(loss), trains=False)
-    assert (f"with the loss {loss} instead of 2;" in caplog.text) == is_deviation
+    assert (f"got the loss {loss} instead of 2;" in caplog.text) == is_deviation
 
 
 def test_the_state_of_a_module_whose_line_was_edited_is_not_dropped_silently(restart, tmp_path):

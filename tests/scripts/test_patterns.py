@@ -39,7 +39,7 @@ REASONS = {
     ("learned_loss_weights", "kill"): "rank 1 could not restore `SGD's state for Weighted.logs`",
     ("gradient_filter", "kill"): "the ranks begin step 21 with different values",
     ("gradient_filter", "stop"): "uses a value that it could not restore",
-    ("counter_in_hook", "kill_and_stop"): "rank 0 has repeated a pass with the loss",
+    ("counter_in_hook", "kill_and_stop"): "rank 0 has repeated a forward pass and got the loss",
     ("noise_in_thread", "kill"): "draws from a global random generator",
     ("noise_in_thread", "stop"): "draws from a global random generator",
 }

@@ -149,7 +149,7 @@ def test_a_template_that_puts_the_question_inside_the_answer_is_refused():
         "{% for m in messages if m.role == 'assistant' %}"
         "{{ m.reasoning_content }}{{ messages[0].content }}{{ m.content }}{% endfor %}"
     )
-    with pytest.raises(UserError, match=r"the content 'Question1\?' of the role `user` would be in the loss"):
+    with pytest.raises(UserError, match=r"the content 'Question1\?' of the role `user` would be included in the loss"):
         read([FORMS["reasoning in a key"].row], template)
 
 

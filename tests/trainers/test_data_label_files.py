@@ -73,7 +73,7 @@ def test_two_label_files_divide_one_folder():
         ({"extra": "1.png,\n"}, "csv:8: .* expected an image and one class"),
         ({"extra": "1.png,cat,dog\n"}, "csv:8: .* expected an image and one class"),
         ({"extra": "1.png,dog\n"}, "csv:8: got a second class"),
-        ({"header": "file,age,breed\n", "row": "{image}.png,{at},{label}\n"}, "only the class column `label`"),
+        ({"header": "file,age,breed\n", "row": "{image}.png,{at},{label}\n"}, "rename the class column"),
     ],
 )
 def test_an_unclear_label_is_rejected(options, says):

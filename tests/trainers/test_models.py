@@ -254,9 +254,9 @@ def test_a_users_model_gets_its_options_and_the_data_it_asks_for():
     ("path", "options", "message"),
     [
         ("no_module", {}, "returned a list, expected a torch.nn.Module"),
-        ("OwnModel", {"unit": 2}, "OwnModel.*expected options of"),
+        ("OwnModel", {"unit": 2}, "OwnModel.*expected options that match the signature"),
         ("NUMBER", {}, "is a int, expected a class or function"),
-        ("MODULE", {}, "is a module, expected its class or a function that returns one"),
+        ("MODULE", {}, "is an nn.Module instance, expected its class or a function that returns one"),
         ("Absent", {}, "has no 'Absent'"),
     ],
 )

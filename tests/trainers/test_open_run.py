@@ -171,7 +171,7 @@ def test_another_text_is_evaluated_without_the_corpus():
 @pytest.mark.parametrize(
     ("override", "code", "says"),
     [
-        ("model.width=2", 2, "expected a key of data or task"),
+        ("model.width=2", 2, "expected a key that evaluation can override"),
         ("data.normalize=false", 2, "data.normalize cannot change"),
         ("data={name: digits}", 2, "expected a table as in training"),
         ("data.test_path=odd.csv", 2, "got the class 'aa', expected those of the model"),

@@ -71,7 +71,7 @@ def test_a_custom_regularizer_receives_its_options_and_a_batch(tmp_path):
         ("{name: 'math:pi'}", "regularizer 'math:pi' is 3.14"),
         (
             f"{{name: '{__name__}:Narrow', weight: 0.1}}",
-            "unexpected keyword argument 'weight'; got .*expected options of",
+            "unexpected keyword argument 'weight'; got .*expected options that match the signature",
         ),
         (f"{{name: '{__name__}:Own', powr: 1.0}}", "powr: got an unknown key, .*did you mean 'power'"),
     ],

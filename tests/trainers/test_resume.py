@@ -327,7 +327,7 @@ def test_an_old_central_variable_does_not_replace_the_progress_of_another_method
     assert not snapshots.exists()
     (kept,) = snapshots.parent.glob("server-before-job-*")
     assert [*kept.iterdir()]
-    assert f"previous method is kept in {kept}; to continue from it, rename it to server" in caplog.text
+    assert f"previous method is kept in {kept}; to continue from it, rename that folder to `server`" in caplog.text
 
 
 def test_a_job_keeps_its_position_without_the_checkpoints_of_its_workers_and_in_another_mode(source):

@@ -60,8 +60,8 @@ def _build_registered(config: DataConfig, encoding: Encoding | None, regression:
     name: str = config.name  # type: ignore[attr-defined]
     if isinstance(split_options(config).partition, OwnConfig):
         raise UserError(
-            "got data.partition own for a built-in data set, which is the same in all workers; expected iid, dirichlet"
-            " or classes, or a data function of your own"
+            "got data.partition own for a built-in data set, expected iid, dirichlet or classes; choose one of these,"
+            " or set data.name to a custom function that loads each worker's shard"
         )
     if regression:
         if not isinstance(config, TableConfig):

@@ -101,8 +101,8 @@ class DataConfig(SplitConfig):
         mean = normalize.get("mean") if isinstance(normalize, dict) else None
         if isinstance(mean, list) and any(isinstance(value, int | float) and value > 1 for value in mean):
             raise UserError(
-                f"got data.normalize.mean {mean}, expected values for pixels from 0 to 1; divide by 255, or take"
-                " run.preprocessing.normalize of an earlier run"
+                f"got data.normalize.mean {mean}, expected values for pixels from 0 to 1; divide by 255, or copy"
+                " the values of an earlier run from gosgd.open_run(RUN_DIR).preprocessing.normalize"
             )
         return normalize
 

@@ -56,7 +56,7 @@ class GivenStatistics(Config):
         if len(mean) != channels:
             raise UserError(
                 f"got {channels}-channel images, expected {len(mean)} channels for {self.model or 'data.normalize'};"
-                " data.name=image_folder converts image files according to data.grayscale"
+                " with data.name=image_folder, set data.grayscale=true for 1 channel or data.grayscale=false for 3"
             )
         return mean, std
 
@@ -150,7 +150,9 @@ def statistics(
         return mean.tolist(), std.tolist()
     if full_scale is None:
         dtype = inputs_of(train[:1]).dtype
-        raise UserError(f"data.normalize: got {normalize} for samples of {dtype}, expected 8-bit images; use true")
+        raise UserError(
+            f"data.normalize: got {normalize} for samples of {dtype}, expected 8-bit images; set data.normalize=true"
+        )
     if isinstance(normalize, GivenStatistics):
         means, deviations = normalize.of_channels(inputs_of(train[:1]).shape[1])
         return [full_scale * value for value in means], [full_scale * value for value in deviations]

@@ -85,7 +85,9 @@ def _with_overrides(trained: TrainedModel, overrides: Sequence[str]) -> Run:
     keys = [override.partition("=")[0].strip() for override in overrides]
     for key in keys:
         if key.partition(".")[0] not in ("data", "task") and key not in ("train.precision", "run.device"):
-            raise UserError(f"got {key}, expected a key of data or task, train.precision or run.device")
+            raise UserError(
+                f"got {key}, expected a key that evaluation can override: data.*, task.*, train.precision or run.device"
+            )
     if isinstance(run.data, CustomData):
         return run
     if fixed := _changed(run.data, trained.run.data, _PREPROCESSING):

@@ -126,8 +126,8 @@ class ModelFolder:
         saved_class = (model.config.architectures or [type(model).__name__])[0]
         if not has_adapter(model) and saved_class.lower() != type(model).__name__.lower():  # LLaMA was renamed
             raise UserError(
-                f"got {self.path} with a {saved_class}, expected a causal language model of transformers; a class of"
-                " your own needs its run directory, and the working directory of the training"
+                f"got {self.path} with a {saved_class}, expected a causal language model of transformers; for a custom"
+                " model class, pass the run directory, and run this from the directory where you started training"
             )
         return TextModel(model, inputs, self._tokenizer() if inputs.has_tokenizer else None, self._inputs is None)
 

@@ -157,7 +157,8 @@ class LocalTrainer:
                 return batch
         raise UserError(
             f"got batches of {len(targets_of(batch))} samples, expected multiples of"
-            f" train.{self.run.train.processes_key} = {count}: each process computes its part of a batch"
+            f" train.{self.run.train.processes_key} = {count}, because each batch is split evenly among the processes;"
+            " change the batch size"
         )
 
     def _update(self) -> None:

@@ -46,7 +46,9 @@ def build(config: ModelConfig | GptConfig | PretrainedConfig | Custom, shape: Sh
         return registered_model(config, shape, classes)
     found = import_object(config.path)
     if isinstance(found, nn.Module):
-        raise UserError(f"model {config.path!r} is a module, expected its class or a function that returns one")
+        raise UserError(
+            f"model {config.path!r} is an nn.Module instance, expected its class or a function that returns one"
+        )
     if hasattr(found, "config_class"):
         return _transformers_model(found, config.options())
     model = MODELS.create(config, shape=shape, **({"classes": classes} if classes else {}))

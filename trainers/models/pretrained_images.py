@@ -31,8 +31,8 @@ def load_classifier(key: str, name: str, channels: int, classes: int, dtype: str
         )
     if (expected := getattr(config, "num_channels", channels)) != channels:
         raise UserError(
-            f"got {channels}-channel images, expected {expected} channels for {name}; data.name=image_folder converts"
-            " image files according to data.grayscale"
+            f"got {channels}-channel images, expected {expected} channels for {name}; with data.name=image_folder, set"
+            " data.grayscale=true for 1 channel or data.grayscale=false for 3"
         )
     has_other_classes = config.num_labels != classes
     config.num_labels = classes

@@ -154,7 +154,7 @@ def check_warmup(config: ScheduleConfig | Custom, total_steps: int) -> None:
         reached = total_steps / (config.warmup + 1)
         _log.warning(
             f"optimizer.schedule.warmup: got {config.warmup:,} steps in a run of {total_steps:,} steps per worker, so"
-            f" the learning rate rises to only {reached:.0%} of optimizer.lr; a shorter warm-up would reach all of it"
+            f" the learning rate rises to only {reached:.0%} of optimizer.lr; shorten the warm-up to reach all of it"
         )
 
 

@@ -50,7 +50,10 @@ class Classification(Task):
     def __init__(self, config: ClassificationConfig | None = None, data: Data | None = None) -> None:
         config = config or ClassificationConfig()
         if data is not None and data.task == "regression":
-            raise UserError("got task classification for a target that is read as numbers, expected regression")
+            raise UserError(
+                "got task classification for a target that is read as numbers, expected regression; set"
+                " task.name=regression, or data.target_type=classes for a table of class labels"
+            )
         if data is not None and data.classes == 1:
             raise UserError("got 1 class, expected at least 2; are the labels class numbers?")
         self._classes = data.classes if data is not None else None

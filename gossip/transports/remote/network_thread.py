@@ -238,8 +238,9 @@ class NetworkThread(threading.Thread):
         elif not (remote.serial or self._warned) and self._ignores_this_member(remote):
             self._warned = True
             _log.warning(
-                "worker %d: worker %d has started on another host, but does not answer: %s; expected a network that"
-                " both hosts share (UCX_NET_DEVICES) without a firewall (UCX_TCP_PORT_RANGE)",
+                "worker %d: worker %d has started on another host, but does not answer: %s; set UCX_NET_DEVICES to a"
+                " network interface that connects both hosts, and open the ports of UCX_TCP_PORT_RANGE in the"
+                " firewall",
                 self._me.rank,
                 remote.member.rank,
                 reason,

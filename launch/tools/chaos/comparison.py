@@ -104,8 +104,8 @@ def _check(given: argparse.Namespace, loaded: Loaded[Run]) -> None:
     if given.partition_every and not method_kind_of(loaded).survives_any_loss:
         raise UserError(
             f"--partition-every: got exchange.method {loaded.config.exchange.method}, expected"
-            f" {METHODS.listed(lambda kind: kind.survives_any_loss)}: on one machine, no other method allows"
-            " partitions"
+            f" {METHODS.listed(lambda kind: kind.survives_any_loss)}: no other method supports simulated"
+            " network partitions"
         )
 
 

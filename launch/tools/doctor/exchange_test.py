@@ -96,7 +96,10 @@ class ExchangeTester:
         received = int(exchange.stats()["received"] or 0)
         exchange.release(last)
         if ledger is not None and (ledger.total != TOTAL or ledger.lost):
-            raise RuntimeError(f"got mass {ledger.total / TOTAL:g}, {ledger.lost / TOTAL:g} of it lost, expected 1")
+            raise RuntimeError(
+                f"got mass {ledger.total / TOTAL:g} (the sum of the push-sum weights), {ledger.lost / TOTAL:g} of it"
+                " lost, expected 1 with none lost"
+            )
         if not received:
             raise RuntimeError(f"no message arrived in {_STEPS} steps")
         return (
@@ -116,7 +119,7 @@ class ExchangeTester:
         mean, backend = float(exchange.flat.vector.mean()), torch.distributed.get_backend()
         exchange.close()
         if mean != 0.5:
-            raise RuntimeError(f"{backend} averaged 0 and 1 to {mean}")
+            raise RuntimeError(f"{backend} averaged 0 and 1 to {mean}, expected 0.5")
         return f"torch.distributed: one average over {backend} in {1e3 * seconds:.1f} ms"
 
     def balanced_sync(self) -> str:
@@ -128,7 +131,7 @@ class ExchangeTester:
             exchange.compute_gradient(lambda part: model(inputs[part.samples]).sum().backward(), len(inputs))
         assert model.weight.grad is not None
         if (gradient := float(model.weight.grad)) != 10:
-            raise RuntimeError(f"the gradients 1 to 4 were summed to {gradient}")
+            raise RuntimeError(f"the gradients 1 to 4 were summed to {gradient}, expected 10")
         return f"one batch in parts of 3 and 1 ({inputs.device.type}), gradient exact"
 
     def nixl(self) -> str:

@@ -113,7 +113,8 @@ class SweepFolder:
         if outdated:
             say(
                 f"{counted(len(outdated), 'run')} must train again after a change of"
-                f" {listed(sorted(set().union(*outdated)))}; if it does not matter, give --ignore-changed-files"
+                f" {listed(sorted(set().union(*outdated)))}; if the change does not affect the results, pass"
+                " --ignore-changed-files"
             )
         return entries
 
@@ -138,8 +139,8 @@ class SweepFolder:
         with locked(private_folder(self.path / JOBS) / "lock", wait=False) as is_ours:
             if not is_ours or any(map(_has_lost_its_name, entries)):
                 raise UserError(
-                    f"--out: got {self.path}, which another sweep is using; expected a directory of its own, or the"
-                    " same command later"
+                    f"--out: got {self.path}, which another sweep is using; use a different directory, or wait for"
+                    " that sweep to end"
                 )
             for entry in entries:
                 if not entry.run.state().is_final:

@@ -75,11 +75,14 @@ def _split(text: str) -> list[str]:
 def _range(arguments: list[str], place: str) -> list[str]:
     """Return the values of Python's `range`, also for fractions. Decimal arithmetic keeps 3 * 0.1 at 0.3."""
     if len(arguments) > 3 or not all(map(_NUMBER.fullmatch, arguments)):
-        raise ConfigError(f"{place}: got other arguments than 1 to 3 numbers, expected range(start,stop,step)")
+        raise ConfigError(f"{place}: got invalid arguments for range(start,stop,step), expected 1 to 3 numbers")
     if len(arguments) == 1:
         arguments = ["0", *arguments]
     start, stop, step = map(Decimal, [*arguments, "1"][:3])
     count = max(0, math.ceil((stop - start) / step)) if step else 0
     if not 1 <= count <= MOST_RUNS:
-        raise ConfigError(f"{place}: got {count:,} values, expected 1 to {MOST_RUNS:,}; the end is not included")
+        raise ConfigError(
+            f"{place}: got {count:,} values from range(start,stop,step), expected 1 to {MOST_RUNS:,}; change the"
+            " range (as in Python, it excludes stop)"
+        )
     return [format(start + index * step, "f") for index in range(count)]

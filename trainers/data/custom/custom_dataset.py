@@ -189,7 +189,8 @@ def _with_classes(train: DatasetSource, test: DatasetSource, config: CustomData,
         if len(train) > _MOST_SAMPLES_READ:
             raise UserError(
                 f"{config.path}: cannot determine the classes of {len(train)} samples without reading them all; set"
-                " data.classes and, for data.train_samples, an attribute `targets` (one class per sample)"
+                " data.classes, and if you use data.train_samples, give the Dataset an attribute `targets` (one class"
+                " per sample)"
             )
         train.labels = torch.cat([targets_of(train[at : at + 1]) for at in range(len(train))]).cpu()
 

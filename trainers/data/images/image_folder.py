@@ -139,8 +139,8 @@ def _read(config: ImageFolderConfig, classes: list[str] | None) -> RawData:
     classes = splits[0].classes
     if len(classes) < 2:
         raise UserError(
-            f"data.root: {root} has only the class {classes[0]!r}, expected at least two folders with images; if they"
-            " are in that folder, set data.root to it, and if a file has the classes, name it in data.labels"
+            f"data.root: {root} has only the class {classes[0]!r}, expected at least two folders with images; set"
+            " data.root to the folder that contains the class folders, or data.labels to a file with the labels"
         )
     if test_folder is not None:
         splits.append(list_by_folders(validation, classes) if validation else _list_test(test_folder, config, classes))
@@ -263,7 +263,10 @@ def _split_folders(config: ImageFolderConfig) -> tuple[Path, Path | None]:
     if config.test_labels is not None:
         validation, test = named_held_out(root)
         if train_folder == entered(root) or not (validation or test):
-            raise UserError(f"data.test_labels: {root} has no val/ beside train/; name the images in data.test_root")
+            raise UserError(
+                f"data.test_labels: {root} has no val/ beside train/; set data.test_root to the folder of the held-out"
+                " images"
+            )
         return train_folder, (validation or test)[0]
     return train_folder, test_folder
 

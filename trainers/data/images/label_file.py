@@ -164,8 +164,8 @@ def _class_column(file: Path, header: Cells, rows: list[CsvRow], image_column: i
     if len(candidates) == 1 or (candidates and is_checked):
         return candidates[0]
     raise UserError(
-        f"{file}: got the columns {listed(header or rows[0].cells)}, expected the image and its class; with more"
-        " columns, name only the class column `label`"
+        f"{file}: got the columns {listed(header or rows[0].cells)}, expected the image and its class; if there are"
+        " more columns, rename the class column (and only that one) to `label`"
     )
 
 

@@ -141,8 +141,8 @@ def divide(config: AnyPartition, size: int, labels: Integers | None, workers: in
     if labels is None:
         if isinstance(config, DirichletConfig | ClassesConfig):
             raise UserError(
-                f"got data.partition {config.name} for samples without known classes, expected iid; a Dataset of your"
-                " own can have an attribute `targets` with the class of each sample"
+                f"got data.partition {config.name} for samples without known classes, expected iid; use iid, or give"
+                " your Dataset an attribute `targets` with the class of each sample"
             )
         labels = np.zeros(size, np.int64)
     generator = RandomState(seed_of(config, run_seed))

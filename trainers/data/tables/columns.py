@@ -61,8 +61,8 @@ def choose_columns(file: TableFile, config: TableConfig) -> Columns:
     features = [column for column in filled if column not in {target, *ignored, *index}]
     if not features:
         raise UserError(
-            f"{file.path}: has no feature beside the target {file.name(target)}, expected one or more; see data.ignore"
-            " and data.index"
+            f"{file.path}: has no feature beside the target {file.name(target)}, expected one or more; remove a column"
+            " from data.ignore, or set data.index=false"
         )
     file.skipped += [f"column {file.name(column)} (an index; see data.index)" for column in index]
     _note_skipped(file, ignored, "data.ignore")
@@ -202,7 +202,9 @@ def _find(file: TableFile, key: str, wanted: str | int, visible: list[int]) -> i
     """Return the column that a key names. Negative numbers count from the last visible column."""
     if isinstance(wanted, int):
         if not -len(visible) <= wanted <= visible[-1]:
-            raise UserError(f"{file.path}: got {key} {wanted}, expected a column of {-len(visible)} ... {visible[-1]}")
+            raise UserError(
+                f"{file.path}: got {key} {wanted}, expected a column number from {-len(visible)} to {visible[-1]}"
+            )
         return visible[wanted] if wanted < 0 else wanted
     if file.names is None:
         raise UserError(

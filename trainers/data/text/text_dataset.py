@@ -293,7 +293,10 @@ def _conversation_data(config: TextConfig, corpus: _Corpus, held_out: _Corpus | 
     if held_out is not None:
         test = Conversations.of(held_out.arrays)
     elif len(train) < 2:
-        raise UserError(f"{corpus.name}: got 1 conversation, expected more, because some are held out")
+        raise UserError(
+            f"{corpus.name}: got 1 conversation, expected more, because some are held out for testing; add"
+            " conversations, or set data.test_path"
+        )
     else:
         train, test = train.split(config.test_fraction, context)
     if config.held_out == "validation":

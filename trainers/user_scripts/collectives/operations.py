@@ -309,8 +309,8 @@ class CollectiveWork(ScriptWork):
             when = f" in epoch {self._position.epoch}" if self._position.epoch else ""
             self._group.warn_once(
                 (*self._position[:2], missing),
-                f"the result of torch.distributed.{self.call.name}{when} lacks the part of rank {missing}, which is"
-                " down, stopped or has had fewer batches; sums are scaled up to compensate",
+                f"the result of torch.distributed.{self.call.name}{when} lacks the contribution of rank {missing},"
+                " which is down, stopped or has had fewer batches; sums are scaled up to compensate",
             )
 
     # ---- roll calls

@@ -158,7 +158,7 @@ class LaunchedTrainings(Trainings, Listener):
             if isinstance(model, nn.parallel.DistributedDataParallel):
                 raise UserError(
                     "got a call of gosgd.attach or gosgd.build with a model in DistributedDataParallel, expected only"
-                    " one of the two; gosgd run needs no attach for a model in DDP"
+                    " one of the two; remove either the call or the DDP wrapper"
                 )
             if self.ranks.group.size > 1:
                 raise UserError(

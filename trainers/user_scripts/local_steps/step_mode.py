@@ -136,7 +136,11 @@ class StepMode:
         is_equal = self.meet_obstacle(obstacle)
         if not is_equal and not self._has_warned:
             self._has_warned = True
-            _log.warning("%s while fast workers take more steps, so %s; see --steps equal", obstacle.fact, consequence)
+            _log.warning(
+                "%s while fast workers take more steps, so %s; pass --steps equal to turn off load balancing",
+                obstacle.fact,
+                consequence,
+            )
         return is_equal
 
     def advise(self, optimizer: Optimizer, has_rate_of_ddp: bool) -> None:

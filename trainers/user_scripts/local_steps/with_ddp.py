@@ -256,7 +256,7 @@ class DDPTraining(Training):
             if is_early:
                 _log.warning(
                     "rank %d has left its loop before the end of epoch %d while fast workers take more steps, so"
-                    " batches may be unused; see --steps equal",
+                    " batches may be unused; pass --steps equal to turn off load balancing",
                     self.ranks.rank,
                     self._epoch,
                 )

@@ -54,7 +54,10 @@ def register_backend() -> None:
 
         def begin(call: CollectiveCall) -> dist.Work:
             if current_process() is not process:
-                raise UserError("torch.distributed was called outside the worker's own process, or after its end")
+                raise UserError(
+                    "torch.distributed was called outside the worker's own process (in a DataLoader worker, for"
+                    " example), or after the script has ended"
+                )
             return process.begin_operation(state, call, sys._getframe())
 
         group = ScriptGroup(options.group_rank, len(members), begin)

@@ -48,8 +48,8 @@ class RecoveryCheck:
             tolerance = max(_CPU_TOLERANCE if loss.is_cpu else _GPU_TOLERANCE, torch.finfo(loss.dtype).eps)
             if abs(now - before) > tolerance * abs(before):
                 deviations.warn(
-                    f"rank {rank} has repeated a pass with the loss {now:.7g} instead of {before:.7g}; the script has"
-                    " state that was not restored, so keep it in a buffer or an attribute of a module"
+                    f"rank {rank} has repeated a forward pass and got the loss {now:.7g} instead of {before:.7g}; the"
+                    " script has state that was not restored, so keep it in a buffer or an attribute of a module"
                 )
         journal.add_passing(key, Entry(describe(loss), [journal.part_of(loss)]))
 

@@ -330,7 +330,7 @@ class Synchronous(Strategy):
                 run()
 
     def note_gradient_call(self, creates_graph: bool) -> None:
-        self._passes.rows.guard.forbid("needs a gradient in its forward pass")
+        self._passes.rows.guard.forbid("computes gradients inside its forward pass")
         if self._machine.is_followed and not self.is_in_backward and not self._passes.is_in_forward:
             self._replay.note_gradient_call()
         self._replay.can_skip &= not (creates_graph and self._machine.is_followed)

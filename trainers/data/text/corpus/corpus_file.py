@@ -71,7 +71,9 @@ class CorpusFile(DataFile):
             got = f"{self.path}: got binary data, expected text, JSON Lines, CSV or Parquet"
             if not self._options.as_bytes:
                 raise UserError(f"{got}; for token ids use data.name=tokens")
-            self._account.warn("binary", f"{got}; each byte is a token, but for token ids use data.name=tokens")
+            self._account.warn(
+                "binary", f"{got}; each byte is read as a token; if the file holds token ids, use data.name=tokens"
+            )
         elif self._options.as_bytes and not self._is_decoded and not self._begins_as_utf8():
             warning = f"{self.path} is not UTF-8, and its bytes are used as they are; set data.encoding"
             self._account.warn("encoding", warning)

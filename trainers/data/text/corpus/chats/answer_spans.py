@@ -71,7 +71,7 @@ class _Formatting:
         if self._misplaced(spans) is not None:  # the template marks nothing, or the wrong text
             spans = self._with_ends(map(self._compared_span, self._answers))
         if (passage := self._misplaced(spans)) is not None:
-            where = "outside" if passage.message in self._answers else "in"
+            where = "excluded from" if passage.message in self._answers else "included in"
             raise UserError(
                 f"{self._conversation.place}: with this chat template, {self._describe(passage)} would be {where} the"
                 " loss; set data.chat_template to one that has each answer in a {% generation %} block"

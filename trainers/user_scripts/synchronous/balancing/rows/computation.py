@@ -170,4 +170,4 @@ def differentiable(inputs: Inputs) -> list[Tensor]:
 
 
 def _is_dropped(nothing: None) -> NoReturn:
-    raise NotDivisibleError("needs a gradient in its forward pass")
+    raise NotDivisibleError("computes gradients inside its forward pass")
