@@ -1,6 +1,6 @@
 """Seconds until one unchanged script has the loss of torchrun: under `gosgd run`, under torchrun, and rewritten.
 
-Four real processes train a small GPT with AdamW. docs/extras/script_results.md describes the method.
+Four real processes train a small GPT with AdamW. benchmarks/scripts/README.md describes the method.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ def main(arguments: list[str] | None = None) -> None:
     parser = command_line.parser("headline", __doc__)
     add = parser.add_argument
     add("--results", type=command_line.output, metavar="FILE.jsonl", help="save each job, and skip the saved ones")
-    add("--page", action="store_true", help="update docs/extras/script_results.md and its picture; needs --json")
+    add("--page", action="store_true", help="update benchmarks/scripts/README.md and its picture; needs --json")
     add("--scenarios", type=command_line.some_of(SCENARIOS), default=",".join(SCENARIOS), help="scenarios to run")
     add("--steps", type=command_line.whole(10), default=500, help="steps of torchrun")
     add("--step-s", type=command_line.above_zero, default=0.2, help="sleep of a fast worker in a step")

@@ -11,7 +11,7 @@ from benchmarks.headline.trial import ENGINES
 from gosgd.launch.output import load_pyplot
 
 _ROOT = Path(__file__).parents[2]
-PAGE, PICTURE = _ROOT / "docs/extras/script_results.md", _ROOT / "docs/plots/time_saved.png"
+PAGE, PICTURE = _ROOT / "benchmarks/scripts/README.md", _ROOT / "docs/plots/time_saved.png"
 Row = dict[str, Any]
 """A title, the options of `gosgd run`, and the cells of gosgd, torchrun and the rival, as they are stored."""
 _COLORS = ("tab:blue", "dimgray", "silver")
