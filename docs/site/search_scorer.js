@@ -38,3 +38,20 @@ var Scorer = {
     return /^(CHANGELOG|benchmarks\/|docs\/development\/)/.test(page) ? -8 : 0;
   },
 };
+
+// Sphinx finds only pages that contain every word, so one word that the manual does not use would leave nothing.
+// Pages that lack one word are added with a penalty, which about cancels a heading that has half of the words.
+const pagesWithAllTerms = Search.performTermsSearch;
+Search.performTermsSearch = (terms, excluded) => {
+  const without = (term) => new Set([...terms].filter((other) => other !== term));
+  const partial = [...terms].flatMap((term) => pagesWithAllTerms(without(term), excluded));
+  return [...pagesWithAllTerms(terms, excluded), ...partial.map((result) => result.with(4, -8))];
+};
+
+// Sphinx lists a page and each of its matching sections. Only the best of these is kept; it sorts the best last.
+const allResults = Search._performSearch;
+Search._performSearch = (...query) =>
+  allResults(...query).filter(
+    ([page, , , description], at, results) =>
+      description || !results.slice(at + 1).some((better) => better[0] === page && !better[3]),
+  );
