@@ -18,6 +18,6 @@ arms:
 scales:
   smoke: {over: {data: {batch_size: 8}, model: {depth: 10, k: 1}, train: {epochs: 0.1}, run: {log_every: 1, eval_every: 2}}}
   cpu:
-    change: {model: {name: alexnet}, optimizer: {lr: 0.05}, data: {train_samples: 10000}, train: {epochs: 8}, run: {log_every: 39, eval_every: 78}}
-    less: AlexNet instead of ResNet, 10,000 training images, 8 epochs; weight 1e-12 stands for none, so that the loss is known.
+    change: {model: {depth: 10, k: 1}, data: {train_samples: 10000}, train: {epochs: 20, channels_last: true}, run: {log_every: 39, eval_every: 78, eval_samples: 1000}}
+    less: a ResNet of depth 10 and width 1, trained on 10,000 images for 20 epochs. The baseline has a REVE weight of 10⁻¹², so that its REVE loss is logged.
   paper: {}
