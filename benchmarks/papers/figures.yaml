@@ -18,7 +18,7 @@
   paper: rises in this order
 - name: Thesis, figure 2.5
   recipe: figure_2_5
-  results: {figure_2_5: ""}
+  results: {figure_2_5: "in the ranking, but the gap is small"}
   compares: simulated seconds of GoSGD and synchronous EASGD for the same steps
   arms: [GoSGD, "EASGD, synchronous"]
   key: simulated_seconds
@@ -63,13 +63,13 @@
   paper: 6 points more
 - name: Thesis, table 4.2; SHADE, table 2
   recipe: table_4_2
-  results: {table_4_1_mlp table_4_2: ""}
+  results: {table_4_1_mlp table_4_2: "in the trend, but ours loses more"}
   compares: accuracy of the MLP with ReLU and with a binary first layer
   row: MLP
   arms: [ReLU, layer 1]
 - name: Thesis, figure 5.1; SHADE, figures 3 and 4
   recipe: figure_5_1
-  results: {table_4_1_mlp figure_5_1: ""}
+  results: {table_4_1_mlp figure_5_1: "not in the MLP, but in an accurate CNN"}
   paper: the inputs of the classifier have two modes
 - name: Thesis, table 5.1, CIFAR-10
   recipe: table_5_1
