@@ -304,7 +304,7 @@ class Shade(Regularizer):
         if not fits:
             raise UserError(
                 f"got an output {tuple(output.shape)} of layer {layer!r}, expected one that matches the statistics of"
-                f" shape {tuple(shape)}, as in example_inputs"
+                f" shape {tuple(shape)} that SHADE keeps for its neurons; use inputs of the size of example_inputs"
             )
         return samples
 

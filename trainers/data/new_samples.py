@@ -37,7 +37,7 @@ def inputs_of_samples(samples: Any, preprocessing: Preprocessing, config: Any) -
     """
     several = list(samples) if isinstance(samples, list | tuple) else [samples]
     if not several:
-        raise UserError("got no samples, expected at least one")
+        raise UserError("got no samples in the list to preprocess, expected at least one")
     if preprocessing.table is not None and _has_columns(several[0]):
         raw = _read_rows(samples, config, preprocessing.table)
     elif all(map(_is_image, several)):

@@ -104,7 +104,7 @@ def _check_memory(settings: Settings, methods: int) -> None:
     if needed > 0.8 * there:
         raise UserError(
             f"got {settings.repeats} repeats of {settings.workers} workers with {settings.dimension} elements, which"
-            f" take {size(needed)}; expected at most 80 % of {size(there)}: lower --repeats or --dim"
+            f" take {size(needed)}; expected at most 80 % of {size(there)} available RAM: lower --repeats or --dim"
         )
 
 

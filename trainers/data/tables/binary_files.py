@@ -86,7 +86,7 @@ class MemoryTable(TableFile):
             ) from error
         self.most_rows = self._table.num_rows
         if not self.most_rows:
-            raise UserError("got no samples, expected at least one")
+            raise UserError("got a table without rows to preprocess, expected at least one sample")
         # pyarrow appends the index of a DataFrame.
         self.names = [name.strip() for name in self._table.column_names if not name.startswith("__index_level_")]
         self.preview = _as_text(self._table[: preview_rows(len(self.names))].columns[: len(self.names)])
