@@ -108,13 +108,13 @@ def test_two_hyphens_can_still_precede_a_configuration():
     [
         (["slurm", "missing.py"], "got the script missing.py, expected a readable file"),
         (["slurm", "-m", "missing.train"], "-m: got missing.train, expected a module"),
-        (["slurm", "train.py", "lr=1"], "got lr=1 after a script, arguments at the end, after `--`"),
+        (["slurm", "train.py", "lr=1"], "got lr=1 after a script, expected .* at the end, after `--`"),
         (["slurm", "train.py", "--", "a\nb"], r"argument of the script: .* control character U\+000A"),
         (["slurm", "train.py", "--run-dir", "a\rb"], r"--run-dir: .* control character U\+000D"),
         (["slurm", "train.py", "--grace", "5m"], "--signal-before: got 120, expected at least --grace = 300"),
         (["slurm", "train.py", "--restarts", "-1"], "restarts: got -1"),
-        (["slurm", "train.py", "--exchange", "split=[2,1]"], "one number for each rank.* begins with 6"),
-        (["slurm", "train.py", "--elastic", "--exchange", "split=[2,1,1,2,1,1]"], "begins with 3"),
+        (["slurm", "train.py", "--exchange", "split=[2,1]"], "one number for each rank.* begins with world size 6"),
+        (["slurm", "train.py", "--elastic", "--exchange", "split=[2,1,1,2,1,1]"], "begins with world size 3"),
         (
             ["slurm", "digits", "--run-dir", "here"],
             "--run-dir applies only to scripts, but got the configuration digits",
