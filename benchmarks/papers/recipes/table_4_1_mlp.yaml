@@ -12,7 +12,8 @@ job:
   train: {epochs: 100}
   run: {workers: 1, log_every: 390, eval_every: 1950, tensorboard: false}
 rows: {MLP: {}}
-arms: {none: {}, weight decay: {}, dropout: {}, SHADE: {}, mean_square: {}, REVE: {}, VCL: {}}
+# VCL's paper clips each layer's gradient. Without that, runs with weights of 0.01 and 0.05 have diverged.
+arms: {none: {}, weight decay: {}, dropout: {}, SHADE: {}, mean_square: {}, REVE: {}, VCL: {train: {clip_layers: 1}}}
 control: none
 search:
   # Fewer epochs alone would favour weak regularization, and fewer images alone strong regularization.
