@@ -27,14 +27,21 @@ def mixture_log_density(z: Tensor, alpha: Tensor, high: tuple[Tensor, Tensor], l
     """
     mean, variance = (torch.stack(pair) for pair in zip(high, low, strict=True))
     log_weights = functional.logsigmoid(torch.stack([alpha, -alpha]))
-    return torch.logaddexp(*(log_weights + gaussian_log_density(z.unsqueeze(-2), mean, variance)).unbind(-2))
+    # The terms that do not depend on z are combined first, because each pass over z costs far more than they do.
+    peaks = log_weights - 0.5 * (2 * math.pi * variance).log()
+    return torch.logaddexp(*torch.addcmul(peaks, _squared_distances(z.unsqueeze(-2), mean), -0.5 / variance).unbind(-2))
+
+
+def _squared_distances(z: Tensor, mean: Tensor) -> Tensor:
+    """(z − mean)², with one kernel in the forward pass and one in the backward pass."""
+    return functional.mse_loss(*torch.broadcast_tensors(z, mean), reduction="none")
 
 
 def _weighted_moments(z: Tensor, share: Tensor, floor: float) -> tuple[Tensor, Tensor, Tensor]:
     """Sum of the weights, weighted mean and biased variance over the first dimension of z [N, ...]."""
     total = share.sum(0).clamp_min(torch.finfo(z.dtype).tiny)
     mean = (share * z).sum(0) / total
-    variance = (share * (z - mean).square()).sum(0) / total
+    variance = _squared_distances(z, mean).mul_(share).sum(0) / total
     return total, mean, variance.clamp_min(floor)
 
 
@@ -56,7 +63,7 @@ def log_density(z: Tensor, mixture: bool = True, floor: float = VARIANCE_FLOOR) 
         variance, mean = torch.var_mean(fixed, 0, correction=0)
         return gaussian_log_density(z, mean, variance.clamp_min(floor))
     # sigmoid(−z) is more precise than 1 − sigmoid(z) if the lower mode is almost empty.
-    shares = torch.stack([fixed, -fixed], 1).sigmoid()
+    shares = torch.stack([fixed, -fixed], 1).sigmoid_()
     totals, means, variances = _weighted_moments(fixed.unsqueeze(1), shares, floor)
     above, below = totals.log()
     return mixture_log_density(z, above - below, (means[0], variances[0]), (means[1], variances[1]))
