@@ -40,7 +40,7 @@
   arms: [Simple CNN, MaxMin CNN]
 - name: Thesis, table 4.1; SHADE, table 1
   recipe: table_4_1
-  results: {table_4_1_mlp: ""}
+  results: {table_4_1_mlp: "in the ranking, but `mean_square` gains as much"}
   compares: accuracy of the MLP without and with SHADE
   row: MLP
   arms: [none, SHADE]
@@ -89,8 +89,8 @@
   arms: [none, REVE]
 - name: Thesis, figure 5.3
   recipe: figure_5_3
-  results: {table_4_1_mlp figure_5_3: ""}
-  compares: test loss without and with REVE (ours on the MLP, not the ResNet)
+  results: {table_4_1_mlp figure_5_3: "", figure_5_3: "no, in a short run"}
+  compares: test loss without and with REVE
   row: MLP
   arms: [none, REVE]
   key: loss
