@@ -34,7 +34,8 @@ def mixture_log_density(z: Tensor, alpha: Tensor, high: tuple[Tensor, Tensor], l
 
 def _squared_distances(z: Tensor, mean: Tensor) -> Tensor:
     """(z − mean)², with one kernel in the forward pass and one in the backward pass."""
-    return functional.mse_loss(*torch.broadcast_tensors(z, mean), reduction="none")
+    z, mean = torch.broadcast_tensors(z, mean)  # type: ignore[no-untyped-call]
+    return functional.mse_loss(z, mean, reduction="none")
 
 
 def _weighted_moments(z: Tensor, share: Tensor, floor: float) -> tuple[Tensor, Tensor, Tensor]:
