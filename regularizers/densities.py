@@ -29,7 +29,8 @@ def mixture_log_density(z: Tensor, alpha: Tensor, high: tuple[Tensor, Tensor], l
     log_weights = functional.logsigmoid(torch.stack([alpha, -alpha]))
     # The terms that do not depend on z are combined first, because each pass over z costs far more than they do.
     peaks = log_weights - 0.5 * (2 * math.pi * variance).log()
-    return torch.logaddexp(*torch.addcmul(peaks, _squared_distances(z.unsqueeze(-2), mean), -0.5 / variance).unbind(-2))
+    log_modes = torch.addcmul(peaks, _squared_distances(z.unsqueeze(-2), mean), -0.5 / variance)
+    return torch.logaddexp(*log_modes.unbind(-2))
 
 
 def _squared_distances(z: Tensor, mean: Tensor) -> Tensor:
