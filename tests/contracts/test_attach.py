@@ -173,7 +173,7 @@ def test_an_optimizer_of_other_parameters_and_a_wrapped_model_are_refused():
     with pytest.raises(ValueError, match="optimizer does not update this model's parameters"):
         gosgd.attach(model, torch.optim.SGD(other.parameters(), 0.1))
     wrapped = nn.DataParallel(model)
-    with pytest.raises(ValueError, match="wrapped in DataParallel, expected the model itself"):
+    with pytest.raises(ValueError, match="got a model wrapped in DataParallel, expected the model itself"):
         gosgd.attach(wrapped, torch.optim.SGD(model.parameters(), 0.1))
     assert not list(root().glob("gosgd-*"))
 

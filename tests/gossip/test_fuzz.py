@@ -259,7 +259,7 @@ def test_a_job_directory_that_others_can_enter_is_refused(job, mode):
 
 def test_a_job_directory_of_another_user_is_refused(job, monkeypatch):
     monkeypatch.setattr(os, "getuid", lambda: 12345)
-    with pytest.raises(ValueError, match=r"of user .* expected a directory that you"):
+    with pytest.raises(ValueError, match=r"of user .* expected a directory that you \(user 12345\) own"):
         JobDirectory.open(job.path)
 
 
@@ -271,7 +271,7 @@ def test_a_link_is_no_job_directory_and_what_it_points_to_is_left_alone(job, tmp
     assert (tmp_path / "thesis.txt").exists()
     link.unlink()
     link.symlink_to(job.path)
-    with pytest.raises(ValueError, match="expected a directory that you"):
+    with pytest.raises(ValueError, match=r"expected a directory that you \(user \d+\) own"):
         JobDirectory.open(link)
     link.unlink()
     (job.path / "0-0.words").symlink_to(tmp_path / "thesis.txt")

@@ -14,12 +14,14 @@ from gosgd.trainers.checkpoints.model_state import split_state
 
 
 def test_a_wrapped_model_is_refused_also_inside_another_module():
-    with pytest.raises(ValueError, match=r"wrapped in DataParallel, expected the model itself: pass model\.module"):
+    with pytest.raises(
+        ValueError, match=r"got a model wrapped in DataParallel, expected the model itself: pass model\.module"
+    ):
         FlatParameters([DataParallel(nn.Linear(2, 2)), nn.Linear(2, 2)])
     sharded = FullyShardedDataParallel.__new__(FullyShardedDataParallel)  # its constructor needs an accelerator
     nn.Module.__init__(sharded)
     sharded._fsdp_wrapped_module = nn.Linear(2, 2)
-    with pytest.raises(ValueError, match=r"wrapped in FullyShardedDataParallel, expected .* fully_shard"):
+    with pytest.raises(ValueError, match=r"got a model wrapped in FullyShardedDataParallel, expected .* fully_shard"):
         FlatParameters(nn.Sequential(sharded))
 
 

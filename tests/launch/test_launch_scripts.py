@@ -108,7 +108,10 @@ def test_two_hyphens_can_still_precede_a_configuration():
     [
         (["slurm", "missing.py"], "got the script missing.py, expected a readable file"),
         (["slurm", "-m", "missing.train"], "-m: got missing.train, expected a module"),
-        (["slurm", "train.py", "lr=1"], "got lr=1 after a script, expected .* at the end, after `--`"),
+        (
+            ["slurm", "train.py", "lr=1"],
+            "got lr=1 after a script, expected the script's arguments at the end, after `--`",
+        ),
         (["slurm", "train.py", "--", "a\nb"], r"argument of the script: .* control character U\+000A"),
         (["slurm", "train.py", "--run-dir", "a\rb"], r"--run-dir: .* control character U\+000D"),
         (["slurm", "train.py", "--grace", "5m"], "--signal-before: got 120, expected at least --grace = 300"),

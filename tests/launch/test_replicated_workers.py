@@ -181,7 +181,10 @@ def test_hosts_with_groups_of_other_sizes_join(host, address):
 @pytest.mark.parametrize(
     ("given", "reason"),
     [
-        (["data.batch_size=31"], "replicate 2 with data.batch_size 31, expected a batch size that is a multiple of 2"),
+        (
+            ["data.batch_size=31"],
+            "got train.replicate 2 with data.batch_size 31, expected a batch size that is a multiple of 2",
+        ),
         (["train.shard=2"], "got shard 2 and replicate 2, expected one of them"),
         (["exchange={method: matrix, schedule: 'never:schedule'}"], "needs one process per worker"),
     ],

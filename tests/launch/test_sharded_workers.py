@@ -135,7 +135,10 @@ def test_a_worker_that_loses_a_process_restarts_as_a_whole_and_rejoins(job):
 @pytest.mark.parametrize(
     ("given", "reason"),
     [
-        (["data.batch_size=31"], "shard 2 with data.batch_size 31, expected a batch size that is a multiple of 2"),
+        (
+            ["data.batch_size=31"],
+            "got train.shard 2 with data.batch_size 31, expected a batch size that is a multiple of 2",
+        ),
         (["exchange={method: downpour}"], "downpour, expected async_diloco, easgd, fully_sync, gosgd or persyn"),
         (
             ["regularizers=[{name: vcl}]"],

@@ -154,6 +154,9 @@ def test_one_bit_a_neuron_is_enough_once_the_layers_behind_are_tuned():
     batches = [(x[at : at + 50], y[at : at + 50]) for at in range(0, 400, 50)]
     tune(model, list(model.parameters()), batches * 20, lr=1e-2)
     assert accuracy(model, x, y) > 0.95
+    y_of_layer = model[:3](x)
+    expected = y_of_layer.relu().sum(0) / (y_of_layer > 0).sum(0).clamp_min(1)
+    assert torch.allclose(positive_means(model, "3", batches), expected, atol=1e-6)
     before = {name: value.clone() for name, value in model.state_dict().items()}
     changed, later = binarized(model, "1", batches)
     assert [tuple(p.shape) for p in later] == [(16, 16), (16,), (2, 16), (2,)]

@@ -289,7 +289,8 @@ def test_a_stream_without_batches_is_refused():
         (
             "Squares",
             {"sise": 2},
-            r"Squares.*: got an unexpected keyword argument 'sise'; .*expected options .* \(size=40, modulus=4\)",
+            r"Squares.*: got an unexpected keyword argument 'sise'; .*expected options that match the signature"
+            r" \(size=40, modulus=4\)",
         ),
         ("squares", {"train_samples": 99}, "train_samples 99, expected at most 36"),
         (

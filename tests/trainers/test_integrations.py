@@ -116,5 +116,7 @@ def test_mistakes_are_reported_in_one_sentence():
         require("gosgd-absent", ">=2")
     with pytest.raises(UserError, match="rho"):
         IndependentTraining(rho=65)
-    with pytest.raises(UserError, match=r"wrapped in DataParallel, expected the model itself: pass model\.module"):
+    with pytest.raises(
+        UserError, match=r"got a model wrapped in DataParallel, expected the model itself: pass model\.module"
+    ):
         IndependentTraining(rho=0.1).join(nn.DataParallel(nn.Linear(1, 1)), [], 0)
