@@ -201,7 +201,9 @@ def _read(source: str | Path) -> tuple[Path, bytes]:
             text = file.read(MAX_BYTES + 1)
     except (FileNotFoundError, NotADirectoryError):
         if name in bundled_sweeps():
-            raise ConfigError(f"got {name}, which is a sweep; expected one job, or gosgd sweep {name}") from None
+            raise ConfigError(
+                f"got {name}, which is a sweep, expected a single job; run it with `gosgd sweep {name}`"
+            ) from None
         hint = suggestion(name, [*recipes(), *bundled_sweeps()])
         raise ConfigError(
             f"no file and no recipe called {describe(name)}{hint}; expected a path or {_names()}"
@@ -210,7 +212,7 @@ def _read(source: str | Path) -> tuple[Path, bytes]:
         raise ConfigError(f"{clip(name, 300)}: got a directory, expected a YAML file") from None
     except (OSError, ValueError) as error:
         reason = error.strerror if isinstance(error, OSError) else error
-        raise ConfigError(f"{clip(name, 300)}: got no access ({reason}), expected a readable file") from None
+        raise ConfigError(f"{clip(name, 300)}: cannot read the file ({reason})") from None
     if len(text) > MAX_BYTES:  # before decoding: such a file is something else, such as weights
         raise ConfigError(f"{clip(name, 300)}: got a file of more than {MAX_BYTES >> 20} MiB, expected a YAML file")
     return path, text

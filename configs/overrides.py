@@ -31,7 +31,7 @@ def override(document: Document, text: str, schema: type[BaseModel]) -> None:
     key, equals, value = text.partition("=")
     parts = key.strip().split(".")
     if not equals or not all(parts):
-        raise ConfigError(f"{place}: got no key and value, expected a.b.c=value")
+        raise ConfigError(f"{place}: expected KEY=VALUE, such as optimizer.lr=0.01")
     section: Any = document.data
     path: KeyPath = ()
     annotation, registry = options_class(schema, None, section), None

@@ -108,7 +108,10 @@ class References:
             return self._keep(match, path, "refers to a whole section")
         value = self._value_of(match)
         if isinstance(value, dict | list):
-            raise _InvalidReferenceError(f"got {match[0]} inside a string, expected one value, not {describe(value)}")
+            raise _InvalidReferenceError(
+                f"got {match[0]} inside a string, but it refers to {describe(value)}; expected a reference to a single"
+                " value, such as a number or a string"
+            )
         if may_be_placeholder:
             self.warnings.append(Problem(path, f"{match[0]} becomes {describe(value)}; to keep it, write \\{match[0]}"))
         return str(value)

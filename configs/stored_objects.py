@@ -47,8 +47,8 @@ def load(name: str) -> Any:
     files = {file.name.removeprefix(name): file for file in _files_of(name) if file.suffix != ".txt"}
     if not files:
         raise UserError(
-            f"cannot load {MODULE}:{name}: its file is not in {FOLDER}/ beside the configuration; use the"
-            " config.resolved.yaml in the original run directory, or copy that folder from there"
+            f"cannot load {MODULE}:{name}: its file is not in {FOLDER}/ next to the configuration file; use the"
+            f" config.resolved.yaml in the original run directory, or copy {FOLDER}/ from that directory"
         )
     if (file := files.get(".npy") or files.get(PICKLE_SUFFIX)) is None:
         raise UserError(

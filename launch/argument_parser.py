@@ -87,8 +87,8 @@ def add_script_choices(parser: argparse._ActionsContainer) -> None:
     parser.add_argument(
         "--steps",
         choices=["auto", "equal", "by-speed"],
-        help="load balancing: auto (default) gives faster workers more work if the script allows it; equal turns it"
-        " off; by-speed lets faster gossip workers take more steps",
+        help="load balancing: auto (default) gives faster workers more work if gosgd finds this safe for the script;"
+        " equal turns load balancing off; by-speed lets faster gossip workers take more steps",
     )
     parser.add_argument(
         "--group-size",
@@ -101,8 +101,8 @@ def add_script_choices(parser: argparse._ActionsContainer) -> None:
         dest="wait_for_restart_s",
         type=duration_or_inf,
         metavar="TIME",
-        help="with balanced_sync, how long to wait for a failed rank to restart: 0, a duration or inf (default: until"
-        " the restart has made no progress for 2m)",
+        help="with balanced_sync, how long to wait for a failed rank to restart: 0, a duration or inf (default: wait"
+        " until the restarting rank has made no progress for 2 minutes)",
     )
     parser.add_argument(
         "--exchange",

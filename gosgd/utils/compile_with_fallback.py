@@ -86,6 +86,6 @@ def check_compiler_cache() -> None:
         folder.mkdir(mode=0o700)
     if (owner := folder.lstat().st_uid) != os.getuid():
         raise UserError(
-            f"got {folder}, which belongs to user {owner} and from which torch's compiler would run code; expected a"
-            " directory that you own: set TMPDIR to another folder"
+            f"got the torch.compile cache directory {folder}, which belongs to user {owner}, expected a directory that"
+            " you own, because torch runs code from it; set TMPDIR to another directory"
         )
