@@ -386,7 +386,10 @@ def matrix_at(schedule: Schedule, step: int, workers: int) -> Matrix | None:
     moves = []
     for rule in schedule:
         if not isinstance(rule, Together) or rule.before:
-            raise TypeError(f"got {rule}, expected a synchronous exchange of all workers after a step")
+            raise TypeError(
+                f"cannot compute a mixing matrix: got {rule} in the schedule, expected a synchronous exchange of all"
+                " workers after the optimizer step"
+            )
         moves.append(rule.at(step))
     made = [move for move in moves if move is not None]
     return matrix(made, workers) if made else None

@@ -113,7 +113,8 @@ class Job:
             if "WORLD_SIZE" not in os.environ and dist.is_initialized() and dist.get_world_size() > 1:
                 raise UserError(
                     f"got {dist.get_world_size()} processes without RANK and WORLD_SIZE in their environment, expected"
-                    " both: start the script with torchrun, or set them before the exchange is built"
+                    " both variables to be set; start the script with torchrun, or set them before you build the"
+                    " exchange"
                 )
             if shard and workers > 1:
                 _log.warning("all %d ranks form a single worker, so there is no peer to exchange weights with", workers)
@@ -233,9 +234,7 @@ def _agree(rank: int, workers: int, shard: Shard | None) -> tuple[JobDirectory, 
             shared, _, _ = _use_store(rank, connect_s, lambda: next(iter(rendezvous("env://", rank, workers))))
         except dist.DistError as error:
             why = str(error).partition("\n")[0]
-            raise UserError(
-                f"got MASTER_ADDR and MASTER_PORT {_where()}, where the workers cannot connect ({why})"
-            ) from None
+            raise UserError(f"the rendezvous at {_where()} failed ({why}); check MASTER_ADDR and MASTER_PORT") from None
         _stores.append(shared)
         count = shard.count if shard else 1
         group = partial(group_by_host, shared, key, _attempt(shard), rank // count, workers // count)
@@ -245,8 +244,8 @@ def _agree(rank: int, workers: int, shard: Shard | None) -> tuple[JobDirectory, 
 def _use_store(rank: int, seconds: float, call: Callable[[], Result]) -> Result:
     """Make a call that would wait forever for a store or a resolver that hangs."""
     silence = TimeoutError(
-        f"worker {rank}: the store at {_where()} has not answered within {seconds:.0f} s; expected a MASTER_ADDR whose"
-        " name this host can look up, and a running torchrun or worker 0 there"
+        f"worker {rank}: the store at {_where()} has not answered within {seconds:.0f} s; check that this host can"
+        " resolve MASTER_ADDR, and that torchrun or worker 0, which hosts the rendezvous store, is running there"
     )
     return call_within(seconds, call, silence)
 

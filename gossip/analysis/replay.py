@@ -73,7 +73,10 @@ def read(folder: Path) -> list[Trace]:
         except (ValueError, LookupError, TypeError, AttributeError, FileNotFoundError) as error:
             raise UserError(f"{path}: is damaged ({error})") from error
     if not traces:
-        raise UserError(f"got {folder} without traces, expected a run with exchange.trace: events or updates")
+        raise UserError(
+            f"got the directory {folder} without traces, expected a run with exchange.trace=events or"
+            " exchange.trace=updates"
+        )
     return sorted(traces, key=lambda trace: list(trace.about["member"]))
 
 

@@ -306,7 +306,9 @@ def compare(methods: Sequence[Method], settings: Settings, measure: Iterable[int
     """
     measured = sorted(set(range(1, settings.steps + 1) if measure is None else measure))
     if measured and not 1 <= measured[0] <= measured[-1] <= settings.steps:
-        raise UserError(f"got steps {measured[0]} to {measured[-1]} to measure at, expected 1 to {settings.steps}")
+        raise UserError(
+            f"measure: got steps {measured[0]} to {measured[-1]}, expected steps from 1 to {settings.steps}"
+        )
     simulations = [method.simulation(settings) for method in methods]
     errors: list[list[NDArray[np.float64]]] = [[] for _ in simulations]
     effective: list[list[float]] = [[] for _ in simulations]

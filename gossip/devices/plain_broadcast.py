@@ -12,7 +12,10 @@ import torch.distributed as dist
 
 class _PlainUnpickler(pickle.Unpickler):
     def find_class(self, module: str, name: str) -> NoReturn:
-        raise pickle.UnpicklingError(f"got {module}.{name} from another process, expected only plain values")
+        raise pickle.UnpicklingError(
+            f"got {module}.{name} in a broadcast from another process, expected only None, numbers, strings, bytes"
+            " and built-in containers of them"
+        )
 
 
 def broadcast_plain(value: Any, group: dist.ProcessGroup) -> Any:

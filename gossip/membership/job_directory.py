@@ -237,7 +237,8 @@ class JobDirectory:
             whole = (path / "board").stat().st_size == 8 * capacity
         except (OSError, UnicodeDecodeError, json.JSONDecodeError, LookupError, TypeError, RecursionError) as error:
             raise UserError(
-                f"got job directory {path}, which is unreadable here ({error}); is this another host?"
+                f"got job directory {path}, which is unreadable here ({error}); check that the job is still running,"
+                " and that it was started on this host"
             ) from None
         if not (type(capacity) is type(founders) is int and 0 < founders <= capacity and whole):
             raise UserError(

@@ -41,9 +41,8 @@ def load(machine: str | None = None, library: str | None = None) -> Callable[[],
         function = ctypes.CDLL(name).atomic_thread_fence
     except (OSError, AttributeError) as error:
         raise UserError(
-            f"got processor {machine!r} without a usable libatomic ({error}), expected libatomic's"
-            " atomic_thread_fence, because this CPU has weak memory ordering; install libatomic1 (Debian) or"
-            " libatomic (Fedora)"
+            f"got processor {machine!r} without a usable libatomic ({error}), which gosgd needs for memory fences on"
+            " this CPU architecture; install libatomic1 (Debian) or libatomic (Fedora)"
         ) from error
     function.argtypes = [ctypes.c_int]
     function.restype = None

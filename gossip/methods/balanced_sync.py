@@ -378,7 +378,7 @@ class BalancedSync(Exchange):
 
     def _prepare_sum(self) -> None:
         if self._closed:
-            raise UserError("a gradient was computed after close(); this worker has left, so build a new exchange")
+            raise UserError("a gradient was computed after close(); build a new exchange to continue training")
         if not self.status.started:
             self.start()
         if self.status.state == State.JOINING:

@@ -205,8 +205,8 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         """Return the job of this worker, after checking that it suits a sharded model."""
         if shard is not None and not self.kind.shards:
             raise UserError(
-                f"got a model sharded with fully_shard for {self.Options.model_fields['method'].default}, expected the"
-                f" method {METHODS.listed(lambda kind: kind.shards)}"
+                f"got the method {self.Options.model_fields['method'].default}, which does not support a model sharded"
+                f" with fully_shard, expected the method {METHODS.listed(lambda kind: kind.shards)}"
             )
         job = Job.from_environment(shard) if given is None else given
         if shard is not None and shard.count > 1 and job.shard is None:
@@ -305,7 +305,10 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
             UserError: the worker has started, or NumPy does not support the dtype of the weights.
         """
         if self.status.started:
-            raise UserError(f"got a call of `record` at step {self.steps}, expected it before the first step")
+            raise UserError(
+                f"record() was called after the exchange had started (at step {self.steps}); call it before the first"
+                " step"
+            )
         self.tracer.begin(folder, updates, job_step)
 
     def report_to(self, show: Callable[[str], None]) -> None:
@@ -399,7 +402,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
             DivergedError: see `check_weights`.
         """
         if self._closed:
-            raise UserError("step() was called after close(); this worker has left, so build a new exchange")
+            raise UserError("step() was called after close(); build a new exchange to continue training")
         self._consensus.refuse_in_block("a step")
         if self.steps == 0 and not self.status.started:
             self.start()

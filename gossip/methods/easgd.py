@@ -50,8 +50,8 @@ class EASGDConfig(ServerBasedConfig):
     def _fits(self) -> Self:
         if self.alpha is not None and self.beta is not None:
             raise UserError(
-                f"got alpha={self.alpha:g} and beta={self.beta:g}, expected one of them, because beta = alpha x the"
-                " number of workers"
+                f"got alpha={self.alpha:g} and beta={self.beta:g}, expected one of them but not both, because each"
+                " determines the other (beta = alpha * workers)"
             )
         return self
 

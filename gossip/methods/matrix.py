@@ -350,6 +350,6 @@ class MatrixExchange(Collective):
             self._restored = True
         elif self._central:
             log.warning(
-                "matrix: the central variable starts with worker 0's weights, because the checkpoint of another worker"
-                " was loaded"
+                "matrix: the checkpoint has no central variable, because it was not saved by worker 0; initializing the"
+                " central variable with worker 0's weights"
             )

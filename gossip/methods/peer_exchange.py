@@ -108,8 +108,8 @@ class PeerExchange(Exchange):
                     break
                 if now - others_had_weights > 2 * _WAIT_TO_BEGIN_S:
                     raise UserError(
-                        "cannot join the job: there is no reachable worker to copy the weights from; if all its hosts"
-                        " are lost, resume it from the run directory of one of them"
+                        "cannot join the job: there is no reachable worker to copy the weights from; if all hosts have"
+                        " failed, resume the job from the run directory of any one host"
                     )
             if now - warned > 10:
                 warned = now

@@ -96,7 +96,7 @@ class ReplicatedExchange(Replication):
         if any(self.shard.sum(abs(own - first) > _ROUNDING * first)):
             raise UserError(
                 "got different gradients in the processes of a worker, expected DistributedDataParallel to average them"
-                " over process_group; call the model that `exchange.wrap(model)` returns"
+                " over process_group; use `model = exchange.wrap(model)` and run the forward pass on the wrapped model"
             )
 
     def answer(self) -> None:

@@ -80,7 +80,10 @@ class Replication:
                 " another method"
             )
         if self.options.local_patterns():
-            raise UserError("exchange.local: got a worker of several processes, expected workers of one process each")
+            raise UserError(
+                "exchange.local: got several processes per worker, expected one; remove exchange.local, or use one"
+                " process per worker"
+            )
         if find_shard(self._modules) is not None:
             raise UserError("got process_group= with a model sharded with fully_shard, expected only one of them")
         self._group = group
@@ -100,7 +103,10 @@ class Replication:
         self.flat = FlatParameters(model) if self.exchange is None else self.exchange.flat
         if any(self.shard.sum(self.flat.fingerprint != fingerprint)):
             self.abandon()
-            raise UserError("got different models in the processes of a worker, expected the same in all")
+            raise UserError(
+                "got different models in the processes of a worker, expected the same model on every rank of"
+                " process_group"
+            )
         if method.kind.steps_together and self.workers > 1:
             first_processes = self.shard.group_with_replicas(self.workers)
             if isinstance(self.exchange, Collective):

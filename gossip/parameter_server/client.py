@@ -56,7 +56,7 @@ class LocalAddress:
         if (self._job / protocol.FINISHED).exists():
             raise ServerLostError("all workers have left the job: there is nothing left to join")
         if not self._alive() or not self._job.exists():
-            raise ServerLostError("the parameter server has ended, and is not restarted")
+            raise ServerLostError("the parameter server has exited and will not be restarted")
         connected = socket.socket(socket.AF_UNIX)
         try:
             connected.connect(str(self._job / protocol.SOCKET))
@@ -106,7 +106,7 @@ class RemoteAddress:
             address, port = self._hosts.get(protocol.ADDRESS, _LOOK_UP_S)
         except (DistError, TimeoutError, RuntimeError) as error:
             raise ServerLostError(
-                "the parameter server has ended, and is not restarted: worker 0 and torchrun's rendezvous store are"
+                "the parameter server is lost and will not be restarted: worker 0 and torchrun's rendezvous store are"
                 f" unreachable ({' '.join(str(error).split())[:120]})"
             ) from None
         return str(address), int(port)

@@ -295,7 +295,9 @@ class Server:
         """
         rank, known = me.rank, self._clients.get(me.rank)
         if not 0 <= rank < self._directory.capacity:
-            raise UserError(f"got worker {rank}, expected 0 to {self._directory.capacity - 1}")
+            raise UserError(
+                f"got a connection from worker {rank}, expected a rank from 0 to {self._directory.capacity - 1}"
+            )
         if known is not None and me < known.member:
             raise UserError(
                 f"rejected a stale connection: process {me.generation} of worker {rank} has been replaced by process"

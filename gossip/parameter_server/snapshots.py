@@ -86,7 +86,12 @@ def _joined_parts(folder: Path, count: int, dimension: int, fingerprint: int) ->
     for index in range(count):
         part = _newest_file(folder / f"part-{index}-of-{count}", dimension, fingerprint)
         if part is None:
-            _log.warning("snapshot in %s is skipped: part %d of %d has no intact file", folder, index, count)
+            _log.warning(
+                "skipping the parameter server snapshot in %s: part %d of %d is missing or unusable",
+                folder,
+                index,
+                count,
+            )
             return None
         parts.append(part)
     vector = torch.cat([part.vector for part in parts])

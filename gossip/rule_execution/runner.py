@@ -121,8 +121,8 @@ class RuleRunner:
         self._rule.step = step
         if self.overrides("gradient") and self._gradient_step != step:
             raise ConfigError(
-                f"rule {self._name}: got step {step} without a call of `gradient`, expected an optimizer step before"
-                " it; use gosgd.attach(model, optimizer), or call exchange.overlap(optimizer) once"
+                f"rule {self._name}: step {step} ended without a call of `gradient`, which runs as part of"
+                " optimizer.step(); use gosgd.attach(model, optimizer), or call exchange.overlap(optimizer) once"
             )
 
     @torch.no_grad()

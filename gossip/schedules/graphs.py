@@ -44,8 +44,8 @@ def torus(workers: int) -> Matrix:
     rows = max(count for count in range(1, math.isqrt(workers) + 1) if workers % count == 0)
     if rows == 1 < workers:
         raise UserError(
-            f"torus: got {workers} workers, a prime number, expected rows x columns with at least 2 of each, such as"
-            f" {max(4, workers + 1)}; or use ring"
+            f"torus: got {workers} workers, a prime number, expected a number that forms a grid of at least 2 x 2, such"
+            f" as {max(4, workers + 1)}; change the number of workers, or use ring"
         )
     grid = np.arange(workers).reshape(rows, -1)
     edges = [edge for axis in (0, 1) for edge in enumerate(np.roll(grid, 1, axis).ravel().tolist())]

@@ -75,7 +75,8 @@ def _read_csv(path: Path) -> NDArray[np.float64]:
             )
     if len(rows) % size:
         raise UserError(
-            f"{path}: got {len(rows)} rows of {size} entries, expected a square matrix, or several below each other"
+            f"{path}: got {len(rows)} rows of {size} entries, expected a square matrix, or several square matrices"
+            " stacked vertically"
         )
     return np.array(rows, np.float64).reshape(-1, size, size)
 
@@ -109,7 +110,7 @@ def _check_order_of_names(path: Path, lines: list[_Line]) -> None:
         columns = cells[-len(rows) :]
         if columns != rows and sorted(columns) == sorted(rows):
             raise UserError(
-                f"{path}:{number}: got the columns {', '.join(columns)}, expected the order of the rows:"
+                f"{path}:{number}: got the columns {', '.join(columns)}, expected the same order as the rows:"
                 f" {', '.join(rows)}"
             )
 

@@ -156,8 +156,8 @@ def listening_address(hosts: Hosts) -> str:
     mine = _own_address_towards(master)
     if mine is None:
         raise UserError(
-            f"got MASTER_ADDR={master}, expected an address at which all hosts, also this one, reach the first host;"
-            " set it to an IP address"
+            f"got MASTER_ADDR={master}, which this host cannot resolve or has no route to; set it to an IP address of"
+            " the first host that all hosts can reach"
         )
     return mine
 

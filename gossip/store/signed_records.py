@@ -165,9 +165,9 @@ class Records:
                 invalid = record
                 time.sleep(_POLL_S)
         raise TimeoutError(
-            f"store: got no record {name!r} of this job in {time.monotonic() - began:.0f} s, {reason}; expected all"
-            f" workers to have the same MASTER_ADDR, MASTER_PORT and {SECRET}, or the same {secret_file()} where that"
-            " is not set"
+            f"rendezvous failed: got no record {name!r} of this job in {time.monotonic() - began:.0f} s, {reason};"
+            f" expected all workers to have the same MASTER_ADDR, MASTER_PORT and {SECRET} (or, if {SECRET} is not set,"
+            f" the same file {secret_file()})"
         )
 
 

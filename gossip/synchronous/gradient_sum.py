@@ -297,8 +297,8 @@ class GradientSum:
     def _receive(self, state: dict[str, Any], source: Standing) -> None:
         if source.sums != self.commits.standing.sums:
             raise RuntimeError(
-                f"this worker has run {self.commits.standing.sums} backward passes of its step, and the others"
-                f" {source.sums}; it can only join them after a restart"
+                f"this worker has run {self.commits.standing.sums} backward passes in the current step, but the other"
+                f" workers have run {source.sums}; it must be restarted to rejoin them"
             )
         # A compiled model makes its first backward pass before the start. That is valid if all began with one seed.
         if self.held or source.steps != self.commits.standing.steps or not self._state.has_weights_of(state):

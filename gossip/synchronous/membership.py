@@ -190,7 +190,7 @@ class Membership:
                     " interface with GLOO_SOCKET_IFNAME"
                 )
             )
-            raise UserError(f"got no connection to the other workers ({reason}); {advice}") from None
+            raise UserError(f"could not connect to the other workers ({reason}); {advice}") from None
 
     def _wait_for_quorum(self, interrupted: Callable[[], bool], steps: int) -> Quorum:
         agreement, me = self._agreement, self._transport.me
@@ -217,8 +217,8 @@ class Membership:
                 raise StoppedError(f"worker {me.rank} was stopped while it waited for {obstacle or 'a group'}")
             if now - began > _NO_WEIGHTS_S and not self._anybody_has_state():
                 raise UserError(
-                    "cannot join the job: there is no reachable worker to copy the weights from; if all its hosts are"
-                    " lost, resume it from the run directory of one of them"
+                    "cannot join the job: there is no reachable worker to copy the weights from; if all hosts have"
+                    " failed, resume the job from the run directory of any one host"
                 )
             if now - warned > max(_WARN_S, (warned - began) / 2):
                 warned = now

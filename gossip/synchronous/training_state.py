@@ -108,8 +108,8 @@ class TrainingState:
         for name, own in (("optimizers", self._optimizers), ("objects", self.objects)):
             if len(state[name]) != len(own):
                 raise UserError(
-                    f"got {len(own)} {name} to share, expected {len(state[name])} as on the other workers; call"
-                    " exchange.share() before the first forward pass"
+                    f"got {len(own)} shared {name} on this worker, expected {len(state[name])} as on the other workers;"
+                    " make the same exchange.share() calls on every worker, before the first forward pass"
                 )
         self._flat.check()
         self._flat.vector[: self._flat.parameter_size].copy_(state["weights"])

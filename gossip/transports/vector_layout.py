@@ -109,7 +109,9 @@ class VectorSpec:
             raise ValueError(f"got a message in format {number}, expected 0 to {len(_WIRE_DTYPES) - 1}")
         dtype = _WIRE_DTYPES[number] or self.dtype
         if dtype.itemsize > self.dtype.itemsize:
-            raise ValueError(f"got a message of {dtype}, expected at most {self.dtype.itemsize} bytes an element")
+            raise ValueError(
+                f"got a message with dtype {dtype}, expected at most {self.dtype.itemsize} bytes per element"
+            )
         block = word >> _BLOCK_SHIFT
         if block >= self.blocks:
             raise ValueError(f"got a message with block {block}, expected 0 to {self.blocks - 1}")

@@ -445,8 +445,8 @@ def _check_alike(trained: Sequence[_Found]) -> None:
             )
         if one.tensor.element_size() == 1:
             raise UserError(
-                f"got trained parameter {one.name!r} of {one.tensor.dtype}, expected 16 bits or more, which can be"
-                " averaged; freeze it with requires_grad_(False), or convert it"
+                f"got trained parameter {one.name!r} of {one.tensor.dtype}, expected a dtype of at least 16 bits,"
+                " because 8-bit weights cannot be averaged; freeze it with requires_grad_(False), or convert it"
             )
     for what in ("dtype", "device") if any(one.sharded for one in trained) else ("device",):
         kinds = {str(getattr(one.tensor, what)): one.name for one in trained}
@@ -464,8 +464,8 @@ def _alike(found: _Found, like: Tensor) -> bool:
         return True
     if _continuous(tensor):
         _log.warning(
-            "%s %r stays out of the exchange, every worker keeps its own; if training changes it, convert it to %s on"
-            " %s, else register it with persistent=False",
+            "%s %r is not exchanged, so each worker keeps its own copy; if it changes during training, convert it to %s"
+            " on %s; otherwise register it with persistent=False to silence this warning",
             "complex buffer" if tensor.is_complex() else f"{tensor.dtype} tensor on {tensor.device}",
             name,
             like.dtype,

@@ -35,8 +35,8 @@ class WeightChecks:
     def warn_about_no_steps(self) -> None:
         """Warn that a worker leaves a job of several workers without a step."""
         _log.warning(
-            "worker %d: has taken no step, so it has exchanged nothing. `attach` hooks into optimizer.step(): pass it"
-            " the optimizer whose `step` is called, or call exchange.step() after each update",
+            "worker %d: the exchange has taken no step, so it has exchanged nothing; pass gosgd.attach() the optimizer"
+            " whose step() your training loop calls, or call exchange.step() after each update",
             self._rank,
         )
 

@@ -61,8 +61,9 @@ class HostJoining(JoinPolicy):
         if not self._answered and waited > _JOIN_S and not (history.steps or self.may_begin_with_own_weights()):
             ranks = sorted(one.member.rank for one in remotes)
             raise UserError(
-                f"got no answer from workers {ranks} within {_JOIN_S:.0f} s, expected hosts that can connect to each"
-                " other in both directions; use a tunnel such as WireGuard, or open the ports of UCX_TCP_PORT_RANGE"
+                f"got no answer from workers {ranks} within {_JOIN_S:.0f} s; the hosts must be able to connect to each"
+                " other in both directions: use a tunnel such as WireGuard, or set UCX_TCP_PORT_RANGE and open those"
+                " ports in the firewall"
             )
 
     def awaits_members(self) -> bool:

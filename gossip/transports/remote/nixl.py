@@ -58,7 +58,8 @@ def check_installed() -> None:
     """
     if importlib.util.find_spec("nixl") is None:
         raise UserError(
-            "workers on several hosts, or of several torchruns, need nixl, which carries messages between them;"
+            "jobs that span several hosts or torchrun commands need nixl, a communication library that is not"
+            " installed;"
             f" {install_command('cluster')}"
         )
 

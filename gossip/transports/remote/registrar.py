@@ -56,7 +56,7 @@ class Registrar(threading.Thread):
         except (DistError, RuntimeError) as error:
             if not self.ended.is_set():
                 _log.warning(
-                    "worker %d: the rendezvous store at %s:%s is lost: no worker can join any more, training continues"
+                    "worker %d: the rendezvous store at %s:%s is lost; training continues, but no new workers can join"
                     " (%s)",
                     rank,
                     os.environ.get("MASTER_ADDR"),

@@ -66,8 +66,8 @@ class MemberAddress:
             return cls(**{**record, "member": member, "metadata": metadata, "slots": dict(record["slots"])})
         except (LookupError, TypeError, ValueError) as error:
             raise ValueError(
-                f"got a worker's address that this version cannot read ({error!r}), expected the same version of gosgd"
-                " on every host"
+                f"cannot parse the address that another worker has published ({error!r}); install the same version of"
+                " gosgd on every host"
             ) from None
 
 
