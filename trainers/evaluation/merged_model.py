@@ -30,7 +30,7 @@ def save_merged(adapter: ModelFolder, output: Path, dtype: Any) -> None:
     if hub.base_of_adapter(str(adapter.path)) is None:
         raise UserError(
             f"got {adapter.path} without adapter_config.json, expected an adapter; a model that was trained without"
-            " model.lora is complete already"
+            " model.lora does not need to be merged"
         )
     if output.exists() and (not output.is_dir() or any(output.iterdir())):
         raise UserError(f"OUTPUT: got {output}, which exists, expected a new or empty folder")

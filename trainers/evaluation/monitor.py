@@ -97,7 +97,11 @@ class Monitor:
             return
         kept = folder.rename(folder.with_name(f"best-before-job-{self._directory.job_number()}"))
         changed = ", ".join(name for name, value in stored.criterion if value != getattr(self._criterion, name))
-        _log.warning("train.monitor starts over after a change of %s; the earlier best model is in %s", changed, kept)
+        _log.warning(
+            "train.monitor resets its best score and starts over after a change of %s; the earlier best model is in %s",
+            changed,
+            kept,
+        )
 
     # ---- early stopping
 

@@ -71,7 +71,9 @@ class Prediction:
         self._classes = inputs.names_or_numbers() if has_logits else []
         self._all_probabilities = all_probabilities
         if all_probabilities and not has_logits:
-            raise UserError("--probabilities: got a model without a logit for each class, expected a classifier")
+            raise UserError(
+                "--probabilities: got a model that does not output one logit per class, expected a classifier"
+            )
         if has_logits:
             of_classes = [f"probability_{name}" for name in self._classes] if all_probabilities else []
             self._columns = ["prediction", "probability", *of_classes]
@@ -145,7 +147,7 @@ class Prediction:
         if len(invalid := (~values.isfinite()).nonzero()):
             raise UserError(
                 f"got NaN or infinity from the model for sample {self.samples + int(invalid[0, 0]) + 1:,}, expected"
-                " numbers; check its values, and whether the training has diverged"
+                " finite outputs; check the sample's input values, and whether training has diverged"
             )
         self.samples += len(raw)
         if not self._classes:

@@ -77,7 +77,7 @@ class ModelFolder:
 
     def _check_task(self, inputs: ModelInputs) -> None:
         if inputs.task != "language_model":
-            raise UserError(f"{self._directory.path}: got a run with data for {inputs.task}, expected a language model")
+            raise UserError(f"{self._directory.path}: got a model trained for {inputs.task}, expected a language model")
 
     def load(self, **options: Any) -> TextModel:
         """Load the model.

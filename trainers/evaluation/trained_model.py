@@ -44,8 +44,8 @@ class TrainedModel:
             )
         if "script" in directory.read_config():
             raise UserError(
-                f"{directory.path} is a run of a script, but only runs of `gosgd train` can be loaded; load the files"
-                " that the script has saved"
+                f"{directory.path} is a run of a script (`gosgd run`), but only runs of `gosgd train` can be loaded;"
+                " load the files that your script saved instead"
             )
         self.directory = directory
         self.run = load_config(directory)

@@ -38,7 +38,7 @@ def replay(directory: RunDirectory) -> Replay:
     if not METHODS.get(run.exchange.method).Options.records_traces:
         raise UserError(
             f"{directory.path}: a run of {run.exchange.method} cannot be replayed, because this method records no"
-            " trace; train another method with exchange.trace: events or updates"
+            " trace; train with another exchange.method, and set exchange.trace to events or updates"
         )
     traces = read(directory.traces)
     if all(trace.about["updates"] for trace in traces):

@@ -127,14 +127,14 @@ def check_access(key: str, name: str, kind: Literal["model", "dataset"]) -> None
         status = error.response.status_code
         if status in (401, 403, 404):
             raise UserError(
-                f"{got}, and unknown to the Hub; check the spelling, or run `hf auth login` if it is private"
+                f"{got}, and was not found on the Hub; check the spelling, or run `hf auth login` if it is private"
             ) from None
         raise UserError(f"{got}, and the Hub answers with HTTP status {status}; try again later") from None
     except Exception as error:  # each version of the client has the errors of another HTTP library
         cause = "HF_HUB_OFFLINE is set" if isinstance(error, errors.OfflineModeIsEnabled) else _first_line(error)
         raise UserError(
             f"{got}, and the Hub cannot be reached ({cause}); check the network, or download it elsewhere with"
-            " `hf download` and name its folder"
+            " `hf download` and pass the path of the downloaded folder"
         ) from None
 
 

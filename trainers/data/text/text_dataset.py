@@ -224,7 +224,9 @@ def _load_tokenizer(config: TextConfig) -> Tokenizer | None:
         except OSError as error:
             raise UserError(f"data.chat_template: cannot read {config.chat_template} ({error.strerror})") from error
         except UnicodeDecodeError as error:
-            raise UserError(f"data.chat_template: {config.chat_template} is not UTF-8; save it as such") from error
+            raise UserError(
+                f"data.chat_template: {config.chat_template} is not UTF-8; convert the file to UTF-8"
+            ) from error
     return tokenizer
 
 
@@ -256,7 +258,9 @@ def _read(source: Source, config: TextConfig, options: ReadOptions, tokenizer: T
     if "tokens" not in arrays and isinstance(source, LocalFiles) and source.kind == "file":
         raise UserError(f"data.path: got {source.name} without rows or text{account.describe_skipped()}")
     if "tokens" not in arrays:
-        raise UserError(f"data.path: found no text files in {source.name} that have text{account.describe_skipped()}")
+        raise UserError(
+            f"data.path: found no text files in {source.name}, or only empty ones{account.describe_skipped()}"
+        )
     return _Corpus(source.name, arrays, account)
 
 

@@ -69,7 +69,7 @@ def inspect_file(path: Path, dtype: str | None) -> TokenFile:
         file = TokenFile(path, "llm.c", np.dtype(_LLMC_TYPES[header[0]]), _LLMC_HEADER_BYTES, header[2])
         return _with_checked_size(file)
     if header[:1] == [_LLMC_MULTIPLE_CHOICE]:
-        raise UserError(f"{path}: got multiple-choice questions of llm.c, expected one of its files of tokens")
+        raise UserError(f"{path}: got multiple-choice questions in llm.c format, expected a file of token ids")
     return _inspect_headerless(path, dtype)
 
 
@@ -182,7 +182,7 @@ class JoinedTokens:
     def _without_negative(self, ids: npt.NDArray[Any], number: int) -> npt.NDArray[Any]:
         if ids.dtype.kind == "i" and (smallest := ids.min()) < 0:
             raise UserError(
-                f"{self.files[number].path}: got token id {smallest}, expected 0 or more: save the ids without padding,"
-                " and in a type that holds all of them"
+                f"{self.files[number].path}: got token id {smallest}, expected 0 or more: save the ids without negative"
+                " padding values, and in a dtype that does not overflow, such as np.uint32"
             )
         return ids

@@ -98,7 +98,7 @@ class NextTokenData(Data):
         (context,) = self.shape
         if len(tokens) <= context:
             raise UserError(
-                f"got {len(tokens):,} tokens {name}, expected more than data.context = {context}; lower it,"
+                f"got {len(tokens):,} tokens {name}, expected more than data.context = {context}; lower data.context,"
                 " or use a longer text"
             )
 

@@ -98,7 +98,7 @@ def _csv_rows(file: CorpusFile, options: ReadOptions, account: Account) -> Itera
     columns, delimiter, header_line = found[0], layout.delimiter, layout.header.line
     for wanted in columns.names:
         if header.count(wanted) > 1:
-            raise UserError(f"{file.path}: got several columns {wanted!r}, expected one; rename the others")
+            raise UserError(f"{file.path}: got several columns named {wanted!r}, expected one; rename the others")
     named = max(at for at, name in enumerate(header) if name.strip()) + 1
     # A space before a document does no harm, but the model would learn to begin each answer with it.
     skip_spaces = columns.prompt is not None and f"{delimiter} " in next(islice(text.lines(), header_line - 1, None))

@@ -94,7 +94,9 @@ def messages_of(entry: Any, place: str) -> list[Message]:
     if role_of(entry) is None:
         roles = [entry[key] for key in _ROLE_KEYS if key in entry] if isinstance(entry, dict) else []
         if roles:
-            raise UserError(f"{place}: got {describe(roles[0])} as the role, expected `user`, `assistant` or another")
+            raise UserError(
+                f"{place}: got {describe(roles[0])} as the role, expected a string such as `user` or `assistant`"
+            )
         raise UserError(f"{place}: got {_with_keys(entry)}, expected an object with `role` and `content`")
     rest = dict(entry)
     parts = _pop_first(rest, _CONTENT_KEYS)
@@ -158,7 +160,9 @@ def _is_reasoning(part: Any) -> bool:
 def _reasoning_of(part: dict[str, Any], place: str) -> str:
     reasoning = _pop_first(dict(part), (*REASONING_KEYS, *_CONTENT_KEYS))
     if reasoning is None:
-        raise UserError(f"{place}: got {_with_keys(part)} as a part with reasoning, expected `type` and `text`")
+        raise UserError(
+            f"{place}: got {_with_keys(part)} in a reasoning block of the message, expected `type` and `text`"
+        )
     return _text(reasoning, place)
 
 
@@ -212,10 +216,13 @@ def _text_of_part(part: Any, place: str) -> str:
         return part
     kind = part.get("type", "text") if isinstance(part, dict) else "text"
     if kind not in _TEXT_PARTS:
-        raise UserError(f"{place}: got a part of the type {describe(kind)}, expected only text; remove or convert it")
+        raise UserError(
+            f"{place}: got a content part of type {describe(kind)}, expected only text; remove the part or convert it"
+            " to text"
+        )
     texts = [part[key] for key in _CONTENT_KEYS if isinstance(part.get(key), str)] if isinstance(part, dict) else []
     if not texts:
-        raise UserError(f"{place}: got {_with_keys(part)} as a part of the content, expected `type` and `text`")
+        raise UserError(f"{place}: got {_with_keys(part)} in a content part of the message, expected `type` and `text`")
     return str(texts[0])
 
 
