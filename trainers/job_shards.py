@@ -58,8 +58,9 @@ class JobShards:
             found = f"epochs of {min(lengths):,} to {max(lengths):,} batches"
             if self._kind.divides_batches:
                 raise UserError(
-                    f"got {found} in the workers, expected the same data in all, because they split one global batch;"
-                    " for shards, set data.partition.name=own and exchange.method=fully_sync"
+                    f"got {found} across the workers, expected the same data on every worker, because they split one"
+                    " global batch; if each worker loads its own shard, set data.partition.name=own and"
+                    " exchange.method=fully_sync"
                 )
             self._warn(
                 f"the workers have {found}, so an epoch of the job is their mean, {batches.job_epoch:,.1f}; if each"

@@ -39,13 +39,13 @@ def check_simulation(run: Run) -> None:
     if run.train.processes > 1:
         key = f"train.{run.train.processes_key}"
         raise UserError(
-            f"got {key}={run.train.processes}, expected 1 in simulated time; set {key}=1, and give the time of the"
-            " whole group's step as simulate.step_time"
+            f"got {key}={run.train.processes}, expected 1 in simulated time; set {key}=1, and set simulate.step_time to"
+            f" the step time of a worker with {run.train.processes} processes"
         )
     if _has_custom_code(METHODS.get(run.exchange.method)):
         raise UserError(
             f"the custom exchange.method {run.exchange.method} cannot run in simulated time; use a built-in method,"
-            " write yours as an exchange.rule of the method matrix, or set simulate=null"
+            " write yours as an exchange.rule for exchange.method=matrix, or set simulate=null"
         )
     method_options_of_run(run).check_simulated_time()
 

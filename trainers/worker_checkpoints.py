@@ -127,8 +127,9 @@ class WorkerCheckpoints:
         about, state = found
         if about.fingerprint != exchange.flat.fingerprint:
             raise UserError(
-                f"{self._directory.checkpoints}: got checkpoints of another model (or of regularizers with other"
-                " parameters, or another train.channels_last), expected this run's; set another run.dir"
+                f"{self._directory.checkpoints}: got checkpoints of another model, expected ones that match this run's"
+                " model, regularizer parameters and train.channels_last; restore the original settings, or set another"
+                " run.dir"
             )
         if "model" not in state:  # an older file, without the position of the job
             coordination.add_job_step(state["exchange"], lambda: job_step_of(self._directory.checkpoints, about.job))

@@ -322,7 +322,10 @@ def build_model(run: Run, data: Data) -> nn.Module:
     model = models.build(run.model, data.shape, data.classes)
     vocabulary = getattr(getattr(model, "config", None), "vocab_size", None)  # of transformers
     if tokens and isinstance(vocabulary, int) and vocabulary < data.classes:
-        raise UserError(f"got a model for {vocabulary:,} token ids, expected {data.classes:,}; set model.vocab_size")
+        raise UserError(
+            f"got a model with a vocabulary of {vocabulary:,} tokens, expected at least {data.classes:,} for this data;"
+            " set model.vocab_size"
+        )
     freeze(model, run.train.freeze)
     # transformers returns pretrained models in evaluation mode. Otherwise parts may be in it on purpose.
     return model if model.training else model.train()

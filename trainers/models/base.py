@@ -75,7 +75,7 @@ def check_data(shape: Shape, classes: int) -> None:
     if not shape or any(side < 1 for side in shape):
         raise UserError(f"got samples of shape {tuple(shape)}, expected positive dimensions: (features,) or (C, H, W)")
     if classes < 1:
-        raise UserError(f"got {classes} classes, expected at least 2; are the labels class numbers?")
+        raise UserError(f"got {classes} classes, expected at least 2; check that the labels are integer class indices")
 
 
 def image_shape(shape: Shape, model: str, least_side: int) -> tuple[int, int, int]:

@@ -162,8 +162,8 @@ def _check_data(model: Any, config: PretrainedConfig, shape: Shape, classes: int
     vocabulary = len(model.get_input_embeddings().weight)
     if classes > vocabulary:
         raise UserError(
-            f"got data with {classes:,} token ids, expected at most the {vocabulary:,} of {config.path}; use its own"
-            " tokenizer: data.tokenizer=null"
+            f"got data with {classes:,} token ids, expected at most {vocabulary:,}, the vocabulary size of"
+            f" {config.path}; set data.tokenizer=null to use the model's own tokenizer"
         )
     positions = getattr(model.config, "max_position_embeddings", None) or 0
     if shape and 0 < positions < shape[0]:

@@ -29,7 +29,9 @@ SCHEDULES: Registry[Callable[[Any, int, int], float]] = Registry("schedule")
 def _check_moment(value: int | float) -> int | float:
     if (value >= 1) if isinstance(value, int) else (0 < value < 1):
         return value
-    raise UserError(f"got {value}, expected a whole number of steps from 1 or a fraction of the run between 0 and 1")
+    raise UserError(
+        f"got {value}, expected a whole number of steps (at least 1) or a fraction of the run between 0 and 1"
+    )
 
 
 Moment = Annotated[int | float, AfterValidator(_check_moment)]
@@ -154,7 +156,8 @@ def check_warmup(config: ScheduleConfig | Custom, total_steps: int) -> None:
         reached = total_steps / (config.warmup + 1)
         _log.warning(
             f"optimizer.schedule.warmup: got {config.warmup:,} steps in a run of {total_steps:,} steps per worker, so"
-            f" the learning rate rises to only {reached:.0%} of optimizer.lr; shorten the warm-up to reach all of it"
+            f" the learning rate rises to only {reached:.0%} of optimizer.lr; shorten the warm-up to reach the full"
+            " learning rate"
         )
 
 

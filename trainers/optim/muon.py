@@ -97,7 +97,10 @@ class MuonAdamW(Optimizer):
         for group in self.param_groups:
             parameters = [parameter for parameter in group["params"] if parameter.grad is not None]
             if any(parameter.grad.is_sparse for parameter in parameters):
-                raise UserError("got a sparse gradient, expected dense ones for Muon and AdamW; set sparse=False")
+                raise UserError(
+                    "got a sparse gradient, expected dense ones for Muon and AdamW; set sparse=False in the model's"
+                    " embedding layers"
+                )
             update = self._update_with_muon if group["muon"] else self._update_with_adamw
             update(group, parameters, scale, overflow)
         return loss

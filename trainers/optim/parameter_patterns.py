@@ -41,7 +41,7 @@ def matching_parameters(model: nn.Module, pattern: str, key: str) -> set[Tensor]
         modules = list(dict.fromkeys(name.rpartition(".")[0] or name for name in named))
         examples = modules if len(modules) <= 6 else [*modules[:3], "...", *modules[-3:]]
         raise UserError(
-            f"{key}: got {pattern!r}, which matches no parameter, expected a pattern for"
+            f"{key}: got {pattern!r}, which matches no parameter, expected a pattern for names such as"
             f" {clip(', '.join(examples), 400)}{suggestion(pattern, modules)}"
         )
     return found

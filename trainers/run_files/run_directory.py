@@ -117,8 +117,8 @@ class RunDirectory:
         theirs = [self._given, self._environment, self._job, self.traces, self.final, self.best]
         if resume and not self.resolved.exists() and (found := [path for path in theirs if path.exists()]):
             raise UserError(
-                f"run.dir: got {self.path}, which is not the directory of a run, but has {found[0].name}; expected a"
-                " run, or a new directory (run.dir=...)"
+                f"run.dir: got {self.path}, which is not the directory of a run, but has {found[0].name}; expected an"
+                " existing run to resume, or a new directory (run.dir=...)"
             )
         if not resume and self.path.is_dir() and any(self.path.iterdir()):
             raise UserError(
@@ -196,8 +196,8 @@ class RunDirectory:
             if error.errno not in _NO_SPACE:
                 raise
             raise UserError(
-                f"run.dir: got {self.path}, where nothing can be written ({error.strerror}); expected a directory with"
-                " room for files"
+                f"run.dir: got {self.path}, where nothing can be written ({error.strerror}); expected a writable"
+                " directory with free disk space"
             ) from None
 
     def _write_files(self, loaded: Loaded[Any], workers: int) -> None:
@@ -250,7 +250,7 @@ class RunDirectory:
         except (yaml.YAMLError, UnicodeDecodeError) as error:
             raise UserError(f"{self.resolved}: cannot be read: {error}") from None
         if not isinstance(config, dict):
-            raise UserError(f"{self.resolved}: cannot be read: it has no keys")
+            raise UserError(f"{self.resolved}: cannot be read: the file is empty or is not a YAML mapping")
         return config
 
     def read_worker_metrics(self) -> dict[int, list[dict[str, Any]]]:
@@ -310,8 +310,9 @@ class RunDirectory:
         except (BlockingIOError, PermissionError):
             self.release()
             raise UserError(
-                f"run.dir: got {self.path}, in which another job is running; expected a directory of its own (if the"
-                f" job's host was lost, a network file system may keep its lock: delete {self.path / 'lock'})"
+                f"run.dir: got {self.path}, in which another job is running; expected a separate directory for each job"
+                " (if the other job's host has crashed, a network file system may still hold its lock: delete"
+                f" {self.path / 'lock'})"
             ) from None
         except OSError as error:
             _log.warning(

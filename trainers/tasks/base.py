@@ -140,5 +140,8 @@ def logits_of(outputs: Any, expected: str) -> Tensor:
     """
     logits = getattr(outputs, "logits", outputs)
     if not isinstance(logits, Tensor):
-        raise UserError(f"got a {type(outputs).__name__} from the model, expected logits {expected}: a tensor")
+        raise UserError(
+            f"got a {type(outputs).__name__} from the model, expected logits {expected} as a tensor or in the attribute"
+            " `logits`"
+        )
     return logits

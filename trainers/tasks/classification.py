@@ -51,11 +51,11 @@ class Classification(Task):
         config = config or ClassificationConfig()
         if data is not None and data.task == "regression":
             raise UserError(
-                "got task classification for a target that is read as numbers, expected regression; set"
-                " task.name=regression, or data.target_type=classes for a table of class labels"
+                "got task classification for a target that is read as continuous values, expected regression; set"
+                " task.name=regression, or set data.target_type=classes if the table's target holds class labels"
             )
         if data is not None and data.classes == 1:
-            raise UserError("got 1 class, expected at least 2; are the labels class numbers?")
+            raise UserError("got 1 class, expected at least 2; check that the labels are integer class indices")
         self._classes = data.classes if data is not None else None
         weights = config.class_weights
         if weights is not None and self._classes not in (None, len(weights)):

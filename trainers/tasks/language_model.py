@@ -50,7 +50,9 @@ class LanguageModel(Task):
         expected = f"[{', '.join(map(str, targets.shape))}, {self._vocabulary or 'vocabulary'}]"
         logits = logits_of(outputs, expected)
         if logits.shape[:-1] != targets.shape or logits.shape[-1] < self._vocabulary:
-            raise UserError(f"got {list(logits.shape)} from the model, expected logits {expected} of the next tokens")
+            raise UserError(
+                f"got shape {list(logits.shape)} from the model, expected logits {expected} of the next tokens"
+            )
         # With 16-bit weights there is no autocast that does this, and the sum would have only three digits.
         logits = logits.to(torch.promote_types(logits.dtype, torch.float32))
         return functional.cross_entropy(
@@ -66,8 +68,9 @@ class LanguageModel(Task):
         loss = getattr(outputs, "loss", None)
         if not isinstance(loss, Tensor):
             raise UserError(
-                f"got a {type(outputs).__name__} without loss from the model, expected the attribute `loss` as in"
-                " transformers; or return pairs (inputs, next tokens) from the data set"
+                f"got a {type(outputs).__name__} without loss from the model, expected an output with a `loss`"
+                " attribute as in transformers; return one, or make the dataset return (inputs, next tokens) pairs"
+                " instead of dicts"
             )
         return loss
 
