@@ -103,7 +103,10 @@ class ScriptWorker(ScriptProcess):
         if self._synchronous is None:
             return
         if self._synchronous.is_training:
-            raise UserError("the script uses gossip after training with DDP; start it with --exchange method=gosgd")
+            raise UserError(
+                "the script uses gosgd's weight exchange (such as gosgd.attach) after training with synchronous DDP;"
+                " start it with --exchange method=gosgd"
+            )
         self._synchronous.withdraw()
         self._synchronous, self.strategy = None, self._local_steps
         self._update_protection()

@@ -83,7 +83,7 @@ class PointToPoint(ScriptWork):
         whole = group.roll_calls.teams.get(CPU.type)
         if peer is None:
             if whole is None or whole.is_closed or whole.ranks != group.members:
-                raise LostRankError("torch.distributed.recv without a source cannot continue after a rank has failed")
+                raise LostRankError("torch.distributed.recv with src=None cannot continue after a rank has failed")
             return whole
         ranks.wait(self._peer_responds)
         status = ranks.status(peer)

@@ -458,8 +458,9 @@ class CollectiveWork(ScriptWork):
         elif not situation.is_for_log and not ranks.is_extra_worker:
             group.warn_once(
                 ("repeated",),
-                f"the restarted rank {ranks.rank} repeats torch.distributed.{call.name} with its own values, because"
-                " the result has not been kept; its model is not affected, but metrics accumulated from the result are",
+                f"the restarted rank {ranks.rank} repeats torch.distributed.{call.name} with its own values only,"
+                " because the original result was not cached; this does not affect its model, but it does affect"
+                " metrics accumulated from the result",
             )
 
 

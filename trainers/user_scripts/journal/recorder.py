@@ -185,6 +185,6 @@ class JournalRecorder:
         if (line := line_of_user(sys._getframe())) not in self._named:
             self._named.add(line)
             deviations.warn(
-                f"after its restart, rank {self._ranks.rank} {fault} at {line}; what the script derives from it is not"
-                " exact"
+                f"after its restart, rank {self._ranks.rank} {fault} at {line}; results that depend on this line may"
+                " differ from an uninterrupted run"
             )

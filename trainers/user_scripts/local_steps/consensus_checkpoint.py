@@ -120,7 +120,8 @@ class ConsensusCheckpoint:
         about, state = file_format.read(self.path)
         if about.fingerprint != exchange.flat.fingerprint:
             raise UserError(
-                f"got a model with {exchange.flat.dimension:,} trained weights, expected the one in {self.path}, which"
-                f" has {about.dimension:,} in a different layout; start a new run without --resume"
+                f"got a model with {exchange.flat.dimension:,} trained weights, expected the model saved in"
+                f" {self.path}, which has {about.dimension:,} (the parameters do not match); start a new run without"
+                " --resume"
             )
         return SavedConsensus(about.job_step, about.workers, state["vector"], state["further"])

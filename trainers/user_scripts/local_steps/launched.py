@@ -142,23 +142,24 @@ class LaunchedTrainings(Trainings, Listener):
         if not method.kind.pushes:
             raise UserError(
                 f"got the exchange method {method.Options.model_fields['method'].default} under gosgd run, expected"
-                f" {METHODS.listed(lambda kind: kind.pushes)}; start scripts with other methods with torchrun"
+                f" {METHODS.listed(lambda kind: kind.pushes)}; to use any other method, start the script with torchrun"
             )
         if exchange.options.local_patterns():
             raise UserError(
-                "gosgd run does not support local=, because its checkpoints would lose these layers; start the script"
-                " with torchrun"
+                "gosgd run does not support local= (layers that are never exchanged), because its checkpoints would"
+                " not include those layers; start the script with torchrun"
             )
         listener: Listener = self
         if not self._is_building:
             if isinstance(self.active, AttachedTraining):
                 raise UserError(
-                    "got a second exchange while the first is open; pass all modules to one: attach([a, b])"
+                    "got a second exchange while the first is open; call gosgd.attach only once, with all modules:"
+                    " attach([a, b])"
                 )
             if isinstance(model, nn.parallel.DistributedDataParallel):
                 raise UserError(
-                    "got a call of gosgd.attach or gosgd.build with a model in DistributedDataParallel, expected only"
-                    " one of the two; remove either the call or the DDP wrapper"
+                    "got a call of gosgd.attach or gosgd.build with a model in DistributedDataParallel, expected an"
+                    " unwrapped model; remove either the call or the DDP wrapper"
                 )
             if self.ranks.group.size > 1:
                 raise UserError(

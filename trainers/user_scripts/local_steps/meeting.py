@@ -130,8 +130,8 @@ class ConsensusMeeting:
             if not self._has_warned and self._ranks.own.generation and self._board.has(met_record(position)):
                 self._has_warned = True
                 _log.warning(
-                    "the restarted rank %d repeats early evaluations with newer weights, because the old ones are too"
-                    " large to keep; its best result so far may differ from that of the job",
+                    "the restarted rank %d repeats early evaluations with newer weights, because the original weights"
+                    " are too large to keep; the best result that it tracks may differ from that of the other ranks",
                     self._ranks.rank,
                 )
         return None if record is None else dict(zip(*decode(record), strict=True))

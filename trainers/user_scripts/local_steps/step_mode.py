@@ -153,8 +153,8 @@ class StepMode:
         is_sparse = any(parameter.grad is not None and parameter.grad.is_sparse for parameter in parameters)
         if is_sparse and self._ranks.workers > 1 and self._board.put("warned-of-sparse-gradients"):
             _log.warning(
-                "the model has sparse gradients. Averaging weights dilutes the updates of rare embedding rows, so it"
-                " will be worse than with DDP; use --exchange method=balanced_sync if the network is fast enough"
+                "the model has sparse gradients. Averaging weights dilutes the updates of rare embedding rows, so the"
+                " model will be worse than with DDP; use --exchange method=balanced_sync if the network is fast enough"
             )
         if not self._board.put("advised"):
             return

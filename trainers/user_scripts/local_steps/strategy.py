@@ -107,7 +107,9 @@ class LocalSteps(Strategy):
         elif ddp.process_group.size() > 1 and (state is None or isinstance(state, dist.ProcessGroup)):
             register(ddp, ddp.process_group, hook)  # the state of the usual hooks is the group over which they average
         else:
-            _log.warning("DDP's communication hook is not called, because workers exchange weights and no gradients")
+            _log.warning(
+                "DDP's communication hook is not called, because workers exchange weights instead of gradients"
+            )
 
     def note_other_parallelism(self, name: str) -> None:
         if self._ranks.size > 1:

@@ -119,7 +119,10 @@ class Trainings:
         if (training := self.with_ddp) is not None and all(module in self.models.in_training for module in used):
             return training
         if isinstance(self.active, AttachedTraining):
-            raise UserError("the script trains a model in DDP inside the block of gosgd.attach; use only one of them")
+            raise UserError(
+                "the script trains a model in DDP inside a `with gosgd.attach(...)` block; use either DDP or"
+                " gosgd.attach, not both"
+            )
         self._end_exchange()
         modules, number, loaded = self.models.begin_training(used), self.next_number, self.process.own_checkpoint
         is_restarted_from_it = loaded is not None and loaded.training == number and self.ranks.own.generation

@@ -255,8 +255,8 @@ class DDPTraining(Training):
                 is_early = bool(self.division.steps_left())
             if is_early:
                 _log.warning(
-                    "rank %d has left its loop before the end of epoch %d while fast workers take more steps, so"
-                    " batches may be unused; pass --steps equal to turn off load balancing",
+                    "rank %d has left its loop before the end of epoch %d, so with load balancing some batches may be"
+                    " unused; pass --steps equal to turn off load balancing",
                     self.ranks.rank,
                     self._epoch,
                 )
@@ -310,7 +310,7 @@ class DDPTraining(Training):
         ranks, membership = self.ranks, self._membership
         if self.mode.is_equal and ranks.is_extra_worker:
             raise UserError(
-                "a worker cannot join a job without load balancing, because it would have no samples of its own"
+                "a worker cannot join this job: load balancing is off, so the new worker would get no samples"
             )
         if ranks.group.agree(self._has_ended_elsewhere):
             membership.abandon()

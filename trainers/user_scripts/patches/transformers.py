@@ -77,8 +77,9 @@ def _check_best_model(trainer: Any) -> None:
     is_expected = trainer.args.load_best_model_at_end and state.best_metric is not None
     if is_expected and not Path(state.best_model_checkpoint or "", "trainer_state.json").is_file():
         deviations.warn(
-            f"rank {trainer.args.process_index} has the last model instead of the best, because"
-            f" {trainer.args.output_dir} lacks its checkpoint; give a restarted script the same output folder"
+            f"rank {trainer.args.process_index} has the last model instead of the best, because the best checkpoint is"
+            f" missing from {trainer.args.output_dir}; make sure that the script uses the same output_dir after a"
+            " restart"
         )
 
 

@@ -58,18 +58,21 @@ class RecoveryCheck:
         rank, limit = self._ranks.rank, f"{OWN_BYTES // 2**20} MiB"
         if names := [name for name, flaw in flaws.items() if flaw is Flaw.NOT_SHARED]:
             deviations.warn(
-                f"rank {rank} could not restore {describe_slots(names)}, so its recovery is not exact: no other rank"
-                f" is known to have the same value, and its recovery log holds at most {limit}"
+                f"rank {rank} could not restore {describe_slots(names)}, so its recovery is not exact: the value cannot"
+                " be copied from another rank because it may differ between ranks, and the recovery log, which holds"
+                f" at most {limit} of such state, has no current copy"
             )
         if names := [name for name, flaw in flaws.items() if flaw is Flaw.MID_STEP]:
             deviations.warn(
-                f"the script changes {describe_slots(names)} in the middle of a step, so the recovery of rank {rank}"
-                f" is not exact: the recovery log holds at most {limit} of the values from before the step"
+                f"the script changes {describe_slots(names)} in the middle of a step, so the recovery of rank {rank} is"
+                f" not exact: the value from before the step is not in the recovery log, which holds at most {limit} of"
+                " such state"
             )
         if names := [name for name, flaw in flaws.items() if flaw is Flaw.NO_MODULE]:
             deviations.warn(
-                f"rank {rank} cannot restore the saved {describe_slots(names)}, because no module matches; a module"
-                " outside DDP is recognised by the lines that build it, so leave those unchanged for a resume"
+                f"rank {rank} cannot restore the saved {describe_slots(names)}, because the script has no matching"
+                " module; a module outside DDP is identified by the source lines that create it, so do not edit those"
+                " lines before resuming"
             )
 
     def end_replay(self, flaws: Mapping[str, Flaw]) -> None:

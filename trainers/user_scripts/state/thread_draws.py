@@ -40,8 +40,8 @@ class ThreadDraws:
         """Add a deviation if a thread has drawn. Call this at the end of the replay."""
         if self._line:
             deviations.warn(
-                f"a thread of rank {rank} draws from a global random generator near {self._line}, which a restart"
-                " cannot repeat; give it a generator of its own, or use DataLoader workers"
+                f"a thread of rank {rank} draws from a global random generator near {self._line}, so its random numbers"
+                " cannot be reproduced after a restart; give the thread its own generator, or use DataLoader workers"
             )
 
     def _on_event(self, frame: FrameType, event: str, _: Any) -> None:

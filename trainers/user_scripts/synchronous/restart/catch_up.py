@@ -191,9 +191,9 @@ class CatchUp:
         self.has_newer_state = not found or not _is_of(found[-1], own.position)
         if kept is None and has_been_here and warns and self._board.put(f"warned-of-weights-{ranks.rank}"):
             deviations.warn(
-                f"the restarted rank {ranks.rank} repeats early evaluations with newer weights, because the old ones"
-                " were too large to keep or are lost with their host; its best result so far may differ from that of"
-                " the job"
+                f"the restarted rank {ranks.rank} repeats early evaluations with newer weights, because the original"
+                " weights were too large to keep or were lost with their host; the best result that it tracks may"
+                " differ from that of the other ranks"
             )
         self._machine.on_evaluation_weights(own.position)
         update_status(ranks, self._machine)

@@ -221,7 +221,7 @@ class ScriptCheckpointStore:
         if saved.ranks != self._ranks.size:
             raise UserError(
                 f"got {self._ranks.size} ranks, expected {saved.ranks} as in {self.path}, because the script's steps"
-                " depend on their number; resume with the same number of ranks, or start a new run"
+                " depend on the world size; resume with the same number of ranks, or start a new run"
             )
 
     def read_snapshot(self) -> StateSnapshot | None:

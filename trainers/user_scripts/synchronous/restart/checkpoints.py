@@ -149,7 +149,10 @@ class Checkpointer:
             return
         assert self._saved is not None
         if other := self._models.state.difference(self._saved.state):
-            raise UserError(f"got a model with {other}, expected the one in {self._store.path}; start a new run")
+            raise UserError(
+                f"got a model with {other}, expected the one in {self._store.path}, which has no parameter with this"
+                " name and shape; start a new run"
+            )
         self._replay.load(self._saved.state, with_schedules=load is Load.CHECKPOINT_WITH_SCHEDULES)
 
     def release(self) -> None:

@@ -191,7 +191,8 @@ class Joining:
         if answer.admits:
             if not membership.used <= {one.number for one in self._models if one.is_used}:
                 raise LostRankError(
-                    f"the restarted rank {self._ranks.rank} has not used all models that the others have"
+                    f"the restarted rank {self._ranks.rank} cannot rejoin, because the other ranks use a DDP model that"
+                    " it has not used yet"
                 )
             self._join(membership)
 

@@ -269,7 +269,7 @@ class ScriptMember:
         if is_too_early or ending is Ending.BEFORE_CHECKPOINT:
             raise LostRankError(
                 f"the script has ended after {self._machine.updates} steps on rank {self._ranks.rank}, while"
-                " fast-forwarding after a restart; its model is not the final one"
+                " fast-forwarding after a restart; this rank has not caught up, so it does not have the final model"
             )
         if ending is Ending.COMPLETE:
             self._complete_training()

@@ -105,7 +105,7 @@ class Link:
         signed, data = self._channel.read()
         record = self._channel.read_unsigned(signed["size"]) if signed else bytearray(data)
         if signed and _digest(record[: signed["header"]]) != signed["digest"]:
-            raise AuthenticationError("a load balancing message has a wrong header, which its signature does not match")
+            raise AuthenticationError("the header of a load balancing message does not match its signature")
         (step, kind, about, layout, released), tensors = decode(record)
         remaining = iter(tensors)
         parcels = [Parcel(text, [next(remaining) for _ in range(count)]) for text, count in layout]

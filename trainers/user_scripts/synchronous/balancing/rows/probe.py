@@ -184,7 +184,9 @@ def check_leaves(call: Computation, graph: Graph) -> None:
     """Raise a `NotDivisibleError` if a gradient of the pass would stay on the rank that computes it."""
     own = {id(one) for one in call.module.parameters()} & {id(one) for one in call.model.synchronized}
     if any(id(leaf) not in own for leaf in graph.leaves):
-        raise NotDivisibleError("trains a tensor that is neither an input nor one of its parameters in DDP")
+        raise NotDivisibleError(
+            "uses a tensor that requires gradients but is neither an input nor one of its parameters in DDP"
+        )
 
 
 def _uneven_like(tensor: Tensor) -> Tensor:
