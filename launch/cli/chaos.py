@@ -22,13 +22,27 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--steps", type=int, metavar="N", help="steps per worker (default: as many as fit in --duration)"
     )
-    parser.add_argument("--kill-every", type=duration, default=0.0, metavar="T", help="kill a worker about every T")
     parser.add_argument(
-        "--stop-every", type=duration, default=0.0, metavar="T", help="pause a worker with SIGSTOP about every T"
+        "--kill-every",
+        type=duration,
+        default=0.0,
+        metavar="T",
+        help="kill a worker at intervals of about T, such as 10s",
+    )
+    parser.add_argument(
+        "--stop-every",
+        type=duration,
+        default=0.0,
+        metavar="T",
+        help="pause a worker with SIGSTOP at intervals of about T",
     )
     add_value(parser, "--stop-for", "5s", "T", "duration of each pause", type=duration)
     parser.add_argument(
-        "--several-every", type=duration, default=0.0, metavar="T", help="kill several workers at once about every T"
+        "--several-every",
+        type=duration,
+        default=0.0,
+        metavar="T",
+        help="kill several workers at once at intervals of about T",
     )
     add_value(parser, "--several", 2, "N", "number of workers killed at once")
     parser.add_argument(
@@ -36,7 +50,7 @@ def add_arguments(parser: ArgumentParser) -> None:
         type=duration,
         default=0.0,
         metavar="T",
-        help="disconnect half of the workers about every T",
+        help="disconnect half of the workers at intervals of about T",
     )
     add_value(parser, "--partition-for", "5s", "T", "duration of each network partition", type=duration)
     add_value(parser, "--seed", 0, "S", "seed of the fault schedule")

@@ -31,7 +31,8 @@ def add_arguments(parser: ArgumentParser) -> None:
         action="append",
         default=[],
         metavar="KEY=VALUE",
-        help="keyword argument for the topology functions in --methods, or an update rule as rule=module:Class",
+        help="keyword argument to pass to the topology functions in --methods; use rule=module:Class to select an"
+        " update rule",
     )
     add_value(
         parser,
@@ -56,7 +57,9 @@ def add_arguments(parser: ArgumentParser) -> None:
         "--real", action="store_true", help="also run each method with real worker processes, to check the simulation"
     )
     parser.add_argument("--plot", metavar="FILE.png", help="save a plot of the consensus error to this file")
-    parser.add_argument("--json", metavar="FILE|-", help="write all results as JSON, - for standard output")
+    parser.add_argument(
+        "--json", metavar="FILE|-", help="write all results to this JSON file; use - for standard output"
+    )
 
 
 def run(given: Namespace) -> int:

@@ -37,9 +37,11 @@ def add_arguments(parser: ArgumentParser) -> None:
         nargs="*",
         default=[],
         metavar="key=value",
-        help="override a key under data or task, train.precision or run.device",
+        help="override a configuration key: data.*, task.*, train.precision or run.device",
     )
-    parser.add_argument("--json", metavar="FILE|-", help="write the metrics as JSON, - for standard output")
+    parser.add_argument(
+        "--json", metavar="FILE|-", help="write the metrics to this JSON file; use - for standard output"
+    )
     parser.add_argument(
         "--best", action="store_true", help="use the best model according to train.monitor instead of the final one"
     )
@@ -62,7 +64,7 @@ def run(given: Namespace) -> int:
 
     file = None if given.json in (None, "-") else Path(given.json)
     if file is not None and (file.is_dir() or not file.parent.is_dir()):
-        raise UserError(f"--json: got {file}, expected a file in a folder that exists, or -")
+        raise UserError(f"--json: got {file}, expected a file in a folder that exists, or - for standard output")
     if given.confusion is not None:
         check_writable(given.confusion)
     add_working_directory_to_path()
@@ -72,7 +74,7 @@ def run(given: Namespace) -> int:
     if given.confusion is not None:
         if result.confusion is None:
             raise UserError(
-                "--confusion needs a classification task, but this run's task has no logit for each class; remove"
+                "--confusion needs a classification task, but this run's task does not output per-class logits; remove"
                 " --confusion"
             )
         write_csv(given.confusion, _confusion_rows(result.confusion))

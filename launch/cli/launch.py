@@ -113,10 +113,12 @@ def _add_kubernetes(parser: ArgumentParser) -> None:
         "--kind",
         choices=["job", "trainjob", "pytorchjob", "statefulset"],
         help="workload type: job (an Indexed Job), trainjob (Kubeflow Trainer), pytorchjob (Kubeflow Training"
-        " Operator) or statefulset (default: if the method tolerates pod failures, job on GPUs and statefulset on"
-        " CPUs; else trainjob)",
+        " Operator) or statefulset (default: trainjob, unless the exchange method tolerates pod failures; then"
+        " job on GPUs and statefulset on CPUs)",
     )
-    parser.add_argument("--namespace", metavar="NAME", help="namespace (default: that of kubectl)")
+    parser.add_argument(
+        "--namespace", metavar="NAME", help="Kubernetes namespace (default: kubectl's current namespace)"
+    )
     parser.add_argument(
         "--memory", metavar="SIZE", help="memory per pod, including shared memory, such as 64Gi (default: estimated)"
     )
@@ -138,8 +140,8 @@ def _add_kubernetes(parser: ArgumentParser) -> None:
         action="append",
         default=[],
         metavar="FILE|YAML",
-        help="site settings to merge into the template of the training pods, such as RDMA resources, node selectors"
-        " and tolerations; can be given several times",
+        help="cluster-specific settings to merge into the template of the training pods, such as RDMA resources, node"
+        " selectors and tolerations; can be given several times",
     )
 
 

@@ -20,7 +20,7 @@ def add_join_and_listen(parser: ArgumentParser, join_note: str) -> None:
     parser.add_argument(
         "--listen",
         metavar="HOST:PORT",
-        help="accept additional hosts at this address, which must belong to this host or to `gosgd serve`",
+        help="let other hosts join the job at this address; use an address of this host or of a running `gosgd serve`",
     )
 
 
@@ -31,7 +31,10 @@ def given_place(given: Namespace) -> Place:
         UserError: both options are given, the address is invalid, or no worker is to join.
     """
     if given.listen is not None and given.join is not None:
-        raise UserError("got --listen with --join, expected one of them: a job has one address")
+        raise UserError(
+            "got --listen with --join, expected one of them; use --listen to start a job, or --join to add workers to"
+            " a running one"
+        )
     if given.listen is not None:
         return Place(address=Address.parse(given.listen, "--listen"), listens=True)
     if given.join is None:

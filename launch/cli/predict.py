@@ -76,7 +76,7 @@ def run(given: Namespace) -> int:
 
 def _check_paths(inputs: list[Path], out: Path | None) -> None:
     if not inputs:
-        raise UserError("got no INPUT, expected a table, images or a folder")
+        raise UserError("got no INPUT, expected a table, images or a folder to predict on; pass its path after RUN_DIR")
     for path in inputs:
         if not path.exists():
             raise UserError(f"found no file or folder {path} (in {Path.cwd()}), expected a table, images or a folder")

@@ -33,12 +33,12 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--json",
         action="store_true",
-        help="print JSON: each sample's `text`, and in `trained` the spans that count in the loss",
+        help="print the samples as JSON, with the fields `text` and `trained` (the spans included in the loss)",
     )
     parser.add_argument(
         "--all",
         action="store_true",
-        help="check every image, or check and cache an entire large corpus, instead of only a subset",
+        help="check all the data instead of a subset: decode every image, or read and cache the whole text corpus",
     )
     parser.add_argument(
         "--workers",

@@ -51,12 +51,12 @@ def run(given: Namespace) -> int:
     source = bundled_sweeps().get(given.name) or recipe_path(given.name)
     target = Path(given.destination or f"{given.name}.yaml")
     if str(given.destination).endswith("/") and not target.is_dir():
-        raise UserError(f"got {given.destination}, which is not a folder; create it first")
+        raise UserError(f"destination: got {given.destination}, which is not a folder; create it first")
     target = target / f"{given.name}.yaml" if target.is_dir() else target
     if target.exists():
-        raise UserError(f"got {target}, which exists already; expected a new file")
+        raise UserError(f"destination: got {target}, which exists already; expected a new file")
     if not target.parent.is_dir():
-        raise UserError(f"got {target}, whose folder does not exist; create it first")
+        raise UserError(f"destination: got {target}, whose folder does not exist; create it first")
     with complete_or_removed(target):
         shutil.copyfile(source, target)
     print(target)

@@ -25,7 +25,10 @@ TOLERANCE = 1e-5
 
 def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument(
-        "run_dir", metavar="RUN_DIR", type=Path, help="directory of a run with exchange.trace: updates or events"
+        "run_dir",
+        metavar="RUN_DIR",
+        type=Path,
+        help="directory of a run that was recorded with exchange.trace=updates or exchange.trace=events",
     )
     parser.add_argument("--json", action="store_true", help="print the results as JSON")
 
@@ -68,7 +71,7 @@ def run(given: Namespace) -> int:
     }
     print(to_json(figures, indent=2) if given.json else describe(figures))
     if math.isnan(largest):
-        raise RunFailedError(f"{path}: got weights that are NaN, which cannot be compared")
+        raise RunFailedError(f"{path}: the replay cannot be compared with the run, because the weights contain NaN")
     if largest > TOLERANCE:
         raise RunFailedError(
             f"{path}: the replayed weights differ from the run's final weights by {largest:.1e} (relative), more than"

@@ -36,7 +36,10 @@ if TYPE_CHECKING:
 def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("-m", dest="is_module", action="store_true", help="run SCRIPT as a module, like python -m")
     parser.add_argument(
-        "--workers", type=int, metavar="N", help="workers to start (default: one for each GPU or group)"
+        "--workers",
+        type=int,
+        metavar="N",
+        help="number of workers to start (default: one per GPU, or one per --group-size GPUs)",
     )
     parser.add_argument("--run-dir", metavar="DIR", help="run directory (default: runs/NAME, then runs/NAME-2 ...)")
     add_script_choices(parser)

@@ -122,7 +122,10 @@ def _check_options(given: Namespace) -> None:
 def _is_chat(given: Namespace, loaded: TextModel) -> bool:
     """Return whether the text is a user's message."""
     if given.text_as == "message" and getattr(loaded.tokenizer, "chat_template", None) is None:
-        raise UserError("--as message needs a chat template, which this model does not have; use --as beginning")
+        raise UserError(
+            "`--as message` needs a chat template, which this model does not have; use --as beginning to continue TEXT"
+            " as plain text"
+        )
     if given.text_as is None and loaded.is_guessed and loaded.inputs.is_chat:
         say(
             "TEXT is taken as a chat message, because the tokenizer has a chat template; to continue it as plain text,"

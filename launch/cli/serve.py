@@ -17,7 +17,9 @@ _POLL_S = 0.2
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    parser.add_argument("address", metavar="HOST:PORT", help="an address of this machine that all hosts can reach")
+    parser.add_argument(
+        "address", metavar="HOST:PORT", help="address to listen on; all hosts of the job must be able to reach it"
+    )
 
 
 def run(given: Namespace) -> int:

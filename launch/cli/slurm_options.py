@@ -9,7 +9,9 @@ from gosgd.launch.argument_parser import duration
 
 
 def add_slurm_options(parser: argparse._ActionsContainer) -> None:
-    parser.add_argument("--time", metavar="T", help="time limit of a job: minutes, hours:minutes:seconds, days-hours")
+    parser.add_argument(
+        "--time", metavar="T", help="job time limit in SLURM's format: minutes, hours:minutes:seconds or days-hours"
+    )
     parser.add_argument("--partition", metavar="NAME", help="partition to run in")
     parser.add_argument("--account", metavar="NAME", help="account to charge")
     parser.add_argument("--cpus-per-task", type=int, metavar="N", help="CPUs per node (default: estimated)")
@@ -21,8 +23,8 @@ def add_slurm_options(parser: argparse._ActionsContainer) -> None:
         action="append",
         default=[],
         metavar="FILE|LINE",
-        help="file to source or shell command to run to activate the Python environment; can be given several times"
-        " (default: the Python of this command)",
+        help="file to source, or shell command to run, that activates the Python environment; can be given several"
+        " times (default: use the current Python interpreter)",
     )
     parser.add_argument(
         "--sbatch",

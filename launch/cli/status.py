@@ -42,8 +42,8 @@ def run(given: Namespace) -> int:
             status = status_of_address(Address.parse(given.job, "gosgd status"), given.over)
         except StoreLostError as error:
             raise UserError(
-                f"got {given.job}, where no job can be reached ({error}); if the job or its first host has ended, give"
-                " the run directory of one of its hosts"
+                f"got {given.job}, where no job can be reached ({error}); if the job or its first host has ended, pass"
+                " the run directory of one of its hosts instead of the address"
             ) from None
     else:
         status = status_of_directory(RunDirectory(given.job), given.over)

@@ -55,7 +55,7 @@ def run(given: Namespace) -> int:
         if value is not None and value < 1:
             raise UserError(f"{option}: got {value}, expected 1 or more")
     if not given.slurm and (options := given_slurm_options(given)):
-        raise UserError(f"got {options[0]} without --slurm, expected both or neither")
+        raise UserError(f"got {options[0]} without --slurm, expected both; add --slurm or remove {options[0]}")
     import_torch()
     if given.slurm:
         return _write_array(given)

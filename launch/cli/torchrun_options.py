@@ -106,7 +106,10 @@ class TorchrunOptions:
             )
         self._number("master_port", highest=65535)
         if self._number("node_rank") and not has_nodes:
-            raise UserError(f"got --node-rank {self._values['node_rank']} with one node, expected 0 or --nnodes N")
+            raise UserError(
+                f"got --node-rank {self._values['node_rank']} with one node, expected 0; for a multi-node job, add"
+                " --nnodes N"
+            )
 
     def _most_nodes(self) -> int:
         text = self._values.get("nnodes", "1")
@@ -127,7 +130,9 @@ class TorchrunOptions:
         values = self._values
         if "nproc_per_node" in values:
             if given.workers is not None:
-                raise UserError("got --nproc-per-node with --workers, expected one of them")
+                raise UserError(
+                    "got --nproc-per-node with --workers, expected one of them: both set the number of workers"
+                )
             given.workers = _workers(values["nproc_per_node"], given.group_size or 1)
         elif values.keys() - {"module"} and given.workers is None and given.join is None:
             given.workers = 1  # torchrun's default
@@ -181,7 +186,7 @@ class TorchrunOptions:
             raise UserError(f"torchrun: {error}") from None
         except (DistError, RendezvousError) as error:
             reason = str(error.__cause__ or error).partition("\n")[0] or type(error).__name__
-            raise RunFailedError(f"torchrun has not connected the nodes: {reason}") from None
+            raise RunFailedError(f"torchrun could not connect the nodes: {reason}") from None
         return DONE
 
 

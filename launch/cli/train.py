@@ -66,7 +66,7 @@ def run(given: Namespace) -> int:
     if given.detach:
         warn_deprecated("`--detach`", "`nohup gosgd train ... > train.log 2>&1 &`")
     if given.run and given.hosts is None:
-        raise UserError("got --run without --hosts, expected --hosts A,B,C --run on each of these hosts")
+        raise UserError("got --run without --hosts, expected both; pass --hosts A,B,C --run on each of the hosts")
     if given.hosts is not None:
         if given.join is not None or given.detach or given.dry_run or given.print_config:
             raise UserError("--hosts cannot be combined with --join, --detach, --dry-run or --print-config")
