@@ -41,7 +41,10 @@ def convert_path_errors() -> Iterator[None]:
         from gosgd.utils.errors import UserError
 
         if gone:
-            raise UserError("the working directory no longer exists; change to it again with cd") from error
+            raise UserError(
+                "the working directory no longer exists; cd to an existing directory (if it was recreated, cd into it"
+                " again)"
+            ) from error
         raise UserError(
             f"got {os.fsdecode(error.filename)}, which cannot be used ({error.strerror}); expected another path"
         ) from error

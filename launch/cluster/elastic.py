@@ -59,7 +59,7 @@ def explain_length(job: NodeJob) -> None:
         return
     if job.method_kind.divides_batches:
         say(
-            "with --elastic, the global batch size stays that of one node's workers, however many nodes join; set"
+            "with --elastic, the global batch size is that of a single node and does not grow when nodes join; set"
             " exchange.batch_size to change it"
         )
     elif steps := job.run.train.steps:

@@ -41,7 +41,8 @@ def _job(given: Namespace) -> NodeJob:
         return replace(job, run=with_periodic_checkpoints(job.run))
     if given.overrides:
         raise UserError(
-            f"got {given.overrides[0]} after a script, expected the script's arguments at the end, after `--`"
+            f"got {given.overrides[0]} after a script, expected the script's arguments at the end, after `--`, as in"
+            " train.py -- --lr 0.1"
         )
     options |= script_choices(given)
     script = Script(path=given.config, is_module=given.is_module, arguments=tuple(given.script_arguments))

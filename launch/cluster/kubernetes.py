@@ -81,7 +81,10 @@ def run(given: argparse.Namespace) -> int:
             " them"
         )
     if kind == "job" and not given.storage_claim:
-        say("warning: without --storage-claim, the pods stay after the training; copy the results, then delete them")
+        say(
+            "warning: without --storage-claim, the pods keep running after training so that you can copy the results;"
+            " delete the job afterwards"
+        )
     elif kind != "statefulset" and not given.storage_claim:
         say("warning: without --storage-claim, the results in /storage are lost when the job ends")
     print(path)
@@ -214,8 +217,8 @@ def node_memory(job: NodeJob) -> int:
         vector = job.components.flat.vector
     except UserError as error:
         raise UserError(
-            f"{error}; if this is only missing locally and exists in the pods, pass --shared-memory to skip the"
-            " estimate"
+            f"{error}; if the cause is a file or package that only exists in the pods, pass --shared-memory to skip the"
+            " shared memory estimate, which builds the job locally"
         ) from error
     slots = job.exchange.message_slots(len(vector))
     # The pod of the server has a buffer for each worker of the job. All pods have the same size.

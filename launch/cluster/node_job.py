@@ -99,7 +99,7 @@ class NodeJob(ABC):
         if directory.resolved.is_file():
             if self._repeats(directory) and directory.summary_of_last_job().get("interrupted") is False:
                 raise UserError(f"{setting}: got {directory.path}, whose run is finished; expected {self._INSTEAD}")
-            say(f"the job continues the run in {directory.path}")
+            say(f"the job will resume the existing run in {directory.path}")
         try:
             private_folder(directory.path)
             directory.check_owner()

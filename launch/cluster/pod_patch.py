@@ -29,7 +29,8 @@ def read_patch(given: str) -> dict[str, Any]:
     for key, value in patch.items():
         if key not in ("metadata", "spec") or not isinstance(value, dict):
             raise UserError(
-                f"--pod-patch: got {key}: {value}, expected the mappings metadata and spec, as in {_EXAMPLE}"
+                f"--pod-patch: got {key}: {value}, expected the mappings metadata and spec as the only top-level keys,"
+                f" as in {_EXAMPLE}"
             )
     return patch
 

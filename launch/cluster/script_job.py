@@ -78,7 +78,10 @@ def check_script_job(
     group_size = options.get("group_size", 1)
     if gpus:
         if workers_per_node % group_size:
-            raise UserError(f"got {workers_per_node} GPUs on a node, expected a multiple of --group-size {group_size}")
+            raise UserError(
+                f"--gpus-per-node: got {workers_per_node} GPUs on a node, expected a multiple of --group-size"
+                f" {group_size}"
+            )
         workers_per_node //= group_size
     checked = ScriptOptions.of(**{"dir": f"runs/{script.name}", "workers": nodes * workers_per_node, **options})
     refuse_control_characters("--run-dir", checked.dir)

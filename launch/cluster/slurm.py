@@ -190,4 +190,7 @@ def check_options(given: argparse.Namespace, grace_s: float, grace_setting: str)
         except ValueError as error:
             raise UserError(f"--setup: {line!r} is not a valid shell command: {str(error).lower()}") from None
     if given.submit and shutil.which("sbatch") is None:
-        raise UserError("--submit: sbatch is not in PATH; use a machine of the cluster, or copy the script there")
+        raise UserError(
+            "--submit: sbatch is not in PATH; run this command on a login node, or omit --submit and copy the"
+            " generated script there"
+        )

@@ -55,7 +55,10 @@ class YamlJob(NodeJob):
         try:
             components = self.components
         except Exception as error:  # the user's code may need files or GPUs that only the nodes have
-            say(f"warning: the job cannot be built on this machine: {one_line(str(error))}")
+            say(
+                "warning: the job's model or data cannot be built on this machine to estimate the memory:"
+                f" {one_line(str(error))}"
+            )
             return super().memory(option)
         return memory_of(self.run, components, self.workers_per_node, self.gpus, self.cpus)
 
@@ -108,7 +111,7 @@ def check_job(
         workers_per_node, rest = divmod(gpus, run.train.processes)
         if rest:
             setting = f"train.{run.train.processes_key} = {run.train.processes}"
-            raise UserError(f"got {gpus} GPUs on a node, expected a multiple of {setting}")
+            raise UserError(f"--gpus-per-node: got {gpus} GPUs on a node, expected a multiple of {setting}")
     elif workers_per_node is None:
         workers_per_node = run.run.workers
     check_count(workers_per_node, "workers on a node")

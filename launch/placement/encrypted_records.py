@@ -46,4 +46,7 @@ class EncryptedRecords(Records):
         try:
             return json.loads(self._cipher.decrypt(raw[:_NONCE_BYTES], raw[_NONCE_BYTES:], path.encode()))
         except InvalidTag:
-            raise ValueError("the record cannot be decrypted: its key or path differs, or it was modified") from None
+            raise ValueError(
+                "the record in the rendezvous store cannot be decrypted: it was written with a different secret or"
+                " under a different name, or it was modified"
+            ) from None

@@ -162,7 +162,7 @@ class JobAddress:
         return bool(answering)
 
     def _not_begun(self) -> NoJobError:
-        return NoJobError(f"got {self.client.address}, at which no job has begun; start one with --listen")
+        return NoJobError(f"got {self.client.address}, where no job has been started; start one with --listen")
 
     def _ended(self, what: str) -> NoJobError:
         return NoJobError(

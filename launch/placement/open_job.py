@@ -209,6 +209,7 @@ def _interface(address: Address) -> str | None:
     found = interface(address.host)
     if found is None and "UCX_NET_DEVICES" not in os.environ:
         raise UserError(
-            f"cannot find the network interface that leads to {address}; name it with UCX_NET_DEVICES, as in eth0"
+            f"cannot find the network interface that leads to {address}; set the environment variable UCX_NET_DEVICES"
+            " to its name, as in UCX_NET_DEVICES=eth0"
         )
     return found

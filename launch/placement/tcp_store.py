@@ -56,7 +56,9 @@ def serve(address: Address) -> Iterator[None]:
         if number == errno.EADDRINUSE:
             raise AddressTakenError(f"got {address}, whose port is in use; expected a free port") from None
         if number == errno.EADDRNOTAVAIL:
-            raise AddressTakenError(f"got {address}, expected an address of this host (ip -brief address)") from None
+            raise AddressTakenError(
+                f"got {address}, expected an address of this host (`ip -brief address` lists them)"
+            ) from None
         raise UserError(f"got {address}, at which this host cannot listen ({_reason(error)})") from None
     bound = str(place[0])
     if ipaddress.ip_address(bound).is_loopback and address.host not in (bound, "localhost"):

@@ -100,8 +100,8 @@ def _refuse_settings_of_job(differences: dict[str, Any], of_job: Run) -> None:
         if key not in HOST_SETTINGS and not PATH_KEY.fullmatch(key):
             raise UserError(
                 f"{key}: got {value!r} on this host and {_values(of_job).get(key)!r} in the running job, expected the"
-                " same; a host may set paths, data.batch_size, train.replicate, train.threads, and its directory,"
-                " devices and logs"
+                " same; a joining host may override only per-host settings, such as paths, data.batch_size,"
+                " train.replicate, train.threads, run.dir, run.device and logging"
             )
 
 

@@ -47,8 +47,8 @@ def _of_earlier_release(stored: Run, directory: RunDirectory) -> Encoding | None
             return inputs
     if isinstance(stored.data, TableConfig | ImageFolderConfig):
         say(
-            f"warning: an earlier release stored no preprocessing in {directory.path}, so it is fitted again; the data"
-            " must still have the same classes and categories"
+            f"warning: {directory.path} is from an earlier gosgd release that did not save the data preprocessing, so"
+            " the preprocessing is fitted again; the data must still have the same classes and categories"
         )
         with contextlib.suppress(UserError):  # the files have moved
             return data_of_run(stored).encoding()

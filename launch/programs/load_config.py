@@ -200,11 +200,13 @@ def run_folder(loaded: Loaded[Run], resume: str) -> Path:
         path, *others = [Path(one).expanduser() for one in given if one] or [Path("runs") / run.name]
     except RuntimeError:
         got = " and ".join(filter(None, given))
-        raise UserError(f"run.dir: got {got}, expected a path: there is no such home directory") from None
+        raise UserError(
+            f"run.dir: got {got}, expected a valid path: the ~ refers to a home directory that cannot be found"
+        ) from None
     if others and others[0].resolve() != path.resolve():
         raise UserError(
-            f"--resume: got {resume} and run.dir {run.run.dir}, expected one directory: a run continues where it is; to"
-            " branch off, copy it and resume the copy"
+            f"--resume: got {resume} and run.dir {run.run.dir}, expected one directory, because a run is resumed in"
+            " place; remove run.dir, or to keep the original run, copy its directory and resume the copy"
         )
     return path
 

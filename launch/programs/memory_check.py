@@ -161,5 +161,5 @@ def check_gpu_memory(components: dict[str, int], workers: int, shard: int, count
         advice += " train.replicate=1" * (replicate > 1)
     raise UserError(
         f"got {workers} workers that need {size(needed * replicate)} of GPU memory each, without activations, on"
-        f" {count} GPUs with {size(largest)}, expected {advice}"
+        f" {count} GPUs with {size(largest)}, expected them to fit; use {advice}"
     )

@@ -67,8 +67,8 @@ def method_kind_of(options: ScriptOptions) -> Kind:
         checked = method.Options.of(**given)
         if checked.local_patterns():
             raise UserError(
-                "gosgd run does not support the option local, because it does not checkpoint personalized layers; use"
-                " gosgd train, or gosgd.attach under torchrun"
+                "gosgd run does not support the option `local`, because it does not checkpoint personalized layers;"
+                " use gosgd train, or gosgd.attach under torchrun"
             )
         if isinstance(checked, BalancedSyncConfig):
             _check_ratio(checked, options)

@@ -117,7 +117,8 @@ class ScriptProgram(Program):
         if not is_chosen and (modules := plan.local_files().other_code(job.files)):
             raise UserError(
                 f"got different code on this host than in the job, in {', '.join(modules)}; expected copies of the"
-                " first host's files. To run this code nevertheless, give its command after --join HOST:PORT"
+                " first host's files. To run this host's code anyway, pass the script and its arguments after --join"
+                " HOST:PORT"
             )
         return plan, replace(in_job, workers=self.workers)._workers_here()
 

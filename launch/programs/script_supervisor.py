@@ -84,7 +84,7 @@ class ScriptSupervisor(Supervisor):
             self._is_saving = True
             self._not_restarted.clear()
             first.done, first.due = False, time.monotonic()
-            self._progress.say(f"{first.name} is restarted, so that the script saves the final model")
+            self._progress.say(f"restarting {first.name} so that the script can save the final model")
             return False
         return super()._has_ended()
 
@@ -160,7 +160,10 @@ class ScriptSupervisor(Supervisor):
         """Start a new job from the checkpoint, because no worker has a state with which the training can go on."""
         self._output.show_news(self._workers)
         if not self._membership.is_whole_job:
-            raise RunFailedError("all workers have to start again; continue with --resume auto on all hosts")
+            raise RunFailedError(
+                "all workers must be restarted, which this host cannot do alone; continue with --resume auto on all"
+                " hosts"
+            )
         if not is_planned:
             self._new_starts += 1
             if self._new_starts > self.plan.limits.restarts:

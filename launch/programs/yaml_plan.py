@@ -335,8 +335,8 @@ def _check_same_shards(run: Run, directory: RunDirectory) -> None:
     before, now = (f"{one.run.workers} workers and seed {seed_of(partition, one.seed)}" for one in (stored, run))
     if now != before:
         raise UserError(
-            f"--resume: the data was partitioned with {before}, but got {now}; to repartition the data, set another"
-            " data.partition.seed"
+            f"--resume: the data was partitioned with {before}, but got {now}; use the original values, or change"
+            " data.partition.seed to repartition the data"
         )
 
 
@@ -346,8 +346,8 @@ def _check_same_clock(run: Run, directory: RunDirectory) -> None:
     if stored is not None and (stored.simulate is None) != (run.simulate is None):
         got, expected = ("wall-clock" if one.simulate is None else "simulated" for one in (run, stored))
         raise UserError(
-            f"--resume: got a job in {got} time, expected {expected} time as in {directory.path}; keep that run's"
-            f" `simulate` setting, or start a new run with train.init_from={directory.path} to keep the weights"
+            f"--resume: got a job that uses {got} time, expected {expected} time as in {directory.path}; keep that"
+            f" run's `simulate` setting, or start a new run with train.init_from={directory.path} to keep the weights"
         )
 
 
@@ -414,7 +414,7 @@ def _check_processes(run: Run, method: type[Exchange], exchange: MethodConfig, b
     if count > 1 and not method.kind.shards:
         raise UserError(
             f"got train.shard {count} with exchange.method {run.exchange.method}, expected"
-            f" {METHODS.listed(lambda kind: kind.shards)}"
+            f" {METHODS.listed(lambda kind: kind.shards)}: other methods do not support sharded models"
         )
     if run.train.processes > 1 and exchange.local_patterns():
         raise UserError(

@@ -66,8 +66,8 @@ def plain(value: Any, key: str, store: ObjectStore) -> Any:
     if key in ("regularizers", "run.loggers"):
         raise UserError(f"{key}: got {value!r:.60}, expected a list; put it in brackets")
     raise UserError(
-        f"{key}: got {value!r:.60}, expected a number, text, list or dictionary; give any other option to your"
-        " component with functools.partial"
+        f"{key}: got {value!r:.60}, expected a number, text, list or dictionary; to pass any other object to your"
+        " component, bind it with functools.partial"
     )
 
 

@@ -81,8 +81,8 @@ def train(
 def _check_caller() -> None:
     if CALLER in os.environ:
         raise UserError(
-            "gosgd.train() was called in a module that its own job imports; put the call under"
-            " `if __name__ == '__main__':`"
+            "gosgd.train() was called again when the job's processes imported your module; put the call under `if"
+            " __name__ == '__main__':`"
         )
     if is_worker():
         raise UserError(

@@ -66,11 +66,14 @@ def report_end(plan: JobSpec, step: int, others: Sequence[int], interrupted: int
     else:
         stopped = summary["interrupted"]
     if stopped:
-        say(f"stopped after step {step} by a signal to a worker; continue with --resume auto ({directory.path})")
+        say(
+            f"stopped after step {step} because a worker received a signal; continue with --resume auto (run directory"
+            f" {directory.path})"
+        )
         return DONE
     if summary is None:
         raise RunFailedError(
-            f"all workers ended and none of them wrote {directory.summary}, see {directory.logs};"
+            f"all workers ended and none of them wrote {directory.summary}; check the logs in {directory.logs}, then"
             " continue with --resume auto"
         )
     print(format_summary(summary, directory.path))
