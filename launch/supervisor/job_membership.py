@@ -67,7 +67,10 @@ class JobMembership:
                 if len(ranks) < self._added and job.reserve_rank(rank):
                     ranks.append(rank)
         except FileNotFoundError:
-            raise UserError(f"--join: got {self._plan.directory.path}, whose job has just ended") from None
+            raise UserError(
+                f"--join: got {self._plan.directory.path}, whose job has just ended; expected the directory of a"
+                " running job"
+            ) from None
         if len(ranks) < self._added:
             raise UserError(
                 f"--join: got --workers {self._added}, expected at most {len(ranks)}: the job allows {job.capacity}"

@@ -251,7 +251,7 @@ class Supervisor:
         for process, code in exits:
             process.done = code in (DONE, UNSAVED)
             if code == UNSAVED:
-                self._progress.say(f"{process.name} could not save its last steps, see its log")
+                self._progress.say(f"{process.name} could not write its last checkpoint; see its log")
             if process.done and process.rank is not None:
                 self._check_departure(process, process.rank)
             elif process.rank is not None:
@@ -332,7 +332,7 @@ class Supervisor:
             if code == INVALID_INPUT and process.attempt == 0:  # later attempts had valid input before
                 reason = last_message("\n".join(process.output()))
                 self._refused = bool(reason) and not self._progress.step()  # the corrected job can use the directory
-                raise UserError(reason or f"{process.name} refused to start")
+                raise UserError(reason or f"{process.name} failed to start")
 
     def _finish(self, failure: Exit) -> None:
         self._progress.say(f"{failure} after the end of training")
@@ -423,7 +423,7 @@ class Supervisor:
             self._progress.say(f"{failure}; {self._no_restart_left()}, the others continue without it")
             return
         why = " ".join(last_message("\n".join(worker.output())).split())
-        self._progress.say(f"{worker.name} refused to start, the others continue without it: {why}")
+        self._progress.say(f"{worker.name} failed to start, and the other workers continue without it: {why}")
 
     def _run_failed(self, failure: Exit, why: str) -> RunFailedError:
         """Show the end of a process's log, and return the error that ends the job."""

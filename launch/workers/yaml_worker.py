@@ -63,7 +63,10 @@ def train_under_torchrun(run: Run, directory: RunDirectory, job: Job, resume: bo
             time.sleep(0.05)
     summary = directory.read_summary()  # the last worker has written it
     if summary is None and job.hosts is None:
-        say(f"all workers ended and none of them wrote {plan.directory.summary}; continue with --resume auto")
+        say(
+            f"all workers have exited, but none of them wrote {plan.directory.summary}; you can continue with --resume"
+            " auto"
+        )
         return FAILED
     if summary is not None and not summary["interrupted"]:
         print(format_summary(summary, plan.directory.path))

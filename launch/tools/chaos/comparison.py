@@ -48,7 +48,10 @@ def _run(given: argparse.Namespace, fork_server: ForkServer) -> int:
     if folder.exists() and any(folder.iterdir()):
         raise UserError(f"--out: got {folder}, which is not empty; expected a new directory")
     steps = _steps(loaded, given.duration, fork_server) if given.steps is None else given.steps
-    say(f"two runs, {steps:,} steps per worker and about {given.duration:.0f} s each; the first has no faults")
+    say(
+        f"running the job twice, first without faults and then with them; each run takes {steps:,} steps per worker"
+        f" (about {given.duration:.0f} s)"
+    )
     names = {field.name for field in dataclasses.fields(FaultRates)}
     rates = FaultRates(**{name: value for name, value in vars(given).items() if name in names})
     schedule = rates.schedule(loaded.config.run.workers, _DISTURBED_SHARE * given.duration)
@@ -66,7 +69,9 @@ def _run(given: argparse.Namespace, fork_server: ForkServer) -> int:
         if summary is None or summary["interrupted"]:
             raise RunFailedError(f"{name}: the job was stopped before its end (run directory {plan.directory.path})")
         if injector.began is None:
-            raise RunFailedError("a worker has taken no step, so there is nothing to compare; raise --steps")
+            raise RunFailedError(
+                "the job ended before every worker had taken a step, so there is nothing to compare; raise --steps"
+            )
         records[name] = JobRecord.of(plan.directory, injector, plan.workers)
         say(f"{name}: done, {len(injector.recoveries)} processes killed")
     if min(record.window() for record in records.values()) < 1:

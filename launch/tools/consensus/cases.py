@@ -100,7 +100,8 @@ def cases(given: argparse.Namespace) -> list[Case]:
                 config = variant.at(rho or 0.0, **given_alpha, **plain, **automatic).with_seed(given.seed)
             except ZeroDivisionError:
                 raise UserError(
-                    f"got --rhos {rho:g} for a method that communicates every round(1/rho) steps, expected above 0"
+                    f"got --rhos {rho:g} for a method that communicates every round(1/rho) steps, expected a rate above"
+                    " 0"
                 ) from None
             config.check(given.workers)
             code = code_without_theory(METHODS.get(variant.method), config) if variant.method else ""
@@ -151,8 +152,9 @@ def _with_options(selected: dict[str, Variant], options: list[str], workers: int
             continue
         if not takers:
             raise UserError(
-                f"--option: no function in --methods has the parameter {key}; a topology such as ring accepts only"
-                " rule=module:Class or 'rule={name: module:Class, option: value}'"
+                f"--option: no function in --methods has the parameter {key}; options are passed to custom topology"
+                " functions, and a built-in topology such as ring accepts only rule=module:Class or"
+                " 'rule={name: module:Class, option: value}'"
             )
         for name in takers:
             selected[name] = selected[name]._replace(options={**selected[name].options, key: value})

@@ -108,7 +108,8 @@ def check(cases: Sequence[Case], settings: Settings, reason: str = "--real") -> 
             )
     if settings.clock != "round":
         raise UserError(
-            f"{reason}: got --clock {settings.clock}, expected round: all real worker processes step at the same time"
+            f"{reason}: got --clock {settings.clock}, expected round, because real worker processes all step at the"
+            " same time; pass --clock round"
         )
     if settings.workers > _MOST_WORKERS:
         raise UserError(f"{reason}: got {settings.workers} workers, expected at most {_MOST_WORKERS} processes")

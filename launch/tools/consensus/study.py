@@ -103,8 +103,9 @@ def _check_memory(settings: Settings, methods: int) -> None:
     there = available_memory()
     if needed > 0.8 * there:
         raise UserError(
-            f"got {settings.repeats} repeats of {settings.workers} workers with {settings.dimension} elements, which"
-            f" take {size(needed)}; expected at most 80 % of {size(there)} available RAM: lower --repeats or --dim"
+            f"the simulation needs {size(needed)} for {settings.repeats} repeats of {settings.workers} workers with"
+            f" {settings.dimension} weights each, which is more than 80% of the available RAM ({size(there)}); lower"
+            " --repeats or --dim"
         )
 
 

@@ -97,8 +97,8 @@ class ExchangeTester:
         exchange.release(last)
         if ledger is not None and (ledger.total != TOTAL or ledger.lost):
             raise RuntimeError(
-                f"got mass {ledger.total / TOTAL:g} (the sum of the push-sum weights), {ledger.lost / TOTAL:g} of it"
-                " lost, expected 1 with none lost"
+                f"the push-sum weights add up to {ledger.total / TOTAL:g}, of which {ledger.lost / TOTAL:g} was lost;"
+                " expected a sum of 1 with nothing lost"
             )
         if not received:
             raise RuntimeError(f"no message arrived in {_STEPS} steps")
@@ -157,5 +157,5 @@ class ExchangeTester:
         while not store.check([f"done/{1 - rank}"]):
             agent.messages()  # UCX answers the other process only in calls of this one
         if not bool((theirs == 1 - rank).all()):
-            raise RuntimeError("the numbers that were read differ from those that were written")
+            raise RuntimeError("the test tensor was corrupted in the transfer over NIXL")
         return f"between hosts: read {size(4 * _NUMBERS)} over NIXL (UCX) in {1e3 * seconds:.1f} ms"

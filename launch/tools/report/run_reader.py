@@ -192,7 +192,9 @@ def _find_runs(folder: Path) -> list[Path]:
             found.append(Path(path))
             inner.clear()
     if not found:
-        raise UserError(f"got {folder} without {RESOLVED}, expected a run directory or a folder of run directories")
+        raise UserError(
+            f"got {folder}, which contains no {RESOLVED}; expected a run directory or a folder of run directories"
+        )
     return found
 
 

@@ -73,7 +73,7 @@ def combinations(config: str, words: Sequence[str]) -> list[Combination]:
     axes = sorted(by_key.values(), key=lambda axis: axis.place is None)
     count = len(variants) * math.prod(len(axis.values) for axis in axes)
     if count > MOST_RUNS:
-        raise UserError(f"got {count:,} combinations, expected at most {MOST_RUNS:,}")
+        raise UserError(f"got {count:,} combinations, expected at most {MOST_RUNS:,}; sweep over fewer keys or values")
     found: dict[str, Combination] = {}
     for variant, values in itertools.product(variants, itertools.product(*(axis.values for axis in axes))):
         combination = file.combination(variant, list(zip(axes, values, strict=True)))

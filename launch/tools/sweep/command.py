@@ -28,7 +28,9 @@ def run_here(given: Namespace) -> int:
         machine = Machine.here()
         gpus = given.gpus_per_run or len(machine.gpus)
         if gpus > len(machine.gpus):
-            raise UserError(f"--gpus-per-run: got {gpus}, expected at most the {len(machine.gpus)} of this machine")
+            raise UserError(
+                f"--gpus-per-run: got {gpus}, expected at most {len(machine.gpus)}, the number of GPUs on this machine"
+            )
         runs = check_runs(entries, gpus)
         if given.dry_run:
             return list_runs(folder, entries)

@@ -75,7 +75,8 @@ class SweepFolder:
         is_ours = is_sweep(path) or (path / JOBS / "lock").exists()  # the lock comes before the list of the runs
         if not is_ours and (taken := [name for name in _RESERVED if (path / name).exists()]):
             raise UserError(
-                f"--out: got {path}, which is not the folder of a sweep, but has {taken[0]}; expected a new directory"
+                f"--out: got {path}, which already contains {taken[0]} but is not a sweep directory; expected a new"
+                " directory"
             )
         stored = read_object(self._index)
         self.target = Target.parse(stored["target"]) if stored.get("target") else None
@@ -125,7 +126,7 @@ class SweepFolder:
                 if not run.may_have_changed_midway():
                     found.setdefault(identity(run.config()), []).append(run)
             except ConfigError as error:
-                say(f"warning: the run {run.name} is not used: {error}")
+                say(f"warning: cannot reuse the earlier run {run.name}: {error}")
         return found
 
     @contextlib.contextmanager

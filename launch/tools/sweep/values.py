@@ -41,7 +41,7 @@ def parse_axis(word: str) -> Axis:
     key, equals, text = word.partition("=")
     key = key.strip().lstrip("+")  # Hydra needs the sign for a key that the file lacks
     if not equals or not key:
-        raise ConfigError(f"{place}: got no key and values, expected a.b.c=first,second without spaces")
+        raise ConfigError(f"{place}: expected KEY=VALUES without spaces, such as a.b.c=first,second")
     values = _split(text)
     function = _FUNCTION.fullmatch(text.strip())
     if function is None and len(values) == 1:
