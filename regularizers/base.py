@@ -161,7 +161,7 @@ class Regularizer(nn.Module):
             return activated
         layers = preactivation_layers(model, among)
         self._recorder.warn_once(
-            "%s has found no activation function after a layer of %s, and regularizes all layers before the"
+            "%s has found no activation function after any layer of %s, so it regularizes all layers before the"
             " classifier; select modules with the option `layers`",
             *(type(self).__name__, type(model).__name__),
         )
@@ -194,8 +194,8 @@ class Regularizer(nn.Module):
         if self._flow is None:
             if example_inputs is None:
                 raise UserError(
-                    f"got no example_inputs, expected a batch to infer the shapes of {', '.join(self.layers)} from:"
-                    " pass example_inputs=inputs of any training batch"
+                    "got no example_inputs, expected a batch, which is needed to infer the output shapes of"
+                    f" {', '.join(self.layers)}; pass example_inputs=x, where x is the input of any training batch"
                 )
             self._flow = trace(self._recorder.model, *arguments_of(example_inputs))
             self._choose_layers()

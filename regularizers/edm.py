@@ -77,7 +77,9 @@ class Edm(Regularizer):
         wide = {name: layer for name, layer in layers.items() if (width(layer) or 0) >= self.options.groups}
         if not wide:
             sizes = ", ".join(f"{name} ({width(layer)} units)" for name, layer in layers.items())
-            raise UserError(f"got groups {self.options.groups}, more than any layer has units: {sizes}; lower `groups`")
+            raise UserError(
+                f"got groups={self.options.groups}, but every layer has fewer units than that: {sizes}; lower `groups`"
+            )
         return wide
 
     def observe(self, layer: str, inputs: tuple[Tensor, ...], output: Tensor) -> Tensor:
@@ -95,5 +97,5 @@ class Edm(Regularizer):
         """
         means = {name: torch.cat(calls) for name, calls in seen.items()}
         if name := next((name for name, samples in means.items() if len(samples) < 2), None):
-            raise UserError(f"got a batch of 1 sample of layer {name!r}, expected at least 2 to compute a covariance")
+            raise UserError(f"got a batch of 1 sample in layer {name!r}, expected at least 2 to compute a covariance")
         return {name: edm_loss(samples) for name, samples in means.items()}

@@ -259,6 +259,6 @@ def check_reached(missed: list[str]) -> None:
     """Raise a `UserError` if there are layers that the example has not reached."""
     if missed:
         raise UserError(
-            f"got layers that example_inputs never reach: {', '.join(missed)}; select other layers with the option"
-            " `layers`"
+            f"these layers are not called in the forward pass on example_inputs: {', '.join(missed)}; select other"
+            " layers with the option `layers`"
         )

@@ -139,7 +139,10 @@ class MutualInformation(Regularizer):
             UserError: the batch has only one sample.
         """
         if len(targets) < 2:
-            raise UserError("got a batch of 1 sample, expected at least 2: the critic compares them")
+            raise UserError(
+                "got a batch of 1 sample, expected at least 2, because the mutual information estimator compares the"
+                " samples of a batch with each other"
+            )
         sign = 1.0
         if self.options.toward == "label":
             x, sign = functional.one_hot(targets, self._classes), -1.0

@@ -137,7 +137,8 @@ class Recorder:
         if output.dim() == 2 and len(output) == mask.numel():  # as in OPT
             return observation._replace(output=output.reshape(*mask.shape, -1), has_units_last=True)
         self.warn_once(
-            "the mask %s does not match the output %s of layer %r, so all its positions are regularized",
+            "the padding mask of shape %s does not match the output shape %s of layer %r, so all positions are"
+            " regularized, including the padding",
             *(list(mask.shape), list(output.shape), layer),
         )
         return observation._replace(mask=None)
@@ -150,14 +151,15 @@ class Recorder:
         """
         if not self._has_run:
             raise UserError(
-                "got no activations, expected a forward pass of the model in training mode before this call"
+                "got no activations, expected a forward pass of the model in training mode before each call of the"
+                " regularizer"
             )
         while self._deferred:
             self._record(self._deferred.pop(0))
         if missed := [*self._missed, *self._hooks.unfinished()]:
             self.warn_once(
-                "these layers are not regularized, because example_inputs took another path through the model: %s;"
-                " select modules with the options `layers` and `at: layer`",
+                "these layers are not regularized, because this batch and example_inputs do not take the same path"
+                " through the model: %s; select modules with the options `layers` and `at: layer`",
                 ", ".join(missed),
             )
         if self._seen and self.before_first_pass is not None:

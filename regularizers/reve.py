@@ -248,7 +248,10 @@ class Reve(Regularizer):
                 rank = torch.arange(1, h.shape[1] + 1, device=h.device) + (0 if mask is None else h.shape[1] * mask)
                 return h.take_along_dim((returned * rank).argmax(1)[:, None, None], dim=1).squeeze(1)
         if mask is not None:
-            self._recorder.warn_once("REVE pools the scores of all positions, including the padding")
+            self._recorder.warn_once(
+                "REVE ignores the padding mask for this model: it pools the logits of all positions, including the"
+                " padding"
+            )
         return h
 
     def losses(self, seen: dict[str, list[Any]], targets: Tensor) -> dict[str, Tensor]:

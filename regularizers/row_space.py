@@ -98,7 +98,7 @@ class FactoredLinear(nn.Linear):
         if linear.out_features > linear.in_features:
             raise UserError(
                 f"got a classifier of {linear.in_features} inputs and {linear.out_features} outputs, expected at least"
-                " as many inputs as outputs; use a plain nn.Linear"
+                " as many inputs as outputs for a FactoredLinear layer; use a plain nn.Linear"
             )
         self.in_features, self.out_features = linear.in_features, linear.out_features
         left, scale, right = torch.linalg.svd(linear.weight.detach(), full_matrices=False)

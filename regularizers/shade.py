@@ -303,8 +303,8 @@ class Shade(Regularizer):
             fits = samples.shape[1:2] == shape
         if not fits:
             raise UserError(
-                f"got an output {tuple(output.shape)} of layer {layer!r}, expected one that matches the statistics of"
-                f" shape {tuple(shape)} that SHADE keeps for its neurons; use inputs of the size of example_inputs"
+                f"got an output of shape {tuple(output.shape)} from layer {layer!r}, expected one that matches SHADE's"
+                f" running statistics of shape {tuple(shape)}; use inputs of the same size as example_inputs"
             )
         return samples
 

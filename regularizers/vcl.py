@@ -183,8 +183,8 @@ class VarianceConstancy(Regularizer):
             found = getattr(self, _key(layer, output.shape[-1:]), None)  # shared by the positions of a sequence
         if not isinstance(found, Tensor):
             raise UserError(
-                f"got an output {tuple(output.shape)} of layer {layer!r}, expected the same sample shape as with"
-                " example_inputs"
+                f"got an output of shape {tuple(output.shape)} from layer {layer!r}, expected the same shape per sample"
+                " as with example_inputs; use inputs of the same size as example_inputs"
             )
         return found
 
