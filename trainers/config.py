@@ -97,8 +97,8 @@ class Train(Config):
     def _check_processes(self) -> Self:
         if self.shard > 1 and self.replicate > 1:
             raise UserError(
-                f"got shard {self.shard} and replicate {self.replicate}, expected one of them; set the other to 1"
-                " (shard already includes data parallelism)"
+                f"got shard={self.shard} and replicate={self.replicate}, expected only one of them above 1; set the"
+                " other to 1 (shard already includes data parallelism)"
             )
         return self
 
@@ -209,7 +209,8 @@ class Run(Config):
         if self.train.monitor is not None and not self.run.eval_every:
             raise InvalidKeyError(
                 ("train", "monitor"),
-                "got run.eval_every 0, expected periodic evaluations to select the best model; set it above 0",
+                "got run.eval_every=0, expected periodic evaluations to select the best model; set run.eval_every"
+                " above 0",
             )
         return self
 
@@ -217,7 +218,8 @@ class Run(Config):
     def _check_workers(self) -> Self:
         if self.run.workers > self.run.max_workers:
             raise UserError(
-                f"got {self.run.workers} workers, expected at most run.max_workers = {self.run.max_workers}; raise it"
+                f"got {self.run.workers} workers, expected at most run.max_workers = {self.run.max_workers}; raise"
+                " run.max_workers"
             )
         return self
 

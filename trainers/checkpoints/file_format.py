@@ -149,14 +149,15 @@ def _header(path: Path) -> tuple[bytes, dict[str, str]]:
         length = int.from_bytes(size, "little")
         if not 0 < length <= min(status.st_size - 8, LONGEST_HEADER):
             raise UserError(
-                f"the file is truncated, or not a checkpoint: {status.st_size} bytes with a header of {length}"
+                f"the file is truncated, or not a checkpoint: it has {status.st_size} bytes and declares a header of"
+                f" {length} bytes"
             )
         header = file.read(length)
     metadata: dict[str, str] = json.loads(header).get("__metadata__", {})
     if "format" in metadata:  # first, because a newer format may differ in everything else
         CHECKPOINT.check_label(path, metadata["format"])
     if "format" not in metadata or not header.startswith(START):
-        raise UserError("the file is not a checkpoint of gosgd")
+        raise UserError("the file is not a gosgd checkpoint")
     return size + header, metadata
 
 
@@ -173,5 +174,5 @@ def _about(metadata: dict[str, str]) -> About:
 def _dtype(name: str) -> torch.dtype:
     dtype = vars(torch).get(name)
     if not isinstance(dtype, torch.dtype):
-        raise UserError(f"got dtype {name[:80]!r}, expected one of torch's")
+        raise UserError(f"got dtype {name[:80]!r}, expected the name of a torch.dtype")
     return dtype

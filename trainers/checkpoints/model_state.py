@@ -51,7 +51,7 @@ def load_local_state(model: nn.Module, state: dict[str, Any]) -> None:
         tensors = {name: like(present.get(name), tensor) for name, tensor in state["tensors"].items()}
         model.load_state_dict(tensors | others, strict=False)
     except RuntimeError as error:  # torch raises this after it has loaded all matching entries
-        _log.warning("the checkpoint belongs to a model with other buffers: %s", error)
+        _log.warning("some buffers in the checkpoint do not match the model and are not restored: %s", error)
 
 
 def split_state(model: nn.Module, any_dtype: bool = False) -> tuple[dict[str, Tensor], dict[str, Any]]:
@@ -75,7 +75,11 @@ def pack(others: dict[str, Any], file: IO[bytes]) -> None:
     try:
         torch.save(others, file)
     except (pickle.PicklingError, AttributeError, TypeError) as error:
-        _log.warning("state that torch.save cannot write is not saved (%s): %s", ", ".join(others), error)
+        _log.warning(
+            "the model's extra state (%s) is not saved, because torch.save cannot pickle it: %s",
+            ", ".join(others),
+            error,
+        )
         file.seek(0)
         file.truncate()
         torch.save({}, file)
@@ -90,7 +94,7 @@ def unpack(packed: IO[bytes], model: nn.Module) -> dict[str, Any]:
     except pickle.UnpicklingError as error:
         why = re.search(r"Error: (.{,200})", str(error), re.DOTALL)
         raise UserError(
-            f"got extra state that cannot be read without running its code ({why[1].strip() if why else error}),"
+            f"got extra state that cannot be loaded with weights_only=True ({why[1].strip() if why else error}),"
             " expected plain values, arrays and tensors from get_extra_state()"
         ) from error
     return others

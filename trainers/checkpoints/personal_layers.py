@@ -81,7 +81,7 @@ def load_personal_layers(model: nn.Module, directory: RunDirectory, worker: int)
     except (SafetensorError, OSError, RuntimeError) as error:
         raise UserError(f"{path}: cannot be loaded: {' '.join(str(error).split())[:300]}") from error
     if unknown:
-        raise UserError(f"{path}: got {unknown[0]!r}, expected only tensors of this run's model")
+        raise UserError(f"{path}: got the tensor {unknown[0]!r}, which this run's model does not have")
 
 
 def _path(directory: RunDirectory, worker: int) -> Path:

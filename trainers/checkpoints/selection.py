@@ -256,8 +256,8 @@ def find_common_step(folder: Path, workers: int, damaged: Collection[tuple[int, 
     newest = min(abouts, key=_newest_first)
     sources = tuple(rank if of_one_job(newest.step, (newest.worker, rank)) else newest.worker for rank in ranks)
     _log.warning(
-        "the %d workers have no intact checkpoints of a common step: they resume from step %d, with the checkpoints of"
-        " workers %s",
+        "the %d workers have no intact checkpoints of a common step, so all of them resume from step %d, with the"
+        " checkpoints of workers %s",
         workers,
         newest.step,
         ", ".join(map(str, sorted({*sources}))),

@@ -119,7 +119,9 @@ class TensorFile:
         header += b"," + json.dumps(table).encode()[1:] if table else b"}"
         self._header = header + b" " * (-len(header) % 8)
         if len(self._header) > LONGEST_HEADER:
-            raise UserError(f"got a header of {len(self._header):,} bytes, expected at most {LONGEST_HEADER:,}")
+            raise UserError(
+                f"got a safetensors header of {len(self._header):,} bytes, expected at most {LONGEST_HEADER:,}"
+            )
 
     def write(self, path: Path) -> None:
         """Write the file atomically; returns when it is complete.

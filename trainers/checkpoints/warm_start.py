@@ -58,8 +58,8 @@ class WarmStart:
         if not any(self._only_adapter or isinstance(self._own[name], nn.Parameter) for name in self._fitting):
             hint = "; with model.lora, give the base model as model.path" if self._only_adapter else ""
             raise UserError(
-                f"train.init_from: got {self.file} with {_examples(self._stored)}, expected the names and shapes of"
-                f" this model, such as {_examples(self._own)}{hint}"
+                f"train.init_from: got {self.file} with {_examples(self._stored)}, expected the parameter names and"
+                f" shapes of this model, such as {_examples(self._own)}{hint}"
             )
 
     def load(self) -> None:
@@ -125,8 +125,9 @@ def _find_file(source: str) -> Path:
         path = weights_file(path)
     if not path.is_file():
         raise UserError(
-            f"train.init_from: got {path}, which does not exist, expected a finished run, its folder best/, or a"
-            " weights file; to resume a run that has checkpoints and no frozen weights, set it to null"
+            f"train.init_from: got {path}, which does not exist; expected a finished run, its folder best/, or a"
+            " weights file. If you are resuming a run that has checkpoints and no frozen weights, set"
+            " train.init_from=null"
         )
     return path
 

@@ -43,8 +43,8 @@ def build(
     if encoding is not None and encoding.task == "language_model":  # nothing is fitted on a corpus
         encoding = None
     if encoding is not None and regression != (encoding.preprocessing.target_scale is not None):
-        got, expected = ("regression", "the task") if regression else ("another task", "regression,")
-        raise UserError(f"task: got {got}, expected {expected} with which the model was trained")
+        got, expected = ("regression", "another task") if regression else ("another task", "regression")
+        raise UserError(f"task: got {got}, but the model was trained for {expected}")
     if not isinstance(config, CustomData):
         data = _build_registered(config, encoding, regression)
     elif config.partition == {"name": "own"} and "RANK" not in os.environ:
@@ -52,7 +52,7 @@ def build(
     else:
         data = build_custom(config, encoding, regression)
     if encoding is not None and (difference := encoding.difference(data.encoding())):
-        raise UserError(f"{difference}, with which the model was trained")
+        raise UserError(f"{difference}, which the model was trained on")
     return data.to(device)
 
 
@@ -60,7 +60,7 @@ def _build_registered(config: DataConfig, encoding: Encoding | None, regression:
     name: str = config.name  # type: ignore[attr-defined]
     if isinstance(split_options(config).partition, OwnConfig):
         raise UserError(
-            "got data.partition own for a built-in data set, expected iid, dirichlet or classes; choose one of these,"
+            "got data.partition=own for a built-in data set, expected iid, dirichlet or classes; choose one of these,"
             " or set data.name to a custom function that loads each worker's shard"
         )
     if regression:
@@ -79,7 +79,10 @@ def _resumed(config: DataConfig, name: str, encoding: Encoding) -> Data:
     fitted = encoding.preprocessing
     kinds = isinstance(config, TableConfig), isinstance(config, ImageConfig)
     if kinds != (fitted.table is not None, fitted.images is not None):
-        raise UserError(f"data.name: got {name}, expected the kind of data with which the model was trained")
+        raise UserError(
+            f"data.name: got {name}, expected the same kind of data (images, a table or custom data) that the model was"
+            " trained on"
+        )
     if isinstance(config, TableConfig) and fitted.table is not None:
         found = table_dataset.split_table(config, fitted.table, encoding.class_names, is_resumed=True)
     elif isinstance(config, ImageFolderConfig) and fitted.images is not None:

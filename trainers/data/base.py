@@ -101,7 +101,7 @@ class DataConfig(SplitConfig):
         mean = normalize.get("mean") if isinstance(normalize, dict) else None
         if isinstance(mean, list) and any(isinstance(value, int | float) and value > 1 for value in mean):
             raise UserError(
-                f"got data.normalize.mean {mean}, expected values for pixels from 0 to 1; divide by 255, or copy"
+                f"got data.normalize.mean {mean}, expected values on a pixel scale of 0 to 1; divide by 255, or copy"
                 " the values of an earlier run from gosgd.open_run(RUN_DIR).preprocessing.normalize"
             )
         return normalize

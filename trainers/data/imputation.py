@@ -35,6 +35,6 @@ def impute(x: Tensor, means: Sequence[float] | None) -> None:
         if means is None:
             raise UserError(
                 "got missing values, but this run is from an earlier release that stored no means for imputation; fill"
-                " them in"
+                " in the missing values yourself"
             )
         x[:, feature].nan_to_num_(means[feature])

@@ -73,7 +73,7 @@ def collate_and_share(collate: Callable[[Any], Any], samples: Any) -> Any:
             raise
         needed = LoaderQueue(worker.num_workers, 1, sum(tensor.nbytes for tensor in tensors)).peak_bytes()
         raise UserError(
-            f"shared memory: got a full {DEV_SHM} of {size(shutil.disk_usage(DEV_SHM).total)}, expected {size(needed)}"
-            " for each DataLoader on this host; enlarge it, or lower data.loader_workers or the batch size"
+            f"out of shared memory: {DEV_SHM} ({size(shutil.disk_usage(DEV_SHM).total)}) is full, and each DataLoader"
+            f" on this host needs {size(needed)}; enlarge {DEV_SHM}, or lower data.loader_workers or the batch size"
         ) from None
     return batch

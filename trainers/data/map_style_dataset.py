@@ -243,8 +243,8 @@ def _preprocessing(
     if fitted is not None and (fitted.images or fitted.table):
         if own.images and (shape[0], full_scale) != (fitted.raw_shape[0], fitted.full_scale):
             raise UserError(
-                f"got {shape[0]}-channel images with pixels up to {full_scale}, expected {fitted.raw_shape[0]} channels"
-                f" up to {fitted.full_scale} as in training"
+                f"got {shape[0]}-channel images with pixel values up to {full_scale}, expected"
+                f" {fitted.raw_shape[0]}-channel images with values up to {fitted.full_scale}, as in training"
             )
         return own.model_copy(update={name: getattr(fitted, name) for name in ("mean", "std", "imputed", "table")})
     imputed = None

@@ -96,7 +96,10 @@ def _as_batch(samples: Any, preprocessing: Preprocessing) -> Tensor:
     try:
         raw = samples.detach().cpu() if isinstance(samples, Tensor) else torch.from_numpy(np.array(samples))
     except (TypeError, ValueError) as error:
-        raise UserError(f"got a {type(samples).__name__}, expected samples of numbers with one shape") from error
+        raise UserError(
+            f"got a {type(samples).__name__} that cannot be converted to a tensor, expected numeric samples that all"
+            " have the same shape"
+        ) from error
     full_scale = preprocessing.full_scale
     if full_scale is not None and not torch.equal(raw.double(), raw.double().round().clamp(0, full_scale)):
         raise UserError(

@@ -151,7 +151,8 @@ def statistics(
     if full_scale is None:
         dtype = inputs_of(train[:1]).dtype
         raise UserError(
-            f"data.normalize: got {normalize} for samples of {dtype}, expected 8-bit images; set data.normalize=true"
+            f"data.normalize: got {normalize}, which applies only to 8-bit images, but the samples are {dtype}; set"
+            " data.normalize=true"
         )
     if isinstance(normalize, GivenStatistics):
         means, deviations = normalize.of_channels(inputs_of(train[:1]).shape[1])

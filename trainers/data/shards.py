@@ -38,8 +38,8 @@ def shard_indices(data: Data, partition: AnyPartition, workers: int, seed: int) 
     size = data.train_size()
     if size is None:
         raise UserError(
-            "got data.partition for a data set that controls its own sampling, expected one with random access; return"
-            " a map-style Dataset, or return each worker's part and set data.partition.name=own"
+            "data.partition needs a data set with random access, but this one controls its own sampling; return a"
+            " map-style Dataset, or return each worker's shard and set data.partition.name=own"
         )
     return divide(partition, size, data.train_labels(), workers, seed)
 

@@ -37,8 +37,9 @@ def class_numbers(dataset: Any) -> dict[str, int]:
     for part in parts:
         if not part.items() <= largest.items():
             raise UserError(
-                f"got a ConcatDataset of the classes {listed(list(largest))} and {listed(list(part))}, expected the"
-                " same classes in each part; add the missing folders, or renumber the labels with a target_transform"
+                f"got a ConcatDataset whose parts have the classes [{listed(list(largest))}] and"
+                f" [{listed(list(part))}], expected the same classes in each part; add the missing class folders, or"
+                " renumber the labels with a target_transform"
             )
     return largest if all(parts) else {}
 

@@ -74,8 +74,8 @@ class LoaderData(Data):
         self._checked_classes = classes
         if test is None:
             raise UserError(
-                f"{path}: cannot hold out samples of an iterable dataset or a DataLoader with its own sampler; return"
-                " (train, test)"
+                f"{path}: cannot hold out samples for testing from an IterableDataset or a DataLoader with its own"
+                " sampler; return (train, test)"
             )
         if config.train_samples is not None:
             raise UserError(f"{path}: data.train_samples needs a data set with random access (a map-style Dataset)")
@@ -119,7 +119,7 @@ class LoaderData(Data):
             if names and label_mapping(loader, names, origin) is not None:
                 raise UserError(
                     f"{origin}: got the classes {listed(class_names(loader))}, expected {listed(names)}; add the"
-                    " missing ones, or renumber the labels with a target_transform"
+                    " missing classes, or renumber the labels with a target_transform"
                 )
         if len(names) == self.classes:
             self.class_names = names

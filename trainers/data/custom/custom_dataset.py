@@ -81,7 +81,7 @@ def build_custom(config: CustomData, encoding: Encoding | None = None, regressio
             raise _without_validation_split(path, "it does its own batching")
         return found
     if encoding is not None and (encoding.preprocessing.table or encoding.preprocessing.images):
-        raise UserError(f"data.name: got {path}, expected the kind of data with which the model was trained")
+        raise UserError(f"data.name: got {path}, expected the built-in data set that the model was trained on")
     if isinstance(found, Mapping) and "train" in found:  # as `datasets.load_dataset` returns
         validation = next((name for name in split_names.VALIDATION if name in found), None)
         if needs_validation and validation is not None:
@@ -98,8 +98,8 @@ def build_custom(config: CustomData, encoding: Encoding | None = None, regressio
     if isinstance(split_options(config).partition, OwnConfig):
         if test is None:
             raise UserError(
-                f"{path}: got one data set with data.partition own, expected a pair (train, test) with the same test"
-                " set in all workers"
+                f"{path}: got a single data set with data.partition=own, expected a pair (train, test) with the same"
+                " test set on all workers"
             )
         if needs_validation:
             raise _without_validation_split(path, "each worker has only its own shard")

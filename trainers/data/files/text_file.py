@@ -154,6 +154,6 @@ class TextFile:
         if invalid is not None:
             line = first_line + text.count("\n", 0, invalid.start())
             raise UserError(
-                f"{self.path}, line {line}: got the byte 0x{ord(invalid[0]) & 0xFF:02x}, expected {self.encoding}; set"
-                " data.encoding to that of the file, such as cp1251 or shift_jis"
+                f"{self.path}, line {line}: got the byte 0x{ord(invalid[0]) & 0xFF:02x}, which is not valid"
+                f" {self.encoding}; set data.encoding to the file's encoding, such as cp1251 or shift_jis"
             )

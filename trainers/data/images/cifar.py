@@ -144,7 +144,9 @@ class _ArraysOnly(pickle.Unpickler):
 
     def find_class(self, module: str, name: str) -> Any:
         if (module, name) not in _ALLOWED:
-            raise pickle.UnpicklingError(f"it asks for {module}.{name}, only numpy arrays and basic types are read")
+            raise pickle.UnpicklingError(
+                f"the file refers to {module}.{name}, but only NumPy arrays and basic types are allowed"
+            )
         return _ALLOWED[module, name]
 
 

@@ -234,7 +234,7 @@ def _separate(train: Split, test: Split) -> None:
     if both := in_train & in_test:
         raise UserError(
             f"data.labels: got {counted(len(both), 'held-out image')} such as {min(both)}, expected only training"
-            " images; remove their lines"
+            " images; remove the held-out images from the label file"
         )
     train.unlabelled = [path for path in train.unlabelled if str(path) not in in_test]
 
@@ -242,7 +242,7 @@ def _separate(train: Split, test: Split) -> None:
 def _named_test_folder(test_root: str, classes: list[str]) -> Path:
     folder = Path(test_root).expanduser()
     if not folder.is_dir():
-        raise UserError(f"data.test_root: found no folder {folder}, expected one with a folder for each class")
+        raise UserError(f"data.test_root: found no folder {folder}, expected a folder with one subfolder per class")
     return entered(folder, classes)
 
 
@@ -264,8 +264,8 @@ def _split_folders(config: ImageFolderConfig) -> tuple[Path, Path | None]:
         validation, test = named_held_out(root)
         if train_folder == entered(root) or not (validation or test):
             raise UserError(
-                f"data.test_labels: {root} has no val/ beside train/; set data.test_root to the folder of the held-out"
-                " images"
+                f"data.test_labels: {root} does not contain both train/ and val/; set data.test_root to the folder of"
+                " the held-out images"
             )
         return train_folder, (validation or test)[0]
     return train_folder, test_folder

@@ -89,8 +89,8 @@ def list_by_folders(folder: Path, classes: list[str] | None = None) -> Split:
     folders = subfolders(folder)
     if not folders:
         key = "data.labels" if classes is None else "data.test_labels"
-        fix = f"; if a file has the classes of its images, name it in {key}"
-        raise UserError(f"data.root: {folder} has no folders, expected one for each class{fix}")
+        fix = f"; if the labels are listed in a file, set {key} to that file"
+        raise UserError(f"data.root: {folder} has no subfolders, expected one for each class{fix}")
     split = Split(classes or [one.name for one in folders])
     for entry in folder.iterdir():
         if is_hidden(entry):

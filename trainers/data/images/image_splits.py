@@ -39,14 +39,14 @@ def find_splits(root: Path) -> tuple[Path, Path | None]:
             return entered(training[0]), None
         if root / "train" in folders:
             raise UserError(
-                f"data.root: {root} has train/ but no test/ or val/ beside it; set data.root to {root / 'train'}, and"
-                " data.test_root if there are held-out images; if train is a class, rename its folder"
+                f"data.root: {root} has train/ but no test/ or val/; set data.root to {root / 'train'} and, if you have"
+                " held-out images, data.test_root to their folder. If 'train' is a class name, rename its folder"
             )
         return root, None  # Train/ is a class beside Car/ and Bus/
     if len(training) > 1 and training[0].name != "train":
         raise UserError(
             f"data.root: {root} has {listed([folder.name for folder in training])}, expected one folder for training;"
-            " set data.root to it, and data.test_root to the held-out one"
+            " set data.root to the training folder and data.test_root to the folder of held-out images"
         )
     train_folder = entered(training[0])
     classes = [folder.name for folder in subfolders(train_folder)]

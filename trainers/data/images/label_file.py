@@ -111,7 +111,7 @@ def _one_image(images: _Images, cell: str, place: str, folder: Path) -> Path:
     if len(found) > 1:
         raise UserError(
             f"{place}: got {clip(cell, 60)!r}, which matches {counted(len(found), 'image')} such as {found[0]} and"
-            f" {found[1]}, expected one; add its folder and suffix"
+            f" {found[1]}, expected one; include the folder and the file extension in the name"
         )
     return found[0]
 
@@ -141,8 +141,7 @@ def _table(text: TextFile, images: _Images, folder: Path) -> tuple[Cells, list[C
                 found.pop((delimiter, 0), None)
     if not found:
         raise UserError(
-            f"{text.path}: got no row with the name of an image in {folder} and a class, expected rows such as"
-            " filename,label"
+            f"{text.path}: no row names both an image in {folder} and its class; expected rows such as filename,label"
         )
 
     def evidence(key: tuple[str, int]) -> tuple[int, int]:

@@ -95,7 +95,9 @@ def _read_backgrounds(path: Path, side: int) -> list[npt.NDArray[np.uint8]]:
         raise UserError(f"data.backgrounds: {path} holds no images ({', '.join(SUFFIXES)})")
     for name, image in zip(names, images, strict=True):
         if min(image.shape[:2]) < side:
-            raise UserError(f"{name}: is {image.shape[1]}x{image.shape[0]} pixels, expected {side} or more on a side")
+            raise UserError(
+                f"{name}: got an image of {image.shape[1]}x{image.shape[0]} pixels, expected at least {side}x{side}"
+            )
     return images
 
 

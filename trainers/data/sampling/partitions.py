@@ -179,7 +179,10 @@ def _checked(found: Any, path: str, size: int, workers: int) -> list[Integers]:
     """Return the result of a user's function as arrays. Its shards may overlap, and may leave samples out."""
     if not isinstance(found, list | tuple) or len(found) != workers:
         got = f"{len(found)} shards" if isinstance(found, list | tuple) else type(found).__name__
-        raise UserError(f"partition {path}: got {got}, expected a list with the indices of each of {workers} workers")
+        raise UserError(
+            f"partition {path}: got {got}, expected a list of {workers} shards, one sequence of sample indices per"
+            " worker"
+        )
     shards = [np.asarray(shard) for shard in found]
     for worker, shard in enumerate(shards):
         are_indices = not shard.size or (shard.dtype.kind in "iu" and shard.min() >= 0 and shard.max() < size)

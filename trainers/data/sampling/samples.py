@@ -37,8 +37,8 @@ def as_batch(found: Any, origin: str, classes: int | None = None) -> Batch:
     if len(parts) != 2 or not all(isinstance(part, Tensor) for part in (*inputs, parts[1])):
         got = ", ".join(type(part).__name__ for part in (found.values() if isinstance(found, Mapping) else parts))
         raise UserError(
-            f"{origin}: got batches of ({got}), expected (x, y): a tensor and its class numbers; or a dictionary of"
-            " tensors"
+            f"{origin}: got batches of ({got}), expected (x, y): a tensor of inputs and a tensor of labels, or else a"
+            " dictionary of tensors"
         )
     return _with_classes((inputs if several else inputs[0], parts[1]), origin, classes)
 

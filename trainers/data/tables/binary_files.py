@@ -82,7 +82,7 @@ class MemoryTable(TableFile):
             self._table = pa.Table.from_pylist(rows) if isinstance(rows, list | tuple) else pa.table(rows)
         except (TypeError, ValueError) as error:
             raise UserError(
-                f"got samples that do not form a table ({error}), expected rows with equal columns"
+                f"got samples that do not form a table ({error}), expected the same columns and types in every row"
             ) from error
         self.most_rows = self._table.num_rows
         if not self.most_rows:

@@ -262,7 +262,8 @@ class CellReader:
                 row = self.rows + cells.index(value).as_py()
                 raise UserError(
                     f"{self.file.place(row)}: column {column}: got {value!r}, expected an empty cell, because this"
-                    " column is empty in the first rows"
+                    " column has no name and is empty in the first rows; clear the cell, or name the column in a"
+                    " header row"
                 )
 
 

@@ -61,8 +61,8 @@ def choose_columns(file: TableFile, config: TableConfig) -> Columns:
     features = [column for column in filled if column not in {target, *ignored, *index}]
     if not features:
         raise UserError(
-            f"{file.path}: has no feature beside the target {file.name(target)}, expected one or more; remove a column"
-            " from data.ignore, or set data.index=false"
+            f"{file.path}: has no feature columns, only the target {file.name(target)}; remove a column from"
+            " data.ignore, or set data.index=false"
         )
     file.skipped += [f"column {file.name(column)} (an index; see data.index)" for column in index]
     _note_skipped(file, ignored, "data.ignore")
@@ -208,7 +208,8 @@ def _find(file: TableFile, key: str, wanted: str | int, visible: list[int]) -> i
         return visible[wanted] if wanted < 0 else wanted
     if file.names is None:
         raise UserError(
-            f"{file.path}: got {key} {wanted!r}, but the file has no header; give its number, or set data.header=true"
+            f"{file.path}: got {key} {wanted!r}, but the file has no header; give the column number instead, or set"
+            " data.header=true"
         )
     if not (found := _named(file, wanted)):
         known = clip(", ".join(file.names), 300)

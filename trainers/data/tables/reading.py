@@ -147,9 +147,9 @@ def _classes(
 def _reject_unknown_categories(train: CellReader) -> None:
     for column, value in train.unknown_categories.items():
         raise UserError(
-            f"{train.file.path}: column {train.file.name(column)}: got the category {clip(value, 60)!r}, expected those"
-            f" with which the model was trained: {listed(train.categories[column].values)}; restore them, or start a"
-            " new run"
+            f"{train.file.path}: column {train.file.name(column)}: got the category {clip(value, 60)!r}, expected one"
+            f" that the model was trained on: {listed(train.categories[column].values)}; restore the original data, or"
+            " start a new run"
         )
 
 
@@ -222,7 +222,7 @@ def _allocate(path: Path, rows: int, features: int) -> npt.NDArray[np.float64]:
     needed, available = _BYTES_PER_CELL * rows * features, available_memory()
     if needed > available:
         raise UserError(
-            f"{path}: got {rows:,} rows of {features:,} features, which need {needed:,} bytes of memory, expected"
-            f" at most the {available:,} of this machine; use fewer rows, or fewer columns with data.ignore"
+            f"{path}: {rows:,} rows of {features:,} features need {needed:,} bytes of memory, but only {available:,}"
+            " bytes are available; use fewer rows, or drop columns with data.ignore"
         )
     return np.empty((rows, features))

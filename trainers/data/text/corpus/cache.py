@@ -132,8 +132,8 @@ def _write(entry: Path, stamp: str, tokenize: Tokenize) -> tuple[Arrays, Account
         _clear(entry)
         if isinstance(error, OSError):
             raise UserError(
-                f"cannot write the tokens to {entry.parent} ({error.strerror}); make room, or set {FOLDER_VARIABLE} to"
-                " another folder"
+                f"cannot write the tokenized corpus to {entry.parent} ({error.strerror}); free up disk space, or set"
+                f" {FOLDER_VARIABLE} to another folder"
             ) from error
         raise
     return {name: map_file(entry / name, dtype) for name, (dtype, _) in shapes.items()}, account

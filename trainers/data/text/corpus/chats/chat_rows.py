@@ -174,7 +174,9 @@ class _Row:
         """Return the conversation of the entries. Only the answers among the last `trained` may count in the loss."""
         place = self._place
         if len(entries) > MOST_MESSAGES:
-            raise UserError(f"{place}: got {len(entries):,} messages, expected at most {MOST_MESSAGES:,}; split them")
+            raise UserError(
+                f"{place}: got {len(entries):,} messages, expected at most {MOST_MESSAGES:,}; split the conversation"
+            )
         converted = [messages_of(entry, f"{place}, message {at}") for at, entry in enumerate(entries, start=1)]
         messages = [message for of_entry in converted for message in of_entry]
         trained = sum(map(len, converted[len(entries) - trained :]))
