@@ -205,7 +205,7 @@ def test_a_recipe_is_found_by_name_and_a_file_of_that_name_wins() -> None:
             "no file and no recipe called 'recipes/mnist.yaml/x'; expected a path or one of digits, mnist",
         ),
         ("recipes", "recipes: got a directory, expected a YAML file"),
-        ("\0", "\\x00: got no access (embedded null byte), expected a readable file"),
+        ("\0", "\\x00: cannot read the file (embedded null byte)"),
     ],
 )
 def test_a_source_that_cannot_be_read_is_a_config_error(source: str, message: str) -> None:
@@ -228,7 +228,7 @@ def test_without_recipes_the_message_says_so(tmp_path: Path, monkeypatch: pytest
 
 
 def test_an_absurdly_long_source_is_a_config_error() -> None:
-    with pytest.raises(ConfigError, match=r"x\.\.\.: got no access \(File name too long\), expected a readable file"):
+    with pytest.raises(ConfigError, match=r"x\.\.\.: cannot read the file \(File name too long\)"):
         load("x" * 5000, [], Schema)
 
 

@@ -291,9 +291,9 @@ def test_a_message_stays_short_whatever_was_written() -> None:
 
 
 OVERRIDE_MISTAKES = {
-    "train.steps": "override 'train.steps': got no key and value, expected a.b.c=value",
-    "=3": "override '=3': got no key and value, expected a.b.c=value",
-    "train..steps=3": "override 'train..steps=3': got no key and value, expected a.b.c=value",
+    "train.steps": "override 'train.steps': expected KEY=VALUE, such as optimizer.lr=0.01",
+    "=3": "override '=3': expected KEY=VALUE, such as optimizer.lr=0.01",
+    "train..steps=3": "override 'train..steps=3': expected KEY=VALUE, such as optimizer.lr=0.01",
     "train.steps=x": "override 'train.steps=x': train.steps: got 'x' (text), expected an integer",
     "train.steps=": "override 'train.steps=': train.steps: got null (no value), expected an integer",
     "train.steps.x=3": "override 'train.steps.x=3': train.steps: got 5, expected a section",

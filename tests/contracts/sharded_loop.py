@@ -87,7 +87,12 @@ def second_model_apart() -> float:
 
 
 for method, options, complaint in (
-    ("none", {}, "got a model sharded with fully_shard for none, expected the method async_diloco"),
+    (
+        "none",
+        {},
+        "got the method none, which does not support a model sharded with fully_shard, "
+        "expected the method async_diloco",
+    ),
     ("gosgd", {"job": gosgd.Job.from_environment()}, "job= cannot be used with a model sharded with fully_shard"),
 ):
     try:

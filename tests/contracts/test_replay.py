@@ -113,7 +113,7 @@ def test_what_could_not_be_replayed_is_not_recorded(monkeypatch, tmp_path):
     with pytest.raises(ValueError, match=r"bfloat16 .*use float16, float32 or float64"):
         narrow.record(tmp_path, updates=True)
     narrow.step()
-    with pytest.raises(ValueError, match="`record` at step 1, expected"):
+    with pytest.raises(ValueError, match=r"record\(\) was called after the exchange had started \(at step 1\)"):
         narrow.record(tmp_path, updates=True)
     narrow.close()
     assert not list(tmp_path.iterdir())

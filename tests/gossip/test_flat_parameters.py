@@ -176,7 +176,7 @@ def test_complex_parameters_are_refused_and_complex_buffers_stay_out_with_a_word
     model.register_buffer("state", torch.ones(4, dtype=torch.complex64))
     assert FlatParameters(model).dimension == 32
     (said,) = caplog.messages
-    assert said.startswith("complex buffer 'state' stays out of the exchange, every worker keeps its own")
+    assert said.startswith("complex buffer 'state' is not exchanged, so each worker keeps its own copy")
     model.phase = nn.Parameter(torch.ones(4, dtype=torch.complex64))
     with pytest.raises(ValueError, match="the complex parameter 'phase'"):
         FlatParameters(model)
@@ -298,7 +298,7 @@ def test_a_buffer_of_another_type_stays_out_with_a_warning(caplog):
     model.register_buffer("moments", torch.zeros(3, dtype=torch.float64))
     assert FlatParameters(model).dimension == FlatParameters(Buffered()).dimension
     (told,) = caplog.messages
-    assert told.startswith("torch.float64 tensor on cpu 'moments' stays out of the exchange")
+    assert told.startswith("torch.float64 tensor on cpu 'moments' is not exchanged")
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.complex128])

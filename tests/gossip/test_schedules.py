@@ -189,7 +189,7 @@ def test_a_csv_file_is_read_as_programs_and_people_write_it(tmp_path, content):
         ("k.csv", "1,0\n0,1\nnan,nan\nnan,nan", "k.csv:3: got 'nan'"),
         ("k.csv", "1,0\n0,1\n1,0", "got 3 rows of 2 entries"),
         ("k.csv", "1,0\n#DIV/0!,1", "k.csv:2: got '#DIV/0!' as entry 1"),
-        ("k.csv", ",b,a\na,1,0\nb,0,1", "k.csv:1: got the columns b, a, expected the order of the rows: a, b"),
+        ("k.csv", ",b,a\na,1,0\nb,0,1", "k.csv:1: got the columns b, a, expected the same order as the rows: a, b"),
         ("k.csv", "", "got no numbers"),
         ("k.npy", "1,0\n0,1", "expected a file from numpy.save"),
     ],

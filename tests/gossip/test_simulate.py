@@ -262,7 +262,10 @@ def test_a_million_workers_are_simulated_in_100_mib():
         (lambda: Settings(2, 1, 1, variance=-1.0), "got variance=-1.0"),
         (lambda: Settings(2, 1, 1, variance=float("nan")), "got variance=nan"),
         (lambda: simulate(EASGDConfig(alpha=0.9), Settings(2, 1, 1)), "got alpha=0.9 for 2 workers.*diverge"),
-        (lambda: simulate(NoneConfig(), Settings(2, 1, 3), [4]), "got steps 4 to 4 to measure at, expected 1 to 3"),
+        (
+            lambda: simulate(NoneConfig(), Settings(2, 1, 3), [4]),
+            "measure: got steps 4 to 4, expected steps from 1 to 3",
+        ),
         (lambda: PerSynConfig.of(tau=0), "tau: got 0"),
         (lambda: PerSynConfig.of(rho=1.5), r"rho: got 1\.5"),
     ],

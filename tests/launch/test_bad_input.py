@@ -75,7 +75,7 @@ ARGUMENTS = {
     "a run of nobody": (["small.yaml", "--resume", "~nobody-here/run"], r"got ~nobody-here/run.*home"),
     "two run directories": (
         ["small.yaml", "--resume", "taken", "run.dir=new"],
-        r"--resume: got taken and run\.dir new, expected one directory: a run continues where it is",
+        r"--resume: got taken and run\.dir new, expected one directory, because a run is resumed in place",
     ),
     "no run to resume": (["small.yaml", "--resume", "taken"], r"--resume: got taken, expected auto, never, or"),
 }

@@ -69,7 +69,10 @@ def test_a_working_directory_that_was_removed_is_the_reason_given(tmp_path, monk
     monkeypatch.chdir(tmp_path / "removed")
     (tmp_path / "removed").rmdir()
     assert run(["validate", "digits"]) == 2
-    assert capsys.readouterr().err == "gosgd: the working directory no longer exists; change to it again with cd\n"
+    assert capsys.readouterr().err == (
+        "gosgd: the working directory no longer exists; "
+        "cd to an existing directory (if it was recreated, cd into it again)\n"
+    )
 
 
 def test_a_file_with_options_that_the_exchange_refuses_is_not_valid(job, capsys):

@@ -95,7 +95,7 @@ def test_the_first_pod_begins_the_job_and_others_join_when_it_trains(job, start)
 
 def test_nodes_that_divide_a_batch_can_be_elastic_and_are_told_its_size(job, capsys):
     assert main(["launch", "slurm", "own.yaml", "exchange={method: balanced_sync}", *NODES, "--nodes", "2"]) == 0
-    assert "global batch size stays that of one node's workers" in capsys.readouterr().err
+    assert "global batch size is that of a single node" in capsys.readouterr().err
     assert (job / "runs/own/join.sh").is_file()
 
 

@@ -159,7 +159,7 @@ def test_a_job_saves_before_its_time_is_up_is_queued_again_and_goes_on_to_the_en
     assert main([*again, "train.steps=400"]) == 2
     assert "got runs/own, whose run is finished; expected a new directory, or more" in capsys.readouterr().err
     assert main([*again, "train.steps=500"]) == 0
-    assert capsys.readouterr().err == "gosgd: the job continues the run in runs/own\n"
+    assert capsys.readouterr().err == "gosgd: the job will resume the existing run in runs/own\n"
     longer = RunDirectory("runs/own")
     longer.prepare(read("runs/own/launch.yaml", []), 2)
     longer.release()  # the longer job has started, and was lost before its end
@@ -340,7 +340,7 @@ def test_a_job_is_submitted_only_when_asked_for(slurm, capsys, monkeypatch):
     assert capsys.readouterr().err == "gosgd: sbatch ended with 1: invalid partition\n"
     monkeypatch.setenv("PATH", str(slurm))
     assert main([*arguments, "run.dir=other", "--submit"]) == 2
-    assert "--submit: sbatch is not in PATH; use a machine of the cluster" in capsys.readouterr().err
+    assert "--submit: sbatch is not in PATH; run this command on a login node" in capsys.readouterr().err
     assert not (slurm / "other").exists()
 
 

@@ -102,4 +102,4 @@ def test_a_shortage_that_the_launcher_cannot_foresee_is_an_error_instead_of_a_ha
     data = "data={name: 'large_batches:growing', classes: 2}"
     code, errors = train_on_tmpfs(job, 8 * MIB, *images, data, "--workers", "1")
     assert code == 2
-    assert "got a full /dev/shm of 8.39 MB, expected 67.1 MB for each DataLoader" in errors
+    assert "/dev/shm (8.39 MB) is full, and each DataLoader on this host needs 67.1 MB" in errors

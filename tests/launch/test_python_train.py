@@ -88,7 +88,7 @@ def test_mistakes_and_failures_are_exceptions(job):
     with pytest.raises(gosgd.RunFailedError, match="failed with exit code 7"):
         gosgd.train("own.yaml", ["model.name=parts:Failing", "run.restarts=0"])
     (job / "unguarded.py").write_text("import gosgd\ngosgd.train('small.yaml')")
-    with pytest.raises(ValueError, match="a module that its own job imports"):
+    with pytest.raises(ValueError, match="when the job's processes imported your module"):
         gosgd.train("own.yaml", ["model.name=unguarded:model"])
 
 

@@ -24,9 +24,9 @@ def test_a_worker_that_comes_back_with_another_model_is_given_up_and_the_others_
     (job / "slowly").touch()
     with meanwhile(change):
         assert main(["train", "own.yaml", "run.restarts=1", "train.steps=1000", f"run.dir={job}/run"]) == 0
-    (said,) = [line for line in capsys.readouterr().err.splitlines() if "refused" in line]
+    (said,) = [line for line in capsys.readouterr().err.splitlines() if "failed to start" in line]
     assert said.startswith(
-        "worker 1 refused to start, the others continue without it: got a different model on worker 0"
+        "worker 1 failed to start, and the other workers continue without it: got a different model on worker 0"
     )
     assert (summary_of(job)["steps"], summary_of(job)["interrupted"]) == (1000, False)
     assert job_directories() == []

@@ -52,7 +52,7 @@ def test_stored_updates_lead_to_the_final_weights_unless_the_trace_was_tampered_
     assert figures["largest_relative"] <= 1e-5
     assert 60 <= figures["moves"]["update"] <= 61  # a step that is under way at the end is finished
     assert figures["moves"]["push"] == figures["moves"]["merge"] > 5
-    for wrong, said in ((0.8, "the run did not do what its trace says"), (math.nan, "got weights that are NaN")):
+    for wrong, said in ((0.8, "the run did not do what its trace says"), (math.nan, "the weights contain NaN")):
         for path in (job / "updates" / "trace").glob("*.jsonl"):
             lines = [json.loads(line) for line in path.read_text().splitlines()]
             for line in lines:
@@ -76,7 +76,7 @@ def test_gradients_that_were_averaged_can_be_trained_again_with_plain_sgd_only(j
 
 def test_what_cannot_be_replayed_is_named(job, capsys):
     assert main(["replay", "nowhere"]) == 2
-    assert "got nowhere without config.resolved.yaml, expected a run directory" in capsys.readouterr().err
+    assert "got nowhere, which contains no config.resolved.yaml; expected a run directory" in capsys.readouterr().err
     (job / "plain").mkdir()
     (job / "small.yaml").rename(job / "plain" / "config.resolved.yaml")
     assert main(["replay", "plain"]) == 2

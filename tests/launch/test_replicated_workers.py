@@ -185,7 +185,7 @@ def test_hosts_with_groups_of_other_sizes_join(host, address):
             ["data.batch_size=31"],
             "got train.replicate 2 with data.batch_size 31, expected a batch size that is a multiple of 2",
         ),
-        (["train.shard=2"], "got shard 2 and replicate 2, expected one of them"),
+        (["train.shard=2"], "got shard=2 and replicate=2, expected only one of them above 1"),
         (["exchange={method: matrix, schedule: 'never:schedule'}"], "needs one process per worker"),
     ],
 )

@@ -162,7 +162,7 @@ def test_a_job_is_shown_by_its_address_until_its_host_is_silent(job, status, add
     (job / "slowly").touch()
     with serve(address):
         assert main(["status", str(address)]) == 2
-        assert "at which no job has begun" in capsys.readouterr().err
+        assert "where no job has been started" in capsys.readouterr().err
         with started(job, "train", "own.yaml", "train.steps=100000", "--listen", str(address)) as command:
             until(lambda: steps_made(0) > 2 and steps_made(1) > 2)
             found = status(str(address), lambda found: all_exchange(found) and found["steps"])

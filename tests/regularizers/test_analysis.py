@@ -83,13 +83,15 @@ def test_edm_as_a_regularizer_takes_positions_for_samples_and_layers_wide_enough
     model.eval()
     model(x)
     assert edm(torch.zeros(5, dtype=torch.long)) == 0
-    with pytest.raises(ValueError, match=r"got groups 5, more than any layer has units: 0 \(4 units\), 3 \(3 units\)"):
+    with pytest.raises(
+        ValueError, match=r"got groups=5, but every layer has fewer units than that: 0 \(4 units\), 3 \(3 units\)"
+    ):
         Edm(model, groups=5)
     with pytest.raises(ValueError, match="groups: got 1"):
         Edm(model, groups=1)
     alone = Edm(model.train(), groups=3, layers=["3"])
     model(x[:1])
-    with pytest.raises(ValueError, match="got a batch of 1 sample of layer '3', expected at least 2"):
+    with pytest.raises(ValueError, match="got a batch of 1 sample in layer '3', expected at least 2"):
         alone(torch.zeros(1, dtype=torch.long))
 
 

@@ -112,8 +112,8 @@ def test_a_named_layer_is_followed_and_another_module_gives_its_output(options, 
     ("function", "warning"),
     [
         (lambda m, x: m.a(x).abs(), "has found no activation function"),
-        (lambda m, x: m.a(m.b(x).relu() if m.training else x).relu(), "another path through the model: b;"),
-        (lambda m, x: (m.a(x) if m.training else m.norm(m.a(x))).relu(), "another path through the model: a;"),
+        (lambda m, x: m.a(m.b(x).relu() if m.training else x).relu(), "the same path through the model: b;"),
+        (lambda m, x: (m.a(x) if m.training else m.norm(m.a(x))).relu(), "the same path through the model: a;"),
     ],
 )
 def test_what_cannot_be_followed_causes_one_warning(function, warning, caplog):

@@ -165,7 +165,9 @@ def test_statistics_per_position_make_each_position_a_neuron():
         Shade(network(), statistics="position")
     model = nn.Sequential(nn.Conv2d(2, 3, 3), nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(3, 2)).double()
     Shade(model, statistics="position", example_inputs=x)
-    with pytest.raises(ValueError, match=r"got an output \(6, 3, 5, 5\) of layer '0', expected .*statistics of shape"):
+    with pytest.raises(
+        ValueError, match=r"got an output of shape \(6, 3, 5, 5\) from layer '0', expected .*statistics of shape"
+    ):
         model(torch.randn(6, 2, 7, 7, dtype=torch.double))
 
 

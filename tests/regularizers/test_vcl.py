@@ -125,5 +125,7 @@ def test_invalid_options_and_inputs_are_refused():
         model(x[:7])
     model = nn.Sequential(nn.Conv2d(2, 3, 3), nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(3, 2))
     VarianceConstancy(model, n=2, example_inputs=x)
-    with pytest.raises(ValueError, match=r"got an output \(8, 3, 6, 6\) of layer '0', expected the same sample shape"):
+    with pytest.raises(
+        ValueError, match=r"got an output of shape \(8, 3, 6, 6\) from layer '0', expected the same shape per sample"
+    ):
         model(torch.randn(8, 2, 8, 8))

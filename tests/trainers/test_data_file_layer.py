@@ -127,7 +127,7 @@ def test_western_text_that_is_not_unicode_is_read_as_cp1252_with_a_warning(read)
 )
 def test_a_corpus_is_not_read_as_cp1252_if_that_would_garble_it(content, says):
     Path("t.csv").write_bytes(content)
-    with pytest.raises(UserError, match=f"{says}, expected utf-8; set data.encoding"):
+    with pytest.raises(UserError, match=f"{says}, which is not valid utf-8; set data.encoding"):
         built(name="text", path="t.csv")
 
 
@@ -176,7 +176,7 @@ REFUSED = {
     "two.csv.zip": (zipped(CSV, ["a.csv", "b.csv"]), {}, "got a ZIP archive, .* unpack or export it"),
     "t.xlsx": (zipped(CSV, ["a.xml", "b.xml"]), {}, "got an Excel workbook, .* unpack or export it"),
     "pointer.parquet": (b"version https://git-lfs.github.com/spec/v1\n", {}, "run git lfs pull"),
-    "given.csv": (CSV + b"1,\xe9\n", {"encoding": "utf-8"}, "line 42: got the byte 0xe9, expected utf-8"),
+    "given.csv": (CSV + b"1,\xe9\n", {"encoding": "utf-8"}, "line 42: got the byte 0xe9, which is not valid utf-8"),
     "odd.csv": (b"size,text\n1,\xe9\n1", {"encoding": "utf-32"}, "cannot be read as utf-32 .* set data.encoding"),
     "wide.csv": (CSV + b"1,a,b\n", {}, "42: got 3 cells, expected 2 separated by ','"),
 }

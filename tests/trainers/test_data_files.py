@@ -191,7 +191,9 @@ class Addresses:
 def test_a_pickle_that_would_run_code_is_refused(tmp_path):
     path = tmp_path / "batch"
     path.write_bytes(pickle.dumps({"data": Attack(str(tmp_path / "harmed"))}))
-    with pytest.raises(ValueError, match=r"batch: cannot be unpickled \(it asks for \w+\.open, only numpy arrays"):
+    with pytest.raises(
+        ValueError, match=r"batch: cannot be unpickled \(the file refers to \w+\.open, but only NumPy arrays"
+    ):
         read_arrays(path)
     assert not (tmp_path / "harmed").exists()
 

@@ -61,11 +61,11 @@ def spoil_class(root):
     ("make", "says"),
     [
         (lambda root: root.rmdir(), "found no folder .*images, expected one with train/ and test/"),
-        (lambda root: None, "images has no folders, expected one for each class"),
+        (lambda root: None, "images has no subfolders, expected one for each class"),
         (lambda root: folder(root, {"a": 3}), "has only the class 'a', expected at least two"),
         (lambda root: folder(root, {"a": 3, "b": 0}), r"images/b has no images \(\.bmp"),
-        (lambda root: folder(root, {"train": 3, "b": 1}), "has train/ but no test/ or val/ beside it; set data.root"),
-        (lambda root: folder(root, {"Train": 3, "Test": 1}), "Train has no folders, expected one for each class"),
+        (lambda root: folder(root, {"train": 3, "b": 1}), "has train/ but no test/ or val/; set data.root"),
+        (lambda root: folder(root, {"Train": 3, "Test": 1}), "Train has no subfolders, expected one for each class"),
         (lambda root: folder(root, {"Train": 3, "training": 3, "val": 1}), "expected one folder for training"),
         (
             lambda root: (folder(root / "train", {"cat": 3, "dog": 1}), folder(root / "val", {"dogs": 3})),

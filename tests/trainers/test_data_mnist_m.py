@@ -97,7 +97,10 @@ def test_backgrounds_come_from_a_folder_too(folder):
         (lambda path: path.write_bytes(b"PK\x03\x04"), r"bad\.npz: cannot be read as \.npz"),
         (lambda path: np.savez(path, other=np.zeros(1)), r"bad\.npz: got no array images"),
         (lambda path: np.savez(path, images=np.zeros((2, 40, 40, 3))), r"got images float64 \[2, 40, 40, 3\]"),
-        (lambda path: np.savez(path, images=np.zeros((1, 40, 20, 3), np.uint8)), r"images\[0\]: is 20x40 pixels"),
+        (
+            lambda path: np.savez(path, images=np.zeros((1, 40, 20, 3), np.uint8)),
+            r"images\[0\]: got an image of 20x40 pixels",
+        ),
         (lambda path: np.savez(path, images=np.zeros((0, 40, 40, 3), np.uint8)), r"bad\.npz holds no images"),
         (lambda path: path.mkdir(), r"bad\.npz holds no images"),
         (lambda path: (path.mkdir(), (path / "a.png").write_bytes(b"no")), r"a\.png: cannot be read as an image"),

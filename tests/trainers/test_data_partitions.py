@@ -153,7 +153,7 @@ def test_a_function_keeps_its_own_parameter_partition():
         (["data.partition.name=iid", "data.train_samples=2"], "worker 2 none of the 2 samples"),
         ([f"data={{name: text, path: {__file__}, partition: {{name: dirichlet, alpha: 1}}}}"], "without known classes"),
         ([custom("numbers", "{name: dirichlet, alpha: 0}")], "partition.alpha"),
-        ([custom("stream", "{name: iid}")], "expected one with random access"),
+        ([custom("stream", "{name: iid}")], "needs a data set with random access"),
         ([custom("single", "{name: own}")], r"expected a pair \(train, test\)"),
         ([custom("numbers", "{name: own}", "held_out: validation")], "only its own shard"),
         ([listed([[0], [1]])], "got 2 shards"),

@@ -63,10 +63,14 @@ def test_large_offsets_keep_their_digits(tmp_path):
             {"target": "kid"},
             r"data.target 'kid', but the file has columns x, kind; did you mean 'kind'",
         ),
-        ("1,a\n2,b\n", {"target": "kind"}, "the file has no header; give its number"),
+        ("1,a\n2,b\n", {"target": "kind"}, "the file has no header; give the column number"),
         ("1,a\n2,b\n", {"target": 2}, r"data.target 2, expected a column number from -2 to 1"),
         ('x,y\n"1,a\n', {}, r"t\.csv:2: got 1 cell, expected 2 .* check the quotes"),
-        ("x,y\n1,\udcff\n", {"encoding": "utf-8"}, "line 2: got the byte 0xff, expected utf-8; set data.encoding"),
+        (
+            "x,y\n1,\udcff\n",
+            {"encoding": "utf-8"},
+            "line 2: got the byte 0xff, which is not valid utf-8; set data.encoding",
+        ),
     ],
 )
 def test_a_table_that_cannot_be_read_says_where(tmp_path, text, options, says):

@@ -155,7 +155,7 @@ def test_an_ambiguous_or_damaged_table_is_refused_with_the_cause(content, says):
 
 def test_a_table_that_does_not_fit_into_memory_is_refused(monkeypatch):
     monkeypatch.setattr(reading, "available_memory", lambda: 100)
-    with pytest.raises(UserError, match=r"need 768 bytes of memory, expected at most the 100 .* data\.ignore"):
+    with pytest.raises(UserError, match=r"need 768 bytes of memory, but only 100 .* data\.ignore"):
         read(CLEAN)
 
 

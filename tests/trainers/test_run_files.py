@@ -222,7 +222,9 @@ def test_a_run_directory_belongs_to_one_job_at_a_time(tmp_path, monkeypatch):
     directory.prepare(loaded, workers=1)
     with reaped([in_new_process(RunDirectory, tmp_path / "run")]) as (again,):
         again.answer()
-        running = r"in which another job is running; expected a directory of its own \(.*: delete .*/run/lock\)"
+        running = (
+            r"in which another job is running; expected a separate directory for each job \(.*: delete .*/run/lock\)"
+        )
         with pytest.raises(RemoteError, match=running):
             again.ask("prepare", loaded, 1)
         directory.release()

@@ -138,7 +138,7 @@ def test_custom_data_sets_are_matched_by_class_name(custom):
 def test_classes_that_cannot_be_matched_are_rejected(custom):
     with pytest.raises(ValueError, match="the test set: got the class 'd'"):
         custom(named("abc"), named("abd"))
-    with pytest.raises(ValueError, match="got a ConcatDataset of the classes a, b, c and b, c"):
+    with pytest.raises(ValueError, match=r"got a ConcatDataset whose parts have the classes \[a, b, c\] and \[b, c\]"):
         custom(ConcatDataset([named("abc"), named("bc")]), named("abc"))
     with pytest.raises(ValueError, match="the test set: got the classes b, c"):
         custom(DataLoader(named("abc"), sampler=RandomSampler(range(3), True)), named("bc"))

@@ -251,7 +251,10 @@ def test_models_of_transformers_train_on_texts_and_on_dictionaries_of_tensors():
     trained(f"model={{name: 'transformers:GPT2LMHeadModel', attn_implementation: eager, {size}: 256}}", steps=1)
     with pytest.raises(ValueError, match=r"GPT2LMHeadModel has no option 'n_layers'; did you mean 'n_layer'"):
         trained("model={name: 'transformers:GPT2LMHeadModel', n_layers: 1}")
-    with pytest.raises(ValueError, match=r"got a model for 20 token ids, expected 256; set model\.vocab_size"):
+    with pytest.raises(
+        ValueError,
+        match=r"got a model with a vocabulary of 20 tokens, expected at least 256 for this data; set model\.vocab_size",
+    ):
         trained(f"model={{name: 'transformers:GPT2LMHeadModel', {size}: 20}}")
 
 
