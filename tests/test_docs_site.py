@@ -1,18 +1,21 @@
-"""The extensions that make a site of the manual, on a repository of three pages. `make docs` builds the real one."""
+"""The extensions that make a site of the manual, on a repository of a few pages. `make docs` builds the real one."""
 
+import re
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+from support.browser import browse
 
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parent.parent
 FILES = {
     "README.md": "# Project\n",
-    "docs/README.md": "# Index\n\n## First steps\n\n- [Start](start.md): the first page\n",
-    "docs/start.md": "# Begin\n\n[A folder](../code) and [a file](../code/a.py).\n\n$$x^2$$\n",
+    "docs/README.md": "# Index\n\n## First steps\n\n- [Start](start.md): the first page\n- [Sizes](sizes.md): more\n",
+    "docs/sizes.md": "# Sizes\n\n## Batch size\n\nChoose it.\n\n## The largest batch size\n\nMemory limits it.\n",
+    "docs/start.md": "# Begin\n\n[A folder](../code) and [a file](../code/a.py).\n\n$$x^2$$\n\n## Batch\n\nAny size.\n",
     "code/a.py": "ANSWER = 42\n",
     "code/inner/b.txt": "<b>\n",
 }
@@ -55,9 +58,11 @@ def test_formulas_need_nothing_from_another_host(site):
     assert 'src="http' not in page
 
 
-def test_the_search_page_loads_the_custom_ranking(site):
-    assert "language_data.js" in (site / "search.html").read_text()
-    assert "headingMatch" in (site / "_static/language_data.js").read_text()
+def test_the_search_lists_each_page_once_ranks_by_heading_and_tolerates_an_unknown_word(site, tmp_path):
+    url = f"{(site / 'search.html').as_uri()}?q=batch+size+zebra"
+    page = browse(url, tmp_path, "--virtual-time-budget=10000", "--dump-dom")
+    results = page.partition('class="search">')[2].partition("</ul>")[0]
+    assert re.findall(r'href="docs/(\w+)\.html', results) == ["sizes", "start"]
 
 
 def test_a_broken_link_and_a_page_that_the_index_lacks_fail_the_build(tmp_path):

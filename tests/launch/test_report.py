@@ -4,17 +4,15 @@ import base64
 import csv
 import io
 import json
-import os
 import shutil
-import subprocess
 import time
 from html.parser import HTMLParser
 
 import pytest
 import yaml
 from launching import PARTS, in_step, started
+from support.browser import browse
 from support.commands import main
-from support.optional_software import need_chromium
 
 from gosgd.configs.loader import flatten
 from gosgd.launch.cli.main import main as command_line
@@ -174,7 +172,7 @@ def test_a_run_of_one_line_a_worker_shows_it_as_a_point(finished, tmp_path):
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        (["{empty}"], "without config.resolved.yaml, expected a run directory"),
+        (["{empty}"], "which contains no config.resolved.yaml; expected a run directory"),
         (["{run}", "{run}"], "the same RUN_DIR twice"),
         (["{run}", "--out", "{empty}/page.pdf"], "expected a name that ends in .html"),
         (["{run}", "--out", "{empty}/no/page.html"], "whose folder does not exist"),
@@ -192,18 +190,10 @@ def test_mistakes_are_told_in_a_line(finished, tmp_path, capsys, arguments, said
 def test_the_page_is_drawn_by_a_browser(finished, tmp_path):
     from matplotlib import image
 
-    browser = need_chromium()
     page = tmp_path / "page.html"
     assert report([*map(str, finished), "--out", str(page)]) == 0
     shot = tmp_path / "shot.png"
-    options = ["--headless", "--disable-gpu", "--disable-dev-shm-usage", "--window-size=1200,3000", "--no-first-run"]
-    # The page needs no network, and the browser must not contact its vendor.
-    options += ["--disable-background-networking", "--disable-component-update", "--disable-sync", "--disable-quic"]
-    options += ["--host-resolver-rules=MAP * ~NOTFOUND", "--no-proxy-server"]
-    if os.geteuid() == 0:  # Chromium does not start as root with its sandbox
-        options.append("--no-sandbox")
-    command = [browser, *options, f"--user-data-dir={tmp_path}/profile", f"--screenshot={shot}", f"file://{page}"]
-    subprocess.run(command, check=True, capture_output=True)
+    browse(page.as_uri(), tmp_path / "profile", "--window-size=1200,3000", f"--screenshot={shot}")
     seen = image.imread(shot)[..., :3]
     ground = seen[2, 2]
     cards = (abs(seen - 1.0).max(2) < 0.01).mean()
