@@ -64,7 +64,9 @@ def test_images_lie_symmetrically_about_0_where_asked_for(tmp_path):
     x, raw = (whole(built(name="digits", normalize=how).train_eval_batches())[0] for how in ("symmetric", False))
     assert torch.allclose(x, 2 * raw - 1, atol=1e-6)
     np.savez(tmp_path / "table.npz", x=np.eye(10), y=np.arange(10) % 2)
-    with pytest.raises(ValueError, match=r"data\.normalize: got symmetric for samples of torch\.float\d+, expected 8"):
+    with pytest.raises(
+        ValueError, match=r"data\.normalize: got symmetric, .* only to 8-bit images, .* torch\.float\d+"
+    ):
         built(name="table", path=str(tmp_path / "table.npz"), normalize="symmetric")
 
 

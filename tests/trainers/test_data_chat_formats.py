@@ -313,7 +313,10 @@ def test_fields_that_are_not_used_are_named(row, warning):
     ("row", "message"),
     [
         ({"messages": [user([{"type": "image_url"}])]}, "message 1: got a content part of type 'image_url'"),
-        ({"messages": [assistant([{"type": "reasoning", "steps": 2}])]}, "got the keys 'type, steps' as a part"),
+        (
+            {"messages": [assistant([{"type": "reasoning", "steps": 2}])]},
+            "got the keys 'type, steps' in a reasoning block",
+        ),
         ({"messages": [{"role": None, "content": "Q"}]}, "message 1: got null .* as the role, expected"),
         ({"messages": [{"speaker": "a", "says": "b"}]}, "message 1: got the keys 'speaker, says', expected .* `role`"),
         ({"messages": [user("Q"), assistant(None)]}, "message 2: got the keys 'role, content' and no text"),
