@@ -12,7 +12,7 @@ from gosgd.trainers.models.layers import convolution_stacks
 
 
 class AlexNetConfig(ModelConfig):
-    """Options of `alexnet`: the defaults are section 4.4.1 of Blot's thesis; section 5.4 has `kernel: 5` and `pool: 2`.
+    """The small AlexNet from section 4.4.1 of Blot's thesis. For that of section 5.4, set `kernel: 5` and `pool: 2`.
 
     Args:
         filters: channels of each convolution.

@@ -21,7 +21,7 @@ STACKS = (
 
 
 class Elu11Config(ModelConfig):
-    """Options of `elu11`: the default activation is `elu`, as in the source."""
+    """The 11-layer CNN of the VCL paper."""
 
     deep: ClassVar[bool] = True
 

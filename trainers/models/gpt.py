@@ -16,7 +16,7 @@ _STD = 0.02
 
 
 class GptConfig(Config):
-    """Options of `gpt`; GPT-2 has 12 layers, 12 heads, width 768 and context 1024.
+    """A GPT language model. For the size of GPT-2, use 12 layers, 12 heads, width 768 and context 1024.
 
     Args:
         layers: number of transformer blocks.

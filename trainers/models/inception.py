@@ -19,7 +19,7 @@ BLOCKS = (
 
 
 class InceptionConfig(ModelConfig):
-    """Options of `inception`: the default normalization is `batch`, as in the source."""
+    """A small Inception network, with batch normalization by default."""
 
     deep: ClassVar[bool] = True
 

@@ -14,9 +14,7 @@ from gosgd.utils.errors import UserError
 
 
 class LeNetConfig(ModelConfig):
-    """Options of `lenet`: section 3.4.1 of Blot's thesis by default.
-
-    `kernels: [5, 3, 3], pool: 2` is the MNIST-M CNN of its section 4.4.3.1.
+    """The CNN from section 3.4.1 of Blot's thesis. For its MNIST-M CNN, set `kernels: [5, 3, 3]` and `pool: 2`.
 
     Args:
         filters: channels of each convolution.

@@ -34,7 +34,7 @@ class Lora(Config):
 
 
 class PretrainedConfig(Config):
-    """Options of `pretrained`, a causal language model or an image classifier of transformers or timm.
+    """A causal language model or an image classifier from transformers or timm.
 
     Args:
         path: folder, or name on the Hub, optionally with `@revision`. Give the folder of a LoRA adapter to continue

@@ -14,9 +14,7 @@ STACKS = [[(filters, 3)] * count for filters, count in ((64, 2), (128, 2), (256,
 
 
 class Vgg16Config(ModelConfig):
-    """Options of `vgg16`.
-
-    The default normalization is `batch`, because thirteen convolutions hardly learn without it.
+    """VGG-16, with batch normalization by default because its thirteen convolutions hardly learn without it.
 
     Args:
         hidden: units of each fully connected layer before the classifier; the original model for 224×224 images has

@@ -212,7 +212,9 @@ def _split(groups: list[Group], model: nn.Module, exclude: Sequence[str]) -> lis
 
 
 class MuonConfig(AdamWConfig):
-    """Options of `muon`, see `gosgd.MuonAdamW`; `beta1`, `beta2` and `eps` are those of AdamW.
+    """Muon for the hidden weight matrices and AdamW for all other parameters; see `gosgd.MuonAdamW`.
+
+    `beta1`, `beta2` and `eps` apply to AdamW.
 
     Args:
         momentum: decay of Muon's moving average of the gradient.

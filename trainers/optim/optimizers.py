@@ -117,7 +117,7 @@ def _check_option_names(group: GroupOptions, known: Iterable[str], prefix: str =
 
 
 class SgdConfig(OptimizerConfig):
-    """Options of `sgd`, as in `torch.optim.SGD`.
+    """Uses `torch.optim.SGD`.
 
     Args:
         momentum: momentum factor.
@@ -139,7 +139,7 @@ class SgdConfig(OptimizerConfig):
 
 
 class AdamConfig(OptimizerConfig):
-    """Options of `adam`, as in `torch.optim.Adam`: its weight decay is added to the gradient.
+    """Uses `torch.optim.Adam`, which adds the weight decay to the gradient.
 
     Args:
         beta1: decay of the moving average of the gradient.
@@ -155,7 +155,7 @@ class AdamConfig(OptimizerConfig):
 
 
 class AdamWConfig(AdamConfig):
-    """Options of `adamw`, as in `torch.optim.AdamW`, with decoupled weight decay."""
+    """Uses `torch.optim.AdamW`, which has decoupled weight decay."""
 
     name: Literal["adamw"] = "adamw"  # type: ignore[assignment]
     weight_decay: float = Field(0.01, ge=0)

@@ -106,7 +106,7 @@ class QHM(Optimizer):
 
 
 class QhmConfig(OptimizerConfig):
-    """Options of `qhm`, see `gosgd.trainers.optim.QHM`.
+    """SGD with quasi-hyperbolic momentum; see `gosgd.trainers.optim.QHM`.
 
     Args:
         lr: learning rate; each gradient moves the weights by lr times that gradient in total, whatever the momentum.

@@ -18,7 +18,7 @@ from gosgd.utils.errors import UserError
 
 
 class RegressionConfig(TaskConfig):
-    """Options of `regression`, which reports `mae` and `rmse` in the target's units."""
+    """Regression, which reports `mae` and `rmse` in the target's units."""
 
     name: Literal["regression"] = "regression"
 

@@ -25,7 +25,7 @@ _VALIDATION_SHARE = 12
 
 
 class MnistMConfig(FilesConfig):
-    """Options of MNIST-M; `root` and `download` refer to MNIST."""
+    """MNIST digits blended with patches of natural images; `root` and `download` refer to MNIST."""
 
     name: Literal["mnist_m"] = "mnist_m"
     backgrounds: str = Field(

@@ -20,7 +20,7 @@ _SUFFIXES = (".bin", ".npy")
 
 
 class TokensConfig(NextTokenConfig):
-    """Options of token files, which are memory-mapped."""
+    """Pretokenized text in memory-mapped files."""
 
     name: Literal["tokens"] = "tokens"
     path: str = Field(
