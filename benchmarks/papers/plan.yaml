@@ -5,6 +5,7 @@
 - {recipe: figure_2_5}
 - {recipe: figure_5_3}
 - {recipe: table_4_1_mlp, arms: [none, weight decay, dropout, SHADE, mean_square]}
+- {recipe: table_4_1_readings}
 - {recipe: table_4_1_mlp}
 - {recipe: figure_2_4_full}
 - {recipe: table_3_1_full}

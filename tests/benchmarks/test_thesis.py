@@ -216,7 +216,7 @@ def test_the_index_lists_all_stored_results():
 def test_the_index_has_every_recipe_of_a_paper_and_our_means_beside_its_values(tmp_path):
     of_papers = {name for name in recipe.names() if recipe.read(name).source.startswith(("Thesis", "Variance"))}
     listed = {name for figure in result_index.figures() for name in (figure.recipe, *figure.results)}
-    assert of_papers - listed == {"figure_a_1", "figure_2_3_readings"}, "which belong to figure 2.3"
+    assert of_papers - listed == {"figure_a_1", "figure_2_3_readings", "table_4_1_readings"}, "variants of listed ones"
     found = {"none": [20.0, 22.0], "REVE": [19.0, 20.0]}
     rows = [
         {"row": "AlexNet", "arm": arm, "seed": seed, "figures": found[arm][seed]} for arm in found for seed in (0, 1)
