@@ -76,7 +76,7 @@ def test_gradients_that_were_averaged_can_be_trained_again_with_plain_sgd_only(j
 
 def test_what_cannot_be_replayed_is_named(job, capsys):
     assert main(["replay", "nowhere"]) == 2
-    assert "got nowhere, which contains no config.resolved.yaml; expected a run directory" in capsys.readouterr().err
+    assert "got nowhere without config.resolved.yaml, expected a run directory" in capsys.readouterr().err
     (job / "plain").mkdir()
     (job / "small.yaml").rename(job / "plain" / "config.resolved.yaml")
     assert main(["replay", "plain"]) == 2

@@ -126,7 +126,9 @@ def test_workers_that_do_not_fit_into_the_gpus_are_told_what_would(tmp_path, mon
     if not advice:
         check_gpu_memory(memory, workers, shard, gpus)
         return
-    with pytest.raises(ValueError, match=rf"21\.5 GB of GPU memory each.* with 25\.8 GB, expected {advice}$"):
+    with pytest.raises(
+        ValueError, match=rf"21\.5 GB of GPU memory each.* with 25\.8 GB, expected them to fit; use {advice}$"
+    ):
         check_gpu_memory(memory, workers, shard, gpus)
 
 
