@@ -220,6 +220,6 @@ def _python_program(command: str) -> str:
             if re.match(rb"#!.*python", file.readline(4096)):
                 return path
     raise UserError(
-        f"--no-python: got {command}, expected an executable Python script, because gosgd runs inside the script's"
-        " process; call `gosgd run SCRIPT` from that program instead"
+        f"--no-python: got {command}, expected an executable Python script, because gosgd cannot launch other"
+        " programs; if this is a wrapper, run it directly and let it call `gosgd run SCRIPT`"
     )

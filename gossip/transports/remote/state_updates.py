@@ -171,6 +171,6 @@ class Codec:
             size = struct.calcsize(f"<{2 * min(count, _MAX_WORDS)}Q")
             numbers = struct.unpack(f"<{2 * count}Q", zlib.decompressobj().decompress(content[_HEADER.size :], size))
         except (struct.error, zlib.error) as error:
-            raise ValueError(f"got a state update that cannot be read: {error}") from None
+            raise ValueError(f"cannot decode a status message from a worker on another host: {error}") from None
         words = dict(zip(numbers[:count], numbers[count:], strict=True))
         return StateUpdate(Member(rank, generation), serial, confirmed, ended, complete, words)

@@ -139,7 +139,9 @@ class Experiment:
             except Exception as error:
                 if not is_out_of_memory(error):
                     raise
-        raise NotDivisibleError("leaves no memory for the sample-independence check")
+        raise NotDivisibleError(
+            "leaves no memory for the sample-independence check, which tests whether its batches can be split"
+        )
 
     def _choose_rows(self, batch: Batch, rows: int) -> list[int]:
         """Choose the rows of an experiment so that its two parts tell the possible divisors of a mean apart."""
