@@ -40,7 +40,7 @@
   arms: [Simple CNN, MaxMin CNN]
 - name: Thesis, table 4.1; SHADE, table 1
   recipe: table_4_1
-  results: {table_4_1_mlp: "in the ranking, but `mean_square` gains as much"}
+  results: {table_4_1_mlp: "SHADE leads, but by less, and `mean_square` gains as much"}
   compares: accuracy of the MLP without and with SHADE
   row: MLP
   arms: [none, SHADE]

@@ -40,7 +40,8 @@ which writes to `runs/thesis`. `python -m benchmarks.papers list` shows all reci
 
 _NOT_RUN = """## Not run
 
-These experiments need a GPU. Train one with this command:
+The runs that are missing from the table above need only CPU time. The following experiments need a GPU. Train one with
+this command:
 
 ```
 python -m benchmarks.papers RECIPE --scale paper --data-root DIR
