@@ -89,7 +89,7 @@
   arms: [none, REVE]
 - name: Thesis, figure 5.3
   recipe: figure_5_3
-  results: {table_4_1_mlp figure_5_3: "", figure_5_3: "no, in a short run"}
+  results: {table_4_1_mlp figure_5_3: "no, in an MLP", figure_5_3: "no, in a short run"}
   compares: test loss without and with REVE
   row: MLP
   arms: [none, REVE]
