@@ -68,7 +68,7 @@ def test_a_script_that_needs_more_than_small_values_is_exact_too(run, check_exac
 
 def test_each_line_that_lacks_a_value_is_named(run):
     train(run, "departs lone_average predictions width=256")
-    named = re.findall(r"warning: after its restart, rank 0 (.*) at \S+repeats.py:\d+ \((.*)\); what", run.output)
+    named = re.findall(r"warning: after its restart, rank 0 (.*) at \S+repeats.py:\d+ \((.*)\); results", run.output)
     assert named == [
         ("passes different inputs to its model than it did originally", "logits, last_hidden = model(x, hidden)"),
         ("uses a value that it could not restore", "mean.data.lerp_(weight.data, 0.1)"),
