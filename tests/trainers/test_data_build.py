@@ -65,7 +65,9 @@ def test_images_lie_symmetrically_about_0_where_asked_for(tmp_path):
     assert torch.allclose(x, 2 * raw - 1, atol=1e-6)
     np.savez(tmp_path / "table.npz", x=np.eye(10), y=np.arange(10) % 2)
     with pytest.raises(
-        ValueError, match=r"data\.normalize: got symmetric, .* only to 8-bit images, .* torch\.float\d+"
+        ValueError,
+        match=r"data\.normalize: got symmetric, which applies only to 8-bit images,"
+        r" but the samples are torch\.float\d+",
     ):
         built(name="table", path=str(tmp_path / "table.npz"), normalize="symmetric")
 
