@@ -104,7 +104,12 @@ def ipc_of(vector: Tensor) -> CudaIpc | None:
     try:
         return CudaIpc(vector.device)
     except DriverError as error:
-        _log.warning("memory of %s cannot be shared, messages go through host memory: %s", vector.device, error)
+        _log.warning(
+            "the memory of %s cannot be shared between workers (CUDA IPC), so their messages go through host"
+            " memory: %s",
+            vector.device,
+            error,
+        )
         return None
 
 

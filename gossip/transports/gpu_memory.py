@@ -74,7 +74,12 @@ class GpuSlots(SlotStorage):
             self._publish(own, handle)
             return written and all(map(self._reads, sorted({*own.parent.glob("*.pattern")} - {own})))
         except DriverError as error:
-            _log.warning("worker %d: messages go through host memory: %s", self._me.rank, error)
+            _log.warning(
+                "worker %d: cannot share GPU memory with other workers (CUDA IPC), so messages go through host"
+                " memory: %s",
+                self._me.rank,
+                error,
+            )
             return False
 
     def _reads(self, path: Path) -> bool:

@@ -46,7 +46,10 @@ class SharedMemory(JobMembers, Transport):
     ) -> None:
         super().__init__(directory, spec.blocks)
         if not 0 <= rank < self.capacity:
-            raise UserError(f"got rank {rank}, expected 0 to {self.capacity - 1}; raise run.max_workers")
+            raise UserError(
+                f"got rank {rank}, expected 0 to {self.capacity - 1}, because the job's worker limit is"
+                f" {self.capacity}; increase run.max_workers"
+            )
         self.spec = spec
         self.reaches_all = self._sides is None
         self.me = self._claim(rank, generation)
@@ -203,7 +206,8 @@ class SharedMemory(JobMembers, Transport):
             except (UserError, OSError) as error:
                 self._exhausted.add(storage)
                 _log.warning(
-                    "worker %d: cannot allocate another message buffer, so messages are skipped: %s",
+                    "worker %d: cannot allocate another message buffer, so messages are skipped while all existing"
+                    " buffers are in use: %s",
                     self.me.rank,
                     error,
                 )

@@ -215,8 +215,8 @@ class AddedTensorGroups(AddedTensorSearch, Generic[E]):
         names = [name for group in self.groups for name in group.unbound()]
         if names:
             _log.warning(
-                "worker %d: lacks %r and %d more tensors that other workers have trained; create these tensors on"
-                " every worker",
+                "worker %d: this worker lacks %r and %d more tensors that other workers have trained; create these"
+                " tensors on every worker",
                 self._me.rank,
                 names[0],
                 len(names) - 1,

@@ -62,9 +62,10 @@ class AddedTensorSearch:
         if added.reason not in self._reported and added.reason not in self.harmless:
             self._reported.add(added.reason)
             _log.warning(
-                "worker %d: %r %s. It is not exchanged, so each worker keeps its own; such tensors are exchanged only"
-                " by the method gosgd on one host, with one process per worker and tracing off, and only if they are"
-                " on the same device as the weights and have a dtype of 16 bits or more",
+                "worker %d: the tensor %r %s. It is not exchanged, so each worker keeps its own copy. Such a tensor is"
+                " exchanged only if the job uses the method gosgd on one host, with one process per worker and"
+                " exchange.trace off, and if the tensor is on the same device as the weights and has a dtype of 16"
+                " bits or more",
                 self._job.rank,
                 added.name,
                 added.reason,

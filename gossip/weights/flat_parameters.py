@@ -135,7 +135,7 @@ class FlatParameters:
         if local and not any(found.whole.requires_grad for found in every):
             raise UserError(
                 f"exchange.local: got {list(local)}, which leaves no trainable parameter to exchange; expected only"
-                f" some of {layer_patterns(self.local_tensors())}, or the method none"
+                f" some of {layer_patterns(self.local_tensors())}; to exchange nothing, use the method none"
             )
         parameters = [found for found in every if _continuous(found.tensor)]
         if not parameters:

@@ -50,7 +50,7 @@ def add_arguments(parser: ArgumentParser) -> None:
         type=duration,
         default=0.0,
         metavar="T",
-        help="disconnect half of the workers at intervals of about T",
+        help="cut half of the workers off from the others at intervals of about T",
     )
     add_value(parser, "--partition-for", "5s", "T", "duration of each network partition", type=duration)
     add_value(parser, "--seed", 0, "S", "seed of the fault schedule")

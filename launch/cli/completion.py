@@ -33,7 +33,9 @@ _FUNCTIONS = {
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    parser.add_argument("shell", choices=SHELLS, metavar="|".join(SHELLS), help="shell that the script is for")
+    parser.add_argument(
+        "shell", choices=SHELLS, metavar="|".join(SHELLS), help="shell to print the completion script for"
+    )
 
 
 def run(given: Namespace) -> int:

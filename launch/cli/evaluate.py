@@ -48,7 +48,9 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--worker", type=int, metavar="RANK", help="use this worker's personalized layers (see exchange.local)"
     )
-    parser.add_argument("--confusion", metavar="FILE", type=Path, help="write the whole confusion matrix as CSV")
+    parser.add_argument(
+        "--confusion", metavar="FILE", type=Path, help="write the whole confusion matrix to this CSV file"
+    )
 
 
 def run(given: Namespace) -> int:

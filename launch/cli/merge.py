@@ -15,7 +15,12 @@ from gosgd.launch.errors import DONE
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    parser.add_argument("adapter", metavar="DIR", type=Path, help="run directory, or the directory of a LoRA adapter")
+    parser.add_argument(
+        "adapter",
+        metavar="DIR",
+        type=Path,
+        help="run directory of a LoRA fine-tuning run, or the directory of a LoRA adapter",
+    )
     parser.add_argument("output", metavar="OUTPUT", type=Path, help="new folder for the model and its tokenizer")
     add_value(
         parser,

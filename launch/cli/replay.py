@@ -61,7 +61,10 @@ def run(given: Namespace) -> int:
         )
     replayed = replay(RunDirectory(path))
     if not replayed.deviations:
-        raise UserError(f"{path}: got no worker that ended normally, expected a finished run")
+        raise UserError(
+            f"{path}: no worker of this run ended normally, so there are no final weights to compare the replay"
+            " with; expected a finished run"
+        )
     largest = float(np.max([one.relative for one in replayed.deviations]))  # unlike `max`, returns any NaN
     figures: dict[str, Any] = {
         "moves": dict(replayed.moves),

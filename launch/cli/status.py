@@ -36,7 +36,7 @@ def run(given: Namespace) -> int:
     from gosgd.trainers.run_files.run_directory import RunDirectory
 
     if not given.over:
-        raise UserError("--over: got 0, expected a time such as 2s")
+        raise UserError("--over: got 0, expected a time above 0 over which to measure throughput, such as 2s")
     if is_address(given.job) and not Path(given.job).is_dir():
         try:
             status = status_of_address(Address.parse(given.job, "gosgd status"), given.over)

@@ -45,7 +45,11 @@ def add_arguments(parser: ArgumentParser) -> None:
     add_target(parser)
     add("--dry-run", action="store_true", help="check and list the runs without starting them")
     slurm = parser.add_argument_group("SLURM options (runs use CPUs unless --gpus-per-run is given)")
-    slurm.add_argument("--slurm", action="store_true", help="write a job array to DIR/slurm.sh instead of training")
+    slurm.add_argument(
+        "--slurm",
+        action="store_true",
+        help="write a job array script, slurm.sh, to the --out directory instead of training",
+    )
     add_slurm_options(slurm)
 
 

@@ -38,7 +38,8 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--hosts",
         metavar="A,B,C[:PORT]",
-        help="print the torchrun command that starts the job on each of these hosts, with --workers on each",
+        help="print the torchrun command that starts the job on each of these hosts; --workers is then the number of"
+        " workers per host",
     )
     parser.add_argument(
         "--run", action="store_true", help="with --hosts, run this host's torchrun command instead of printing it"

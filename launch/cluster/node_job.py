@@ -81,7 +81,7 @@ class NodeJob(ABC):
         size = self.processes_per_node * (_MEMORY_WITH_GPU if self.gpus else _MEMORY_ON_CPU)
         say(
             f"the job requests {size // GIB} GiB per node, a guess because the size of its model and data is unknown;"
-            f" set it with {option}"
+            f" set the amount of memory with {option}"
         )
         return size
 

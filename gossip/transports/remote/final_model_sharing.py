@@ -88,8 +88,8 @@ class FinalModelSharing:
                     self._fetch()
             elif overdue or (not busy and self._comes_before(waiting)):
                 _log.warning(
-                    "worker %d: using its weights as the final model, because the worker that was to produce it has"
-                    " failed",
+                    "worker %d: this worker's own weights become the final model, because the worker that was to"
+                    " produce the final model has failed",
                     transport.me.rank,
                 )
                 return self._hold(own=True)

@@ -51,7 +51,7 @@ class HostJoining(JoinPolicy):
         if history.has_ended(transport.me):
             raise ReplacedError(
                 f"worker {transport.me.rank} was unreachable for so long that the job has given its rank to another"
-                " worker"
+                " worker, so this process cannot continue training"
             )
         if self._answered:
             return

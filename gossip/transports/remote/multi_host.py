@@ -110,7 +110,12 @@ class MultiHost(SharedMemory):
                 agent.register(*buffers)
                 return buffers
             except (DriverError, LinkError) as error:
-                _log.warning("worker %d: messages go through host memory: %s", self.me.rank, error)
+                _log.warning(
+                    "worker %d: cannot receive from other hosts directly into GPU memory, so messages go through host"
+                    " memory: %s",
+                    self.me.rank,
+                    error,
+                )
                 self.status.set_reads_gpu(False)
                 self.reserve()
         buffers = [whole_pages(spec.slot_size, dtype=spec.slot_dtype) for _ in range(count)]
@@ -172,7 +177,13 @@ class MultiHost(SharedMemory):
             except LinkError as error:
                 if self._network is None or not self._network.is_alive():
                     raise
-                _log.warning("worker %d: other hosts cannot read its %s: %s", self.me.rank, name, error)
+                _log.warning(
+                    "worker %d: cannot register its buffer %r for network transfers, so other hosts cannot read that"
+                    " buffer: %s",
+                    self.me.rank,
+                    name,
+                    error,
+                )
                 self._registered[name] = 0
                 self._exhausted |= {self._host, self._storage}
             self._metadata = b""
