@@ -163,8 +163,8 @@ class Worker:
             with contextlib.suppress(OSError):  # otherwise a later job would continue from these snapshots
                 directory.snapshots.rename(kept)
                 _log.warning(
-                    "the parameter server state of the previous method is kept in %s; to continue from it, rename that"
-                    " folder to `server`",
+                    "the run resumes with an exchange.method that has no parameter server, so the server state of the"
+                    " previous method is kept in %s; to continue from it, rename that folder to `server`",
                     kept,
                 )
         exchange.report_to(directory.add_notice)

@@ -127,7 +127,7 @@ class TrainedModel:
                 " the model"
             )
         if not isinstance(samples, str) or not samples:
-            raise UserError(f"got {samples!r:.60}, expected one text that is not empty")
+            raise UserError(f"samples: got {samples!r:.60}, expected one non-empty string for a language model")
         if self.tokenizer is None:
             return torch.tensor([choose_coding(None, None, is_bytes=True).encode(samples)])
         return torch.tensor([prompt_ids(self.tokenizer, samples, inputs.is_chat)])

@@ -46,7 +46,10 @@ def images_of_model(name: str) -> ModelImages:
     black, white, red = pixels[..., pixels.shape[-2] // 2, pixels.shape[-1] // 2].double().numpy()
     std = 1 / (white - black)
     if not np.allclose((red - black) * std, [1, 0, 0], atol=1e-3):
-        raise UserError(f"{name} does not take RGB input; use a custom dataset")
+        raise UserError(
+            f"the image processor of {name} does not produce RGB input, which the built-in image loading requires; use"
+            " a custom dataset that preprocesses the images for this model"
+        )
     # Rounding removes the error of float32, so that all hosts get the same values.
     return ModelImages((-black * std).round(5).tolist(), std.round(5).tolist(), pixels.shape[-1])
 

@@ -162,7 +162,8 @@ def chat_template(tokenizer: Tokenizer, has_tools: bool) -> str:
     except ValueError as error:
         names = ", ".join(tokenizer.chat_template)
         raise UserError(
-            f"got the chat templates {names}, expected one named default; set data.chat_template"
+            f"got a tokenizer with the chat templates {names}, expected one named default; set data.chat_template to a"
+            " Jinja file"
         ) from error
 
 

@@ -37,7 +37,10 @@ def build(config: ModelConfig | GptConfig | PretrainedConfig | Custom, shape: Sh
         return MODELS.get(config.name)(config, shape, classes)
     if isinstance(config, GptConfig):
         if not classes:
-            raise UserError("data.classes: got null, expected the number of token ids for model 'gpt'; set it")
+            raise UserError(
+                "data.classes: got null, expected the number of token ids for model 'gpt'; set data.classes to the"
+                " vocabulary size"
+            )
         return MODELS.get(config.name)(config, shape, classes)
     if isinstance(config, ModelConfig):
         check_data(shape, classes)

@@ -189,7 +189,10 @@ def _given_groups(model: nn.Module | Sequence[Group], exclude: Sequence[str]) ->
         return _split([{"params": list(model.parameters())}], model, patterns)
     groups = list(model)
     if not all(isinstance(group, dict) for group in groups):
-        raise UserError("got parameters, expected the model, so that Muon can find its hidden layers; pass `model`")
+        raise UserError(
+            "got parameters, expected the model, so that Muon can find its hidden layers; pass `model` instead of"
+            " `model.parameters()`"
+        )
     if exclude:
         raise UserError(
             f"exclude={exclude!r} needs parameter names, which parameter groups do not have; pass the model instead"

@@ -113,7 +113,9 @@ def _check_option_names(group: GroupOptions, known: Iterable[str], prefix: str =
     for name in group.options():
         if name not in known:
             expected = f"one of {', '.join(known)}{suggestion(name, known)}"
-            raise UserError(f"{prefix}{name}: got an option that a group cannot have, expected {expected}")
+            raise UserError(
+                f"{prefix}{name}: got an option that this optimizer's parameter groups cannot have, expected {expected}"
+            )
 
 
 class SgdConfig(OptimizerConfig):

@@ -205,7 +205,10 @@ class RunDirectory:
         self.lock_for_this_job()
         self._wait_for_earlier_job()
         if self._expected_new and self.resolved.exists():
-            raise UserError(f"run.dir: got {self.path}, which another job has just used; expected a new directory")
+            raise UserError(
+                f"run.dir: got {self.path}, which another job has used while this job was starting; expected a new"
+                " directory"
+            )
         self._expected_new = False  # for restarts of this job
         for outdated in (*self.path.glob("workers/*/pid"), *self.path.glob("server/pid")):
             outdated.unlink(missing_ok=True)  # of processes that ended with their host
@@ -316,7 +319,9 @@ class RunDirectory:
             ) from None
         except OSError as error:
             _log.warning(
-                "%s does not support file locks (%s): make sure that no other host uses it", self.path, error.strerror
+                "%s does not support file locks (%s): make sure that no job on another host uses this run directory",
+                self.path,
+                error.strerror,
             )
 
     def _wait_for_earlier_job(self) -> None:

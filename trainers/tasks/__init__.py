@@ -30,7 +30,9 @@ def build(config: TaskConfig | Custom | None, data: Data) -> Task:
                 f"task {config.path!r} is a {type(task).__name__}, expected a subclass of gosgd.trainers.tasks.Task"
             )
         if data.preprocessing.target_scale is not None and not isinstance(task, Regression):
-            raise UserError(f"task: got {config.path!r}, expected regression, with which the model was trained")
+            raise UserError(
+                f"task: got {config.path!r}, but the model was trained for regression; use the same task as in training"
+            )
         return task
     name = config.name if config else data.task
     if name is None:

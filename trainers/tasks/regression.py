@@ -37,7 +37,9 @@ class Regression(Task):
     def __init__(self, config: RegressionConfig | None = None, data: Data | None = None) -> None:
         scale = None if data is None else data.preprocessing.target_scale
         if scale is None:
-            raise UserError("task: got regression, expected the task with which the model was trained")
+            raise UserError(
+                "task: got regression, but the model was trained for another task; use the same task as in training"
+            )
         # float32 would round away the differences between targets with a large offset, such as timestamps.
         self._scale = torch.tensor([scale.mean, scale.std], dtype=torch.float64)
 

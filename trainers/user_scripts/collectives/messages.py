@@ -64,7 +64,10 @@ class PointToPoint(ScriptWork):
             self._peer = source
             call.deliver(values)
         elif has_no_effect or ranks.board.has(f"{self._result.name}-begun"):
-            raise LostRankError(f"rank {ranks.rank} cannot replay a torch.distributed.{call.name} after its restart")
+            raise LostRankError(
+                f"rank {ranks.rank} cannot repeat an earlier torch.distributed.{call.name} after its restart, because"
+                " the result of the original call is not available"
+            )
         return values is not None
 
     def _start(self) -> None:

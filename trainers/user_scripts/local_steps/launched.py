@@ -153,8 +153,8 @@ class LaunchedTrainings(Trainings, Listener):
         if not self._is_building:
             if isinstance(self.active, AttachedTraining):
                 raise UserError(
-                    "got a second exchange while the first is open; call gosgd.attach only once, with all modules:"
-                    " attach([a, b])"
+                    "got a second call of gosgd.attach or gosgd.build while the first is still active; call"
+                    " gosgd.attach only once, with all modules: attach([a, b])"
                 )
             if isinstance(model, nn.parallel.DistributedDataParallel):
                 raise UserError(

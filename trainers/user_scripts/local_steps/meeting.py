@@ -262,7 +262,9 @@ class ConsensusMeeting:
         silent = [rank for rank, one in others.items() if rank not in team.ranks and one.has_weights and one.in_step]
         if silent := [rank for rank in silent if ranks.responds(rank, others[rank])]:
             _log.warning(
-                "the consensus model of epoch %d excludes ranks %s, which are unresponsive", position.epoch, silent
+                "the consensus (averaged) model of epoch %d excludes ranks %s, which are unresponsive",
+                position.epoch,
+                silent,
             )
         is_news = not {status.host for status in others.values()} <= {entry.host for entry in wanting.values()}
         earlier = None if has_mean else self.read(max(self._history.positions(), default=position))

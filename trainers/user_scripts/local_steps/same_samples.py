@@ -48,6 +48,6 @@ class SameSamplesCheck:
             digest.update(tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data)
         if tensors and not self._directory.claim(f"first-batch-{digest.hexdigest()}"):
             _log.warning(
-                "two workers begin with the same batch, expected different samples: use gosgd.JobSampler, or divide"
-                " the data by torch.distributed.get_rank()"
+                "two workers begin with the same batch, but each worker should train on different samples; use"
+                " gosgd.JobSampler, or shard the data by torch.distributed.get_rank()"
             )

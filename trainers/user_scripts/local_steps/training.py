@@ -184,8 +184,9 @@ class Training(Listener):
     def _require_equal_steps(self, obstacle: Obstacle) -> None:
         if not self.mode.meet_obstacle(obstacle):
             raise UserError(
-                f"{obstacle.fact}, but fast workers have taken more steps than others; use equal steps: gosgd run"
-                " --steps equal, with a DistributedSampler"
+                f"{obstacle.fact}, but fast workers have taken more steps than others; this script needs the same"
+                " number of steps on all ranks, so turn off load balancing with gosgd run --steps equal, and use a"
+                " DistributedSampler"
             )
 
 

@@ -255,8 +255,8 @@ class DDPTraining(Training):
                 is_early = bool(self.division.steps_left())
             if is_early:
                 _log.warning(
-                    "rank %d has left its loop before the end of epoch %d, so with load balancing some batches may be"
-                    " unused; pass --steps equal to turn off load balancing",
+                    "rank %d has left its training loop before the end of epoch %d, so with load balancing some"
+                    " batches may be unused; pass --steps equal to turn off load balancing",
                     self.ranks.rank,
                     self._epoch,
                 )

@@ -48,7 +48,10 @@ def group_of_worker(process: ScriptProcess, module: nn.Module) -> dist.ProcessGr
         if len(set(gpus[rank - group.index :][: group.size])) == group.size:
             backend = f"cpu:gloo,{device.type}:{dist.get_default_backend_for_device(device)}"
         else:
-            _log.warning("the processes of a group share a GPU, so they average their gradients with gloo")
+            _log.warning(
+                "processes of the same worker (--group-size) share a GPU, so they average their gradients with gloo"
+                " instead of NCCL"
+            )
     members = list(range(rank - group.index, rank - group.index + group.size))
     replaces_groups, process.collectives.replaces_groups = process.collectives.replaces_groups, False
     try:

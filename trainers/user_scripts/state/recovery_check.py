@@ -49,7 +49,8 @@ class RecoveryCheck:
             if abs(now - before) > tolerance * abs(before):
                 deviations.warn(
                     f"rank {rank} has repeated a forward pass and got the loss {now:.7g} instead of {before:.7g}; the"
-                    " script has state that was not restored, so keep it in a buffer or an attribute of a module"
+                    " script has state that was not restored after a restart, so keep such state in a buffer or an"
+                    " attribute of a module"
                 )
         journal.add_passing(key, Entry(describe(loss), [journal.part_of(loss)]))
 

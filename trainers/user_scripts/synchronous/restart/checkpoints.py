@@ -150,8 +150,8 @@ class Checkpointer:
         assert self._saved is not None
         if other := self._models.state.difference(self._saved.state):
             raise UserError(
-                f"got a model with {other}, expected the one in {self._store.path}, which has no parameter with this"
-                " name and shape; start a new run"
+                f"got a model with the parameter {other}, expected the model saved in {self._store.path}, which has no"
+                " parameter with this name and shape; restore the original model, or start a new run"
             )
         self._replay.load(self._saved.state, with_schedules=load is Load.CHECKPOINT_WITH_SCHEDULES)
 

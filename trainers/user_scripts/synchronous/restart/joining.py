@@ -140,7 +140,11 @@ class Joining:
         if self._group.members or not self._machine.is_member:
             return
         ranks = self._ranks
-        _log.warning("rank %d dropped out at step %d and is catching up", ranks.rank, self._machine.updates)
+        _log.warning(
+            "rank %d dropped out at step %d (the other ranks continued without it) and is catching up",
+            ranks.rank,
+            self._machine.updates,
+        )
         self._machine.on_left_behind()
         self._checkpoints.release()
         if not self._journal.replays:
