@@ -38,7 +38,10 @@ class ModelExport:
         except OSError as error:
             failure = error
         if self.writers.shard.any(failure is not None):
-            raise failure or OSError("another process of this worker could not write the model")
+            raise failure or OSError(
+                f"another process of this worker could not write the model to {folder}; check the free disk space and"
+                " the permissions on its host"
+            )
 
     def _write(self, folder: Path, metadata: Mapping[str, str]) -> None:
         with_base = not isinstance(self.run.model, PretrainedConfig)

@@ -44,7 +44,7 @@ def load_local_state(model: nn.Module, state: dict[str, Any]) -> None:
     try:
         others = unpack(io.BytesIO(state["others"].numpy().tobytes()), model)
     except UserError as error:
-        _log.warning("the extra state of the checkpoint is not restored: %s", error)
+        _log.warning("the model's extra state in the checkpoint is not restored: %s", error)
         others = {}
     try:
         present = model.state_dict()

@@ -67,7 +67,11 @@ def load_personal_layers(model: nn.Module, directory: RunDirectory, worker: int)
     path = _path(directory, worker)
     if not path.is_file():
         ranks = sorted(int(file.stem.removeprefix("worker-")) for file in path.parent.glob("worker-*.safetensors"))
-        expected = f"one of {ranks}" if ranks else "none: only a run with exchange.local has a model for each worker"
+        expected = (
+            f"one of {ranks}, the workers whose personalized layers were saved"
+            if ranks
+            else "none: only a run with exchange.local has a model for each worker"
+        )
         raise UserError(f"{directory.path}: got worker {worker}, expected {expected}")
     try:
         with safe_open(path, "pt") as file:
@@ -81,7 +85,10 @@ def load_personal_layers(model: nn.Module, directory: RunDirectory, worker: int)
     except (SafetensorError, OSError, RuntimeError) as error:
         raise UserError(f"{path}: cannot be loaded: {' '.join(str(error).split())[:300]}") from error
     if unknown:
-        raise UserError(f"{path}: got the tensor {unknown[0]!r}, which this run's model does not have")
+        raise UserError(
+            f"{path}: got the tensor {unknown[0]!r}, which this run's model does not have; check whether the"
+            " model's code has changed since training"
+        )
 
 
 def _path(directory: RunDirectory, worker: int) -> Path:

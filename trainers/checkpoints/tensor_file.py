@@ -120,7 +120,8 @@ class TensorFile:
         self._header = header + b" " * (-len(header) % 8)
         if len(self._header) > LONGEST_HEADER:
             raise UserError(
-                f"got a safetensors header of {len(self._header):,} bytes, expected at most {LONGEST_HEADER:,}"
+                f"cannot save the checkpoint or model: got a safetensors header of {len(self._header):,} bytes,"
+                f" expected at most {LONGEST_HEADER:,}; the state has too many tensors or too much non-tensor data"
             )
 
     def write(self, path: Path) -> None:

@@ -67,7 +67,9 @@ def _build_registered(config: DataConfig, encoding: Encoding | None, regression:
         if not isinstance(config, TableConfig):
             raise UserError(f"got task regression for data {name!r}, expected numeric targets: a table or custom data")
         if config.target_type == "classes":
-            raise UserError("data.target_type: got classes, expected numbers for task regression; remove it")
+            raise UserError(
+                "data.target_type: got classes, expected numbers for task regression; remove data.target_type"
+            )
         config = config.model_copy(update={"target_type": "numbers"})
     if encoding is None:
         found = DATA.get(name)(config)

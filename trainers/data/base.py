@@ -68,8 +68,8 @@ class SplitConfig(Config):
         count = max(1, round(self.validation_fraction * size))
         if count >= size:
             raise UserError(
-                f"data.validation_fraction {self.validation_fraction} of a training set of {size:,} leaves nothing to"
-                " train on; lower the fraction"
+                f"data.validation_fraction {self.validation_fraction} leaves nothing to train on in a training set of"
+                f" size {size:,}; lower the fraction"
             )
         return count
 

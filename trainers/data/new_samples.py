@@ -86,7 +86,10 @@ def read_images(images: list[Any], preprocessing: Preprocessing) -> Tensor:
     """Return the raw pixels [N, C, H, W] of files or Pillow images, in the size and range of the training set."""
     image_format = preprocessing.images
     if image_format is None or preprocessing.full_scale is None:
-        raise UserError("got a file or an image, expected an array or a tensor, as the run's data set returns them")
+        raise UserError(
+            "got a file or an image, which this run's preprocessing cannot read; expected an array or a tensor in the"
+            " format of the samples in the run's data set"
+        )
     opened = [Path(image).expanduser() if isinstance(image, str | os.PathLike) else image for image in images]
     pixels = torch.stack([decode(image, image_format) for image in opened])
     return (pixels * (preprocessing.full_scale / 255)).round()

@@ -60,7 +60,7 @@ def final_weights(directory: RunDirectory) -> Path:
         UserError: it does not exist.
     """
     if not (file := weights_file(directory.final)).is_file():
-        raise UserError(f"got {directory.path} without final/{TENSORS}, expected a finished run")
+        raise UserError(f"got {directory.path}, which contains no final/{TENSORS}; expected a finished run")
     return file
 
 
@@ -71,7 +71,10 @@ def best_weights(directory: RunDirectory) -> Path:
         UserError: it does not exist.
     """
     if not (file := weights_file(directory.best)).is_file():
-        raise UserError(f"got {directory.path} without best/{TENSORS}, expected a run with train.monitor")
+        raise UserError(
+            f"got {directory.path}, which contains no best/{TENSORS}; expected a run with train.monitor, which saves"
+            " the best model during training"
+        )
     return file
 
 

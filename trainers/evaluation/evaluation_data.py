@@ -67,8 +67,8 @@ def _raw(config: DataConfig, inputs: ModelInputs) -> RawData:
     shape = raw.test[:1][0].shape[1:]
     if (shape, raw.full_scale) != (preprocessing.raw_shape, preprocessing.full_scale):
         raise UserError(
-            f"got images of shape {list(shape)} with pixels up to {raw.full_scale:g}, expected"
-            f" {list(preprocessing.raw_shape)} up to {preprocessing.full_scale:g} as in training"
+            f"got images of shape {list(shape)} with pixels up to {raw.full_scale:g}, expected shape"
+            f" {list(preprocessing.raw_shape)} with pixels up to {preprocessing.full_scale:g} as in training"
         )
     return raw
 

@@ -92,7 +92,8 @@ def _with_overrides(trained: TrainedModel, overrides: Sequence[str]) -> Run:
         return run
     if fixed := _changed(run.data, trained.run.data, _PREPROCESSING):
         raise UserError(
-            f"data.{fixed} cannot change, because the model needs the same input format as in training; remove it"
+            f"data.{fixed} cannot change, because the model needs the same input format as in training; remove the"
+            " override that changes it"
         )
     # What the run says about its own held-out data does not apply to a new file or folder.
     implied = ["data.held_out=test"] if any(f"data.{name}" in keys for name in _TEST_LOCATIONS) else []

@@ -83,5 +83,7 @@ def mean_metrics(task: Task, parts: Sequence[MetricSums]) -> dict[str, float]:
             totals[name] += total
     count = sum(part.terms for part in parts)
     if not count:
-        raise UserError("got an empty set to evaluate on, expected at least one sample")
+        raise UserError(
+            "got no samples to evaluate on, expected at least one; check that the test or validation set is not empty"
+        )
     return task.figures({name: total / count for name, total in totals.items()})

@@ -98,7 +98,8 @@ class Monitor:
         kept = folder.rename(folder.with_name(f"best-before-job-{self._directory.job_number()}"))
         changed = ", ".join(name for name, value in stored.criterion if value != getattr(self._criterion, name))
         _log.warning(
-            "train.monitor resets its best score and starts over after a change of %s; the earlier best model is in %s",
+            "train.monitor resets its best score and starts over after a change of %s, because the scores are no longer"
+            " comparable; the earlier best model is in %s",
             changed,
             kept,
         )

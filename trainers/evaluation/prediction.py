@@ -91,7 +91,7 @@ class Prediction:
         assert layout is not None
         if len(paths) > 1 or paths[0].is_dir():
             got = f"{len(paths)} inputs" if len(paths) > 1 else f"the folder {paths[0]}"
-            raise UserError(f"got {got}, expected one table like {layout.path}")
+            raise UserError(f"got {got}, expected one table file with the same feature columns as {layout.path}")
         reader = open_features(paths[0], self._run.data, layout, needs_same_names=True)
         copied = unused_columns(reader.file, reader.columns)
         taken = ["row", *self._columns]
@@ -131,7 +131,9 @@ class Prediction:
             return [path]
         listing = list_folder(path, SUFFIXES)
         if not listing.files:
-            raise UserError(f"got {path} without images, expected files that end in {', '.join(SUFFIXES)}")
+            raise UserError(
+                f"got the folder {path}, which contains no images; expected files that end in {', '.join(SUFFIXES)}"
+            )
         self.warnings += [f"{path}: skipped {files}" for files in skipped_files(listing.others, [])]
         return listing.files
 
@@ -164,7 +166,7 @@ def _with_overrides(trained: TrainedModel, overrides: Sequence[str]) -> Run:
     keys = [override.partition("=")[0].strip() for override in overrides]
     for key in keys:
         if key not in _OPTIONS:
-            raise UserError(f"got {key}, expected one of {joined(_OPTIONS)}")
+            raise UserError(f"cannot override {key} for prediction, expected one of {joined(_OPTIONS)}")
     # The title lines of the training file would be rows of data in another file.
     has_title = getattr(trained.run.data, "skip_rows", None) and "data.skip_rows" not in keys
     return load(trained.directory.resolved, [*overrides, *(["data.skip_rows=null"] if has_title else [])], Run).config

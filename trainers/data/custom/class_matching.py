@@ -65,7 +65,7 @@ def label_mapping(dataset: Any, names: Sequence[str], origin: str) -> Tensor | N
     for name, number in own.items():
         if name not in wanted:
             raise UserError(
-                f"{origin}: got the class {name!r}, expected those of the model:"
+                f"{origin}: got the class {name!r}, expected one of the model's classes:"
                 f" {listed(names)}{suggestion(name, names)}"
             )
         mapping[number] = wanted[name]

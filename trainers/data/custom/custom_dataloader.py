@@ -96,7 +96,10 @@ class LoaderData(Data):
         self._test = loader(test, config.eval_batch_size or config.batch_size, shuffle=False)
         first = next(_converted(copy_loader(self._test), classes, None), None)
         if first is None:
-            raise UserError("the test loader has no batches")
+            raise UserError(
+                f"{path}: the test loader has no batches; check whether its data set is empty, or smaller than one"
+                " batch with drop_last=True"
+            )
         self._is_on_cpu = is_on_cpu(first)
         self._sample_bytes = bytes_per_sample(first)
         super().__init__(input_shape(first), classes, batch_size=config.batch_size or 1)
@@ -187,7 +190,10 @@ class LoaderData(Data):
                 if count > position:
                     yield (epoch, count - 1), batch
             if not count:
-                raise UserError("the training loader has no batches")
+                raise UserError(
+                    "the training loader has no batches; check that its data set has at least one full batch for each"
+                    " worker, and can be iterated more than once"
+                )
             epoch, position = epoch + 1, max(0, position - count)
 
     def test_size(self) -> int | None:

@@ -74,14 +74,19 @@ def build_custom(config: CustomData, encoding: Encoding | None = None, regressio
         ours = {name: getattr(config, name) for name in CustomData.model_fields}
         found = DATA.create(config, **{name: value for name, value in ours.items() if value is not None})
     elif config.options():
-        raise UserError(f"{path} is not a function, so it takes no options; got {', '.join(sorted(config.options()))}")
+        raise UserError(
+            f"{path} is not a function, so it takes no options; got {', '.join(sorted(config.options()))}; remove"
+            " these keys from the data section"
+        )
     needs_validation = split_options(config).held_out == "validation"
     if isinstance(found, Data):
         if needs_validation:
             raise _without_validation_split(path, "it does its own batching")
         return found
     if encoding is not None and (encoding.preprocessing.table or encoding.preprocessing.images):
-        raise UserError(f"data.name: got {path}, expected the built-in data set that the model was trained on")
+        raise UserError(
+            f"data.name: got the custom data {path}, expected the built-in data set that the model was trained on"
+        )
     if isinstance(found, Mapping) and "train" in found:  # as `datasets.load_dataset` returns
         validation = next((name for name in split_names.VALIDATION if name in found), None)
         if needs_validation and validation is not None:
@@ -123,7 +128,8 @@ def build_custom(config: CustomData, encoding: Encoding | None = None, regressio
 def _without_validation_split(path: str, reason: str) -> UserError:
     return UserError(
         f"{path}: data.held_out cannot take a validation split from this data set, because {reason}; return a"
-        " dictionary with the keys train, validation and test, or give the function a parameter held_out"
+        " dictionary with the keys train, validation and test, or give the function a parameter held_out and make the"
+        " split there"
     )
 
 

@@ -50,7 +50,7 @@ def _entries(reader: _Reader) -> Iterator[tuple[str, Any]]:
 def _invalid(place: str, cause: str) -> UserError:
     return UserError(
         f"{place}: got invalid JSON ({cause}), expected one object per line, or an array of objects; repair or remove"
-        " it"
+        " the invalid record"
     )
 
 

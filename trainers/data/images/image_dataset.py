@@ -64,7 +64,8 @@ class ImageFiles(Dataset[tuple[Tensor, int]]):
                 _log.warning("%s; using a grey image instead", error)
             if len(self._reported) > max(_MOST_REPLACEMENTS, len(self) // 100):
                 raise UserError(
-                    f"{error}; {len(self._reported) - 1:,} other files are unreadable too, so check data.root"
+                    f"{error}; {len(self._reported) - 1:,} other files are unreadable too, which is too many to"
+                    " replace with grey images; check data.root"
                 ) from error
             return torch.full((self._shape[0], size, size), _GREY, dtype=torch.uint8)
 

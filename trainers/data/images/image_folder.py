@@ -264,8 +264,8 @@ def _split_folders(config: ImageFolderConfig) -> tuple[Path, Path | None]:
         validation, test = named_held_out(root)
         if train_folder == entered(root) or not (validation or test):
             raise UserError(
-                f"data.test_labels: {root} does not contain both train/ and val/; set data.test_root to the folder of"
-                " the held-out images"
+                f"data.test_labels: cannot find the images for these labels, because {root} does not contain both"
+                " train/ and val/; set data.test_root to the folder of the held-out images"
             )
         return train_folder, (validation or test)[0]
     return train_folder, test_folder
@@ -289,8 +289,8 @@ def _is_in_memory(config: ImageFolderConfig, form: ImageFormat, splits: list[Spl
     if config.augment.min_area is not None:
         if config.in_memory:
             raise UserError(
-                "data.in_memory: got true, expected false, because augment.min_area crops from the full-size image"
-                " files"
+                "data.in_memory: got true, expected false, because data.augment.min_area crops from the full-size"
+                " image files"
             )
         return False
     if config.in_memory is not None:

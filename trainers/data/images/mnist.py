@@ -89,8 +89,8 @@ def _read(published: PublishedDataset, config: FilesConfig) -> RawData:
     for name, first in _FIRST_LABELS.items():
         if name != published.name and train.labels[: len(first)].tolist() == first:
             raise UserError(
-                f"{paths[0].parent}: got the files of {name}, expected {published.name}; use one folder for each data"
-                " set"
+                f"{paths[0].parent}: got the files of {name}, expected {published.name}; both use the same file names,"
+                " so set data.root to a separate folder for each data set"
             )
     return RawData(train, test, classes=10)
 

@@ -60,7 +60,10 @@ def check_classes(y: Tensor, classes: int, origin: str) -> None:
     """
     outside = y[(y < 0) | (y >= classes)]
     if len(outside):
-        raise UserError(f"{origin}: got class {int(outside.max())}, expected 0 ... {classes - 1}")
+        raise UserError(
+            f"{origin}: got class {int(outside.max())}, expected 0 ... {classes - 1}; check the labels and the number"
+            " of classes (data.classes for custom data)"
+        )
 
 
 @dataclass

@@ -140,7 +140,7 @@ def _classes(
         raise FractionalTargetError(f"{error}; to predict continuous values, set task.name=regression") from None
     if expected and names != list(expected):
         unknown = next(name for name in names if name not in expected)
-        raise UserError(f"{path}: got the class {unknown!r}, expected those of the model: {listed(expected)}")
+        raise UserError(f"{path}: got the class {unknown!r}, expected one of the model's classes: {listed(expected)}")
     return class_of_value, names
 
 

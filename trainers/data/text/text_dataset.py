@@ -146,7 +146,10 @@ def _data(config: TextConfig, is_partial: bool) -> Data:
         held_out = dataclasses.replace(source, split=others[0]) if others else None
     test = None if held_out is None else _read(held_out, config, options, tokenizer)
     if test is not None and test.is_chat != train.is_chat:
-        raise UserError(f"got texts and conversations in {train.name} and {test.name}, expected one kind")
+        raise UserError(
+            f"got plain text in one of {train.name} and {test.name} and conversations in the other, expected the same"
+            " kind in the training and held-out data"
+        )
 
     if train.is_chat:
         data = _conversation_data(config, train, test, tokenizer)

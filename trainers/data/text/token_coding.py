@@ -50,4 +50,7 @@ def _ids(text: str) -> list[int]:
     try:
         return [int(word) for word in text.split()]
     except ValueError:
-        raise UserError(f"TEXT: got {text!r}, expected token ids such as '464 3290'; or give --tokenizer") from None
+        raise UserError(
+            f"TEXT: got {text!r}, expected token ids such as '464 3290', because the model has no tokenizer; to pass"
+            " text, give --tokenizer"
+        ) from None

@@ -148,5 +148,8 @@ def _describe(tokens: JoinedTokens) -> str:
 
 def _vocabulary(train: JoinedTokens, test: JoinedTokens) -> int:
     if max(train.nbytes, test.nbytes) > MOST_BYTES_CHECKED:
-        raise UserError("data.vocab_size: got null for a file above 1 GiB, expected a number, such as 50257 for GPT-2")
+        raise UserError(
+            "data.vocab_size: got null for a file above 1 GiB, expected a number, such as 50257 for GPT-2, because"
+            " a file of this size is not scanned for its largest token id"
+        )
     return 1 + max(train.max(), test.max())

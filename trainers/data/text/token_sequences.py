@@ -170,7 +170,9 @@ class NextTokenData(Data):
 
     def _check(self, tokens: TokenArray) -> None:
         if (largest := tokens.max()) >= self.classes:
-            raise UserError(f"got token id {largest}, expected ids below data.vocab_size = {self.classes}; raise it")
+            raise UserError(
+                f"got token id {largest}, expected ids below data.vocab_size = {self.classes}; raise data.vocab_size"
+            )
 
 
 def map_file(path: Path, dtype: npt.DTypeLike) -> Tokens:

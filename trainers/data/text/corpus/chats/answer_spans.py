@@ -42,8 +42,8 @@ def format_conversation(conversation: Conversation, template: ChatTemplate) -> F
         return _Formatting(conversation, template).result()
     except TemplateError as error:
         raise UserError(
-            f"{conversation.place}: the chat template rejects this conversation ({error}); change it, or set"
-            " data.chat_template"
+            f"{conversation.place}: the chat template rejects this conversation ({error}); change the conversation, or"
+            " set data.chat_template to another template"
         ) from error
 
 

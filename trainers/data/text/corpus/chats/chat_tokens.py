@@ -45,8 +45,8 @@ def conversation_arrays(
     """
     if tokenizer is None:
         raise UserError(
-            "got chats or prompts with answers, which need a tokenizer with a chat template or an EOS token; set"
-            " data.tokenizer, or data.format=text to train on the file as it is"
+            "the data contains conversations or prompt-completion pairs, which need a tokenizer with a chat template"
+            " or an EOS token; set data.tokenizer, or data.format=text to train on the file as it is"
         )
     formatter = _Formatter(tokenizer, has_given_template, account)
     backend = tokenizers.plain_backend(tokenizer)
