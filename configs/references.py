@@ -129,7 +129,10 @@ class References:
         value = self._resolve(*self._find(match))
         self._expanded_bytes += len(json.dumps(value)) if self._expanded_bytes <= MAX_BYTES else 0
         if self._expanded_bytes > MAX_BYTES:
-            raise _InvalidReferenceError(f"got references that expand to over {MAX_BYTES >> 20} MiB, expected less")
+            raise _InvalidReferenceError(
+                f"got ${{...}} references that expand to over {MAX_BYTES >> 20} MiB, expected less; use fewer"
+                " references to large values"
+            )
         return value
 
     def _find(self, match: re.Match[str]) -> tuple[Any, KeyPath]:

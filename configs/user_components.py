@@ -32,7 +32,9 @@ def import_object(path: str) -> Any:
     try:
         found: Any = importlib.import_module(module_name)
     except ImportError as error:
-        raise UserError(f"cannot import {module_name!r} for {path!r}: {error}; is it on PYTHONPATH?") from error
+        raise UserError(
+            f"cannot import {module_name!r} for {path!r}: {error}; is the module installed or on PYTHONPATH?"
+        ) from error
     except Exception as error:  # the user's module may raise anything
         raise UserError(
             f"cannot import {module_name!r} for {path!r}: {type(error).__name__}: {message(error)}"

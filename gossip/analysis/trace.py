@@ -129,7 +129,9 @@ class Recorder:
             _write_all(self._lines, memoryview(line.encode()))
         except OSError as error:
             self._broken = True
-            _log.warning("%s: the trace ends here and cannot be replayed: %s", self._lines.name, error)
+            _log.warning(
+                "%s: a write has failed, so the trace ends here and cannot be replayed: %s", self._lines.name, error
+            )
 
 
 def _write_all(file: FileIO, data: memoryview) -> None:

@@ -141,12 +141,17 @@ class ConsensusReader:
             exchange.start()
         exchange.flat.check()
         if not exchange.check_weights() or exchange.status.state == State.JOINING:
-            raise UserError("consensus_weights() was called on a worker that has not received weights; call it later")
+            raise UserError(
+                "consensus_weights() was called on a worker that has not received weights since it joined or diverged;"
+                " call it later, after more training steps"
+            )
         central = exchange.central()
         if central is not None:
             return central.clone(), []
         if exchange.kind.servers:
-            raise UserError("consensus_weights() was called while the server cannot be reached; call it later")
+            raise UserError(
+                "consensus_weights() was called while the parameter server cannot be reached; call it later"
+            )
         if not exchange.kind.averages_published or exchange.job.directory.capacity == 1:
             return None, list(range(exchange.job.workers))
         if not self._reads_published:

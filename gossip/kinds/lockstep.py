@@ -57,7 +57,9 @@ class Lockstep(Kind):
 
     def check_unequal_speeds(self) -> None:
         """Refuse unequal numbers of steps."""
-        raise UserError(f"--slow: got --methods {self.method}, expected methods that do not wait for slow workers")
+        raise UserError(
+            f"--slow: got --methods {self.method}, expected methods that do not wait for slow workers, such as gosgd"
+        )
 
     def join_group_of_shards(self, job: Job, device: torch.device) -> None:
         """Create the default process group with all processes of the job."""

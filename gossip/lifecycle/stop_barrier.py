@@ -68,7 +68,8 @@ class StopBarrier:
                 self._store.wait(keys, timedelta(seconds=self._patience_s))
             except RuntimeError:
                 raise TimeoutError(
-                    f"the other workers did not publish their current step within {self._patience_s:g} s"
+                    "a graceful shutdown was requested, but the other workers did not publish their current step within"
+                    f" {self._patience_s:g} s, so the workers may stop at different steps"
                 ) from None
             self._last = max(int(self._store.get(key)) for key in keys)
         return step <= self._last

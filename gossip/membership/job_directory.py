@@ -57,7 +57,9 @@ def existing_root() -> Path:
     """
     where = root()
     if not where.is_dir():
-        raise UserError(f"got shared-memory directory {where}, which does not exist; set GOSGD_SHM_DIR")
+        raise UserError(
+            f"got shared-memory directory {where}, which does not exist; set GOSGD_SHM_DIR to an existing directory"
+        )
     return where
 
 

@@ -143,7 +143,7 @@ def publisher_if_room(transport: SnapshotStorage) -> Publisher | None:
     except (UserError, OSError) as error:
         rank = transport.me.rank
         _log.warning(
-            "worker %d: cannot share its weights for evaluation, so evaluations leave them out: %s", rank, error
+            "worker %d: cannot share its weights for evaluation, so evaluations leave this worker out: %s", rank, error
         )
         return None
 

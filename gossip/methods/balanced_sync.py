@@ -161,7 +161,10 @@ class BalancedSync(Exchange):
 
     def record(self, folder: Path, updates: bool, job_step: Callable[[], int] | None = None) -> None:
         """Refuse a trace."""
-        raise UserError("balanced_sync cannot record a trace: it is equivalent to single-process training")
+        raise UserError(
+            "balanced_sync cannot record a trace: the method is equivalent to single-process training, so there is no"
+            " weight exchange to replay"
+        )
 
     def state_dict(self) -> dict[str, Any]:
         """Return the step of the job."""
@@ -202,7 +205,12 @@ class BalancedSync(Exchange):
                 " gosgd.attach(model, optimizer), or exchange.watch(optimizer) before the first step"
             )
         if self.status.state == State.ACTIVE:
-            log.warning("worker %d: dropped out at step %d and rejoins at step %d", self.me.rank, self.steps, steps)
+            log.warning(
+                "worker %d: dropped out at step %d and rejoins at step %d; the other workers continued without it",
+                self.me.rank,
+                self.steps,
+                steps,
+            )
         self.continue_at(steps)
         self._timer.reset()
 

@@ -331,8 +331,8 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         """
         if state:
             raise UserError(
-                f"cannot load the state {sorted(state)} into {type(self).__name__}, which keeps no state; is the"
-                " checkpoint from another method?"
+                f"cannot load the state with the keys {sorted(state)} into {type(self).__name__}, which keeps no state;"
+                " is the checkpoint from another method?"
             )
 
     def _check_state(self, state: dict[str, Any], key: str) -> None:

@@ -253,7 +253,8 @@ class MatrixExchange(Collective):
             self._lr_factor_was_read = True
             log.warning(
                 "push-sum divides each update by the worker's push-sum weight, but no optimizer of the model has taken"
-                " a step; multiply the update by exchange.lr_factor"
+                " a step, so gosgd cannot do this for you; if you update the parameters without an optimizer, multiply"
+                " the update by exchange.lr_factor"
             )
 
     def _publish_with_mass(self) -> None:

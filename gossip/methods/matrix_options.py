@@ -78,7 +78,10 @@ class MatrixConfig(MethodConfig):
         for key in _ARGUMENTS_OF_BUILD:
             if key in (self.model_extra or {}):
                 fix = "; a parameter `seed` without a default gets the seed of the job" if key == "seed" else ""
-                raise UserError(f"got the key {key!r}, which gosgd uses itself, expected another name{fix}")
+                raise UserError(
+                    f"got the key {key!r}, which gosgd uses itself, expected another name for this option of the"
+                    f" schedule function{fix}"
+                )
         return self
 
     # A function must get `rule: null` only if the user wrote it, so copies of the options leave unset keys out.

@@ -101,7 +101,9 @@ class PeerExchange(Exchange):
             if not joining_and_leaving.weights_are_lost(self.queue):
                 others_had_weights = now
             elif self.view.phase() == JobPhase.OVER:
-                raise joining_and_leaving.JobOverError(f"worker {self.me.rank} started after all others had left")
+                raise joining_and_leaving.JobOverError(
+                    f"worker {self.me.rank} started after all others had left: the job is already over"
+                )
             elif now - others_had_weights > _WAIT_TO_BEGIN_S or self._is_first_to_begin():
                 if self.queue.joining.may_begin_with_own_weights() or self.publishing.newest_weights() is not None:
                     self._continue_from_published()
@@ -113,7 +115,9 @@ class PeerExchange(Exchange):
                     )
             if now - warned > 10:
                 warned = now
-                log.warning("worker %d: has waited %.0f s for its first message", self.me.rank, now - began)
+                log.warning(
+                    "worker %d: has waited %.0f s for a peer to send the model weights", self.me.rank, now - began
+                )
             time.sleep(pause_after(now - began))
         return False
 

@@ -85,7 +85,10 @@ class Replication:
                 " process per worker"
             )
         if find_shard(self._modules) is not None:
-            raise UserError("got process_group= with a model sharded with fully_shard, expected only one of them")
+            raise UserError(
+                "got process_group= with a model sharded with fully_shard, expected only one of them: the ranks of a"
+                " sharded model already form one worker; remove process_group="
+            )
         self._group = group
         self._cpu_group = _with_cpu_backend(group)
         self.shard = Shard(group.rank(), group.size(), self._cpu_group)

@@ -307,7 +307,8 @@ class VectorGossip(PeerExchange):
                 deadline = time.monotonic() + timeout_s
             if time.monotonic() > deadline:
                 log.warning(
-                    "worker %d: exited after waiting %.0f s for its peers to read its last messages",
+                    "worker %d: exited after waiting %.0f s for its peers to read its last messages, so its latest"
+                    " updates may be missing from the consensus model",
                     self.me.rank,
                     timeout_s,
                 )

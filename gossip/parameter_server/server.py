@@ -206,7 +206,11 @@ class Server:
         left = self._variable is not None and self._variable.left[rank] == 1
         if not left:
             self._lost.add(rank)
-            _log.warning("parameter server: worker %d has disconnected without leaving the job", rank)
+            _log.warning(
+                "parameter server: worker %d has disconnected without leaving the job; the worker has failed or lost"
+                " its network connection",
+                rank,
+            )
         if client.remote is not None:
             client.remote.leave(finished=left)
         del self._clients[rank]
@@ -231,7 +235,10 @@ class Server:
         try:
             hello = channel.authenticate_worker(self._key)
         except (EOFError, OSError, AuthenticationError, AssertionError):
-            _log.warning("parameter server: rejected a connection without the key of this job")
+            _log.warning(
+                "parameter server: rejected a connection without the key of this job (authentication failed or timed"
+                " out)"
+            )
             channel.close()
             return
         finally:

@@ -97,7 +97,10 @@ def _checked(function: Chooser, name: str) -> Chooser:
     def choose(ranks: Sequence[int], rank: int, sent: int, generator: random.Random) -> int | None:
         found = function(ranks, rank, sent, generator)
         if found is not None and found not in ranks:
-            raise UserError(f"peers {name}: got {found!r}, expected None or one of the given ranks {[*ranks]}")
+            raise UserError(
+                f"return value of the peers function {name}: got {found!r}, expected None or one of the given ranks"
+                f" {[*ranks]}"
+            )
         return found
 
     return choose

@@ -35,9 +35,12 @@ class Mixer:
         if not all(isinstance(tensor, Tensor) and tensor.layout == torch.strided for tensor in tensors):
             raise ConfigError(f"rule: got {call}, expected dense tensors; send a number as torch.tensor(number)")
         if not any(tensor.numel() for tensor in tensors):
-            raise ConfigError(f"rule: got {call}, expected at least one element")
+            raise ConfigError(f"rule: got {call}, expected at least one element in the tensors passed to mix")
         if decode is None and (len(tensors) > 1 or not tensors[0].is_floating_point()):
-            raise ConfigError(f"rule: got {call}, expected one floating-point tensor, or decode= to compute one")
+            raise ConfigError(
+                f"rule: got {call}, expected one floating-point tensor, or decode= to compute one from the arguments"
+                " of mix"
+            )
         row = self.rank + 1
         if self.calls is not None:
             readers, sources = self.move.messages

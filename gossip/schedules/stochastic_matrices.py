@@ -25,7 +25,8 @@ def _matrix_of_graph(graph: Any, where: str) -> Matrix:
     """
     if any(weight != 1 for *_, weight in graph.edges(data="weight", default=1)):
         raise UserError(
-            f"{where}: got a graph with edge weights, expected none; remove them, or pass the mixing matrix as an array"
+            f"{where}: got a graph with edge weights, expected an unweighted graph; remove the weights, or pass the"
+            " mixing matrix as an array"
         )
     size = len(graph)
     nodes = range(size) if set(graph.nodes) == set(range(size)) else graph.nodes

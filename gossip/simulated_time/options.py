@@ -53,8 +53,8 @@ class SimulateConfig(Config):
         for seconds in value if isinstance(value, list) else [value]:
             if not isinstance(seconds, int | float) or seconds <= 0:
                 raise UserError(
-                    f"got {describe(seconds)}, expected positive seconds such as 0.05, a list of them, or"
-                    " module:function"
+                    f"got {describe(seconds)}, expected a positive number of seconds such as 0.05, a list of such"
+                    " numbers, or module:function"
                 )
         return value
 

@@ -61,7 +61,9 @@ class StepTimes:
         seconds = self._function(rank, step)
         call = f"{self._given}({rank}, {step})"
         if not isinstance(seconds, Real) or not 0 < float(seconds) < math.inf:
-            raise ConfigError(f"simulate.step_time: got {describe(seconds)} from {call}, expected positive seconds")
+            raise ConfigError(
+                f"simulate.step_time: got {describe(seconds)} from {call}, expected a positive number of seconds"
+            )
         # Synchronous workers each compute the times of all ranks, and would disagree about a random function.
         if (again := self._function(rank, step)) != seconds:
             raise ConfigError(

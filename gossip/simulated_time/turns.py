@@ -162,7 +162,11 @@ class Turns:
         if holder != _NOBODY:
             skipped = _process(holder)
             queue.skipped.setdefault(skipped, self._view.position() // self._directory.founders)
-            _log.warning("simulated time continues without worker %d, so this run is not reproducible", skipped[0])
+            _log.warning(
+                "simulated time continues without worker %d, which has failed, is suspended or has not started, so"
+                " this run is not reproducible",
+                skipped[0],
+            )
         if self._me not in queue:
             queue.wait_until(self._me, queue.network.now)
         self.pass_on(queue)

@@ -159,7 +159,7 @@ class Records:
             except ValueError as error:
                 reason = "the records found have a wrong signature"
                 if record != invalid:
-                    _log.warning("store: record %r is ignored: %s", name, error)
+                    _log.warning("rendezvous store: record %r is ignored: %s", name, error)
                     patience = _INVALID_S if record else 0.0  # an empty one is of a worker that has given up
                     deadline = min(began + timeout_s, time.monotonic() + patience)
                 invalid = record

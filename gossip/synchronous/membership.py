@@ -214,7 +214,9 @@ class Membership:
                     agreement.pass_over_dissenter()
                     wished = now
             if interrupted() and (now - began > _STOP_S or not self._was_confirmed):
-                raise StoppedError(f"worker {me.rank} was stopped while it waited for {obstacle or 'a group'}")
+                raise StoppedError(
+                    f"worker {me.rank} was stopped while it waited for {obstacle or 'a process group to form'}"
+                )
             if now - began > _NO_WEIGHTS_S and not self._anybody_has_state():
                 raise UserError(
                     "cannot join the job: there is no reachable worker to copy the weights from; if all hosts have"
@@ -222,7 +224,9 @@ class Membership:
                 )
             if now - warned > max(_WARN_S, (warned - began) / 2):
                 warned = now
-                _log.warning("worker %d: has waited %.0f s for %s", me.rank, now - began, obstacle or "a group")
+                _log.warning(
+                    "worker %d: has waited %.0f s for %s", me.rank, now - began, obstacle or "a process group to form"
+                )
             time.sleep(_POLL_S if now - began < 1 else _IDLE_POLL_S)
 
     def _founders_missing(self, waited_s: float) -> str:
