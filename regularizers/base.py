@@ -177,7 +177,9 @@ class Regularizer(nn.Module):
         self._factors = factors([*self.layers, *left_out], self.options.layer_weights)
         for pattern in self.options.layer_weights:
             if not any(fnmatchcase(name, pattern) for name in self.layers):
-                self._recorder.warn_once("layer_weights: %r matches only layers that are not regularized", pattern)
+                self._recorder.warn_once(
+                    "layer_weights: %r matches only layers that are not regularized, so it has no effect", pattern
+                )
         untraced = {name: layer for name, layer in left_out.items() if name not in flow}
         self._recorder.watch(self.layers, self._places, untraced, includes_frozen=self._follows)
 

@@ -79,7 +79,9 @@ class MutualInformation(Regularizer):
         super().__init__(model, example_inputs=example_inputs, **options)
         self._require_shapes(example_inputs)
         if not isinstance(example_inputs, Tensor):
-            raise UserError("mutual_information: got a model with several inputs, expected one tensor")
+            raise UserError(
+                "mutual_information: got a model with several inputs, expected a model with a single input tensor"
+            )
         ((x, logits),) = probe(model, {"": model}, example_inputs)[""]
         self._classes = logits.shape[1]
         size = features(x, INPUT_SIDE).shape[1] if self.options.toward == "input" else self._classes

@@ -151,8 +151,8 @@ class Recorder:
         """
         if not self._has_run:
             raise UserError(
-                "got no activations, expected a forward pass of the model in training mode before each call of the"
-                " regularizer"
+                "the regularizer got no activations, expected a forward pass of the model in training mode before each"
+                " call of the regularizer"
             )
         while self._deferred:
             self._record(self._deferred.pop(0))
@@ -164,8 +164,8 @@ class Recorder:
             )
         if self._seen and self.before_first_pass is not None:
             self.warn_once(
-                "submodules were called instead of the whole model, so the regularizer sees the outputs of its layers"
-                " before any normalization; pass example_inputs, or at='layer'"
+                "submodules were called instead of the whole model, so the regularizer sees the output of each layer"
+                " before any normalization that follows it; pass example_inputs, or at='layer'"
             )
         seen, masked = self._seen, self.masked
         self._clear()

@@ -201,7 +201,7 @@ class Reve(Regularizer):
             got = "no linear layer" if name is None else f"{name!r} ({type(layers[name]).__name__})"
             raise UserError(
                 f"got {got} at the end of {type(model).__name__}, expected a linear layer or a 1x1 convolution that"
-                " returns the logits; name it with layers: [NAME]"
+                " returns the logits; select that layer for REVE with layers: [NAME]"
             )
         if named and len(layers) > 1:
             raise UserError(
@@ -210,8 +210,8 @@ class Reve(Regularizer):
             )
         if name not in whole_layers(model) or hasattr(layers[name], "base_layer"):
             raise UserError(
-                f"REVE needs a classifier with a single weight matrix, but {name!r} has an adapter; fully fine-tune it"
-                " with modules_to_save"
+                f"REVE needs a classifier with a single weight matrix, but {name!r} has an adapter; add that layer to"
+                " modules_to_save to fine-tune it fully"
             )
         return {name: layers[name]}
 
@@ -261,7 +261,7 @@ class Reve(Regularizer):
             UserError: another layer was called after the classifier, or there is a target for each token.
         """
         if targets.numel() != len(targets):
-            raise UserError(f"got targets {list(targets.shape)}, expected [{len(targets)}]: {ONE_CLASS}")
+            raise UserError(f"got targets of shape {list(targets.shape)}, expected [{len(targets)}]: {ONE_CLASS}")
         if self._order_hooks and self._last_called != self._name:
             raise UserError(
                 f"cannot identify the classifier: layer {self._last_called!r} is called after {self._name!r}, which"

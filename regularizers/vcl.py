@@ -52,7 +52,8 @@ def vcl_loss(x: Tensor, beta: Tensor, n: int) -> Tensor:
     """
     if n < 2 or 2 * n > len(x):
         raise UserError(
-            f"got a batch of {len(x)} and subset size n = {n}, expected n of at least 2 and a batch of at least 2n"
+            f"got a batch of {len(x)} and subset size n = {n}, expected n of at least 2 and a batch of at least 2n,"
+            " because VCL compares the variances of two subsets of n samples"
         )
     first, second = _variance(x[:n]), _variance(x[n : 2 * n])
     return (1 - first / (second + beta)).square().mean()
@@ -152,7 +153,7 @@ class VarianceConstancy(Regularizer):
         if len(output) < 2 * self.options.n:
             raise UserError(
                 f"got a batch of {len(output)} and subset size n = {self.options.n}, expected a batch of at least 2n ="
-                f" {2 * self.options.n}; lower n or enlarge the batch"
+                f" {2 * self.options.n}; lower VCL's option `n` or increase the batch size"
             )
 
     @property

@@ -55,7 +55,7 @@ def run(given: argparse.Namespace) -> int:
     if not directory.resolved.is_file() and waiting.is_file() and waiting.read_text() != configuration:
         raise UserError(
             f"{job.setting('dir')}: got {directory.path}, whose {CONFIGURATION} belongs to another job that has not"
-            " started; expected another directory for this one, or remove the file"
+            f" started; use another directory for this job, or remove {CONFIGURATION} if the other job will not run"
         )
     elastic = ElasticCommands(job, str(waiting), str(path)) if getattr(given, "elastic", False) else None
     values = dict(

@@ -47,7 +47,7 @@ class HostMembership(JobMembership):
         if self._relay is None:
             return []
         if self._relay.replaced:
-            raise RanksLostError("this host was unreachable, and the job has given its ranks to another one")
+            raise RanksLostError("this host was unreachable, and the job has given its ranks to another host")
         news = self._relay.news
         return [news.popleft() for _ in range(len(news))]
 

@@ -65,7 +65,7 @@ def listen(address: Address, program: Program, fork_server: ForkServer) -> int:
         if not plan.method_kind.survives_any_loss:
             raise UserError(
                 f"--listen: got a job with the method {plan.method_kind.method}, which needs a fixed set of hosts;"
-                f" expected {METHODS.listed(lambda kind: kind.survives_any_loss)}"
+                f" to let hosts join and leave, use {METHODS.listed(lambda kind: kind.survives_any_loss)}"
             )
         try:
             return program.supervise(plan, fork_server, ElasticMembership(plan, place, _record(plan, program.command)))

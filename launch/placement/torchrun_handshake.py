@@ -184,7 +184,8 @@ def _answer(program: Program, hosts: Hosts, rank: int) -> tuple[RunDirectory, bo
     if isinstance(proposed, str):
         raise UserError(f"on the node of rank 0: {proposed}")
     try:
-        check_versions(proposed["versions"], "on worker 0's")  # first, because other versions may propose otherwise
+        # First, because other versions may propose otherwise.
+        check_versions(proposed["versions"], "on worker 0's host")
         proposal = Proposal.model_validate(proposed)
         directory = program.prepare_other_host(proposal)
     except (UserError, OSError) as error:

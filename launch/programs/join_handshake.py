@@ -86,7 +86,7 @@ class Proposal(BaseModel):
         for key in here | there:
             if here.get(key) != there.get(key) and key not in ("run.dir", *may_differ):
                 raise UserError(
-                    f"{origin}: {key}: got {here.get(key)!r} on this host and {there.get(key)!r} on worker 0's,"
+                    f"{origin}: {key}: got {here.get(key)!r} on this host and {there.get(key)!r} on worker 0's host,"
                     " expected the same configuration on every host"
                 )
 

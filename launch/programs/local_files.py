@@ -84,7 +84,7 @@ class LocalFiles(BaseModel):
             if names:
                 say(
                     f"warning: this host has different {what} from the first host of the job, in {', '.join(names)};"
-                    " all hosts train one model, so stop this one unless that is intended"
+                    " all hosts train one model, so stop gosgd on this host unless the difference is intended"
                 )
 
     def _add_modules(self, folder: Path, names: Iterable[str]) -> None:

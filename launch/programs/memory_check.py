@@ -114,12 +114,16 @@ def check_memory(components: dict[str, int], workers: int, on_gpu: bool = False,
     if each and workers * each + evaluator > available:
         fit = (available - evaluator) // each
         listed = ", ".join(f"{name} {size(count)}" for name, count in components.items() if count)
-        advice = f"at most {fit} workers on this host; set --workers {fit}" if fit > 0 else "a smaller model"
+        advice = (
+            f"expected at most {fit} workers on this host; set --workers {fit}"
+            if fit > 0
+            else "which is too little for even one worker; use a smaller model"
+        )
         if copies:
             advice += f", or run.eval_every=0: an evaluation copies the weights of the other hosts, {size(copies)}"
         raise UserError(
             f"got {workers} workers that need {size(each)} of memory each ({listed}) on a host with"
-            f" {size(available)}, expected {advice}"
+            f" {size(available)}, {advice}"
         )
 
 
@@ -160,6 +164,6 @@ def check_gpu_memory(components: dict[str, int], workers: int, shard: int, count
         advice = f"--workers {fitting[0]}" + f" train.shard={fitting[1]}" * (fitting[1] > 1)
         advice += " train.replicate=1" * (replicate > 1)
     raise UserError(
-        f"got {workers} workers that need {size(needed * replicate)} of GPU memory each, without activations, on"
-        f" {count} GPUs with {size(largest)}, expected them to fit; use {advice}"
+        f"got {workers} workers that need {size(needed * replicate)} of GPU memory each, not counting activations;"
+        f" they do not fit on {count} GPUs with up to {size(largest)} each, so use {advice}"
     )

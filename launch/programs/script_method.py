@@ -54,8 +54,8 @@ def method_kind_of(options: ScriptOptions) -> Kind:
         _check_balanced(given, options.steps)
     elif options.wait_for_restart_s is not None:
         raise UserError(
-            f"got --wait-for-restart with the method {name}, whose workers do not wait for each other; remove it, or"
-            f" add --exchange method={BALANCED}"
+            f"got --wait-for-restart with the method {name}, whose workers do not wait for each other; remove"
+            f" --wait-for-restart, or add --exchange method={BALANCED}"
         )
     try:
         method = METHODS.get(name)
@@ -92,7 +92,8 @@ def _check_balanced(given: Mapping[str, Any], steps: str) -> None:
             raise UserError(f"--exchange: {BALANCED} accepts only the option split for scripts, got {key}{other}")
     if steps == "by-speed":
         raise UserError(
-            f"got --steps by-speed with {BALANCED}, which is synchronous; remove it, or add --exchange method={GOSSIP}"
+            f"got --steps by-speed with {BALANCED}, which is synchronous, so all workers take the same number of steps;"
+            f" remove --steps by-speed, or add --exchange method={GOSSIP}"
         )
     if steps == "equal" and given.get("split", "equal") != "equal":
         raise UserError(

@@ -335,8 +335,8 @@ def _check_same_shards(run: Run, directory: RunDirectory) -> None:
     before, now = (f"{one.run.workers} workers and seed {seed_of(partition, one.seed)}" for one in (stored, run))
     if now != before:
         raise UserError(
-            f"--resume: the data was partitioned with {before}, but got {now}; use the original values, or change"
-            " data.partition.seed to repartition the data"
+            f"--resume: the data was partitioned with {before}, but this job has {now}; use the original values, or"
+            " change data.partition.seed to repartition the data"
         )
 
 
@@ -423,7 +423,8 @@ def _check_processes(run: Run, method: type[Exchange], exchange: MethodConfig, b
         )
     if count > 1 and run.regularizers:
         raise UserError(
-            f"got train.shard {count} with regularizers, which need the activations of a whole batch; remove them"
+            f"got train.shard {count} with regularizers, which need the activations of a whole batch; remove the"
+            " regularizers, or set train.shard to 1"
         )
     if count > 1 and run.train.channels_last:
         raise UserError(

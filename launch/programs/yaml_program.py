@@ -70,7 +70,8 @@ class YamlProgram(Program):
         if reason := plan.method_kind.why_none_can_join():
             expected = METHODS.listed(lambda kind: not kind.why_none_can_join())
             raise UserError(
-                f"--join: got a job with exchange.method {plan.method_kind.method}, expected {expected}: {reason}"
+                f"--join: got a job with exchange.method {plan.method_kind.method}, which cannot be joined because"
+                f" {reason}; expected {expected}"
             )
         return replace(plan, resume=False)
 

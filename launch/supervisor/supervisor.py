@@ -284,7 +284,7 @@ class Supervisor:
             worker = self._not_restarted.pop()
             worker.done = False
             worker.due = time.monotonic()
-            self._progress.say(f"no worker has written the final model; {worker.name} is restarted")
+            self._progress.say(f"no worker has written the final model; restarting {worker.name} to write it")
             return False
         return True
 
@@ -335,7 +335,7 @@ class Supervisor:
                 raise UserError(reason or f"{process.name} failed to start")
 
     def _finish(self, failure: Exit) -> None:
-        self._progress.say(f"{failure} after the end of training")
+        self._progress.say(f"{failure} after the end of training; the final model has already been saved")
         self._stop(_STOP_S)
         for process in self._processes:
             process.done = True
@@ -420,7 +420,7 @@ class Supervisor:
         if worker.rank is not None and not self._view.has_joined(worker.rank):
             self._continue_without_founder(worker.rank)
         if failure.code != INVALID_INPUT:
-            self._progress.say(f"{failure}; {self._no_restart_left()}, the others continue without it")
+            self._progress.say(f"{failure}; {self._no_restart_left()}, so the other workers continue without it")
             return
         why = " ".join(last_message("\n".join(worker.output())).split())
         self._progress.say(f"{worker.name} failed to start, and the other workers continue without it: {why}")
@@ -481,8 +481,8 @@ class Supervisor:
                 told = True
                 names = ", ".join(process.name for process in running)
                 self._progress.say(
-                    f"{names}: shutting down, with up to {timeout_s:.0f} s to save a checkpoint; a second signal kills"
-                    " them immediately"
+                    f"{names}: shutting down, with up to {timeout_s:.0f} s to save a checkpoint; a second Ctrl-C or"
+                    " SIGTERM kills the remaining processes immediately"
                 )
         # All are killed before the first wait, because the system needs a while to free the memory of each.
         for process in running:

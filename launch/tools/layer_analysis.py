@@ -159,7 +159,10 @@ def binary_accuracies(finished: CompletedRun, batches: Sequence[Batch], steps: i
         return []
     names = [name for name, made in calls.items() if len({output.shape[1] for _, output in made}) == 1]
     if shared := sorted(calls.keys() - names):
-        say(f"cannot binarize the activation {', '.join(shared)}: layers of different widths use the same ReLU module")
+        say(
+            f"cannot binarize the activation {', '.join(shared)}: layers of different widths use the same ReLU module,"
+            " so the analysis skips it; give each layer its own nn.ReLU"
+        )
     rows = []
     for name in names:
         stream = finished.data.batches(rank=0, world_size=1, seed=finished.run.seed)

@@ -75,7 +75,9 @@ class WorkerPool:
         while pending:
             ready = wait(list(pending), timeout=max(0.0, deadline - time.monotonic()))
             if not ready:
-                raise RunFailedError(f"worker processes {[*pending.values()]} did not answer within {timeout_s:.0f} s")
+                raise RunFailedError(
+                    f"the worker processes with ranks {[*pending.values()]} did not answer within {timeout_s:.0f} s"
+                )
             for answered in ready:
                 rank = pending.pop(answered)
                 try:

@@ -60,7 +60,10 @@ class InformationPlane:
         self._x = functional.normalize(x - x.mean(0), dim=0) * len(x) ** 0.5
         self._labels = functional.one_hot(targets, classes).float()
         if len(inputs) < 4:
-            raise UserError(f"got {len(inputs)} samples, expected at least 4: two for training, two for evaluation")
+            raise UserError(
+                f"got {len(inputs)} samples, expected at least 4 for the information plane: two to train the mutual"
+                " information estimator and two to evaluate it"
+            )
         self._steps = steps
 
     def measure(self, step: int) -> list[Point]:

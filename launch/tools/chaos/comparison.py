@@ -67,7 +67,10 @@ def _run(given: argparse.Namespace, fork_server: ForkServer) -> int:
             return code
         summary = plan.directory.read_summary()
         if summary is None or summary["interrupted"]:
-            raise RunFailedError(f"{name}: the job was stopped before its end (run directory {plan.directory.path})")
+            raise RunFailedError(
+                f"the {name} run was stopped before its end, so the runs cannot be compared (run directory"
+                f" {plan.directory.path})"
+            )
         if injector.began is None:
             raise RunFailedError(
                 "the job ended before every worker had taken a step, so there is nothing to compare; raise --steps"
@@ -75,7 +78,7 @@ def _run(given: argparse.Namespace, fork_server: ForkServer) -> int:
         records[name] = JobRecord.of(plan.directory, injector, plan.workers)
         say(f"{name}: done, {len(injector.recoveries)} processes killed")
     if min(record.window() for record in records.values()) < 1:
-        raise RunFailedError("the steps took less than a second, which is too short for a comparison; raise --steps")
+        raise RunFailedError("a run trained for less than a second, which is too short for a comparison; raise --steps")
     found = figures(records["undisturbed"], records["disturbed"]) | {"rates": dataclasses.asdict(rates)}
     print(report(found, folder))
     with complete_or_removed(folder / "chaos.json"):

@@ -100,8 +100,8 @@ def cases(given: argparse.Namespace) -> list[Case]:
                 config = variant.at(rho or 0.0, **given_alpha, **plain, **automatic).with_seed(given.seed)
             except ZeroDivisionError:
                 raise UserError(
-                    f"got --rhos {rho:g} for a method that communicates every round(1/rho) steps, expected a rate above"
-                    " 0"
+                    f"got --rhos {rho:g} for a method that communicates every round(1/rho) steps ({name}),"
+                    " expected a rate above 0"
                 ) from None
             config.check(given.workers)
             code = code_without_theory(METHODS.get(variant.method), config) if variant.method else ""

@@ -112,7 +112,10 @@ def check(cases: Sequence[Case], settings: Settings, reason: str = "--real") -> 
             " same time; pass --clock round"
         )
     if settings.workers > _MOST_WORKERS:
-        raise UserError(f"{reason}: got {settings.workers} workers, expected at most {_MOST_WORKERS} processes")
+        raise UserError(
+            f"{reason}: got {settings.workers} workers, expected at most {_MOST_WORKERS}, because each worker is a"
+            " separate process; lower --workers"
+        )
 
 
 def measure(cases: Sequence[Case], settings: Settings) -> list[Curve]:

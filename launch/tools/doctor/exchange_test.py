@@ -101,7 +101,7 @@ class ExchangeTester:
                 " expected a sum of 1 with nothing lost"
             )
         if not received:
-            raise RuntimeError(f"no message arrived in {_STEPS} steps")
+            raise RuntimeError(f"a test worker received no gossip message in {_STEPS} steps")
         return (
             f"through shared memory: {received} messages of {size(vector.numel() * vector.element_size())} in {_STEPS}"
             f" steps ({vector.device.type}), all intact, mass balanced, median exchange"
@@ -119,7 +119,7 @@ class ExchangeTester:
         mean, backend = float(exchange.flat.vector.mean()), torch.distributed.get_backend()
         exchange.close()
         if mean != 0.5:
-            raise RuntimeError(f"{backend} averaged 0 and 1 to {mean}, expected 0.5")
+            raise RuntimeError(f"averaging the test values 0 and 1 over {backend} gave {mean}, expected 0.5")
         return f"torch.distributed: one average over {backend} in {1e3 * seconds:.1f} ms"
 
     def balanced_sync(self) -> str:
@@ -131,7 +131,7 @@ class ExchangeTester:
             exchange.compute_gradient(lambda part: model(inputs[part.samples]).sum().backward(), len(inputs))
         assert model.weight.grad is not None
         if (gradient := float(model.weight.grad)) != 10:
-            raise RuntimeError(f"the gradients 1 to 4 were summed to {gradient}, expected 10")
+            raise RuntimeError(f"summing the test gradients 1, 2, 3 and 4 across workers gave {gradient}, expected 10")
         return f"one batch in parts of 3 and 1 ({inputs.device.type}), gradient exact"
 
     def nixl(self) -> str:

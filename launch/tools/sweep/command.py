@@ -65,7 +65,10 @@ def compare(folder: SweepFolder, entries: Sequence[SweepEntry]) -> int:
     print(f"\n{_describe(folder, entries)}\n{folder.path / 'runs.csv'}\n{folder.path / 'report.html'}", flush=True)
     states = {entry.run.name: entry.run.state() for entry in entries}
     if others := [run.name for run in folder.runs() if run.name not in states and run.has_begun]:
-        say(f"the comparison leaves out {counted(len(others), 'run')} of earlier commands ({listed(others)})")
+        say(
+            f"the comparison leaves out {counted(len(others), 'run')} that an earlier sweep command started in this"
+            f" directory ({listed(others)})"
+        )
     for state in (State.DIVERGED, State.FAILED):
         if names := [name for name in states if states[name] is state]:
             say(f"{state.value}: {listed(names)}")
