@@ -11,7 +11,10 @@ from gosgd.configs.component_registry import Registry
 from gosgd.configs.user_code_location import message
 
 MODULES = {
-    "own_missing": ("import not_to_be_found", "No module named 'not_to_be_found'; is it on PYTHONPATH?"),
+    "own_missing": (
+        "import not_to_be_found",
+        r"No module named 'not_to_be_found'; is the module installed or on PYTHONPATH\?",
+    ),
     "own_attribute": (
         "import os\nos.no_such_thing",
         r"AttributeError: module 'os' has no attribute 'no_such_thing' \(.*own_attribute.py, line 2\)",

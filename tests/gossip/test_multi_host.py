@@ -134,7 +134,8 @@ def test_a_slot_that_other_hosts_cannot_read_costs_no_connection(hosts, monkeypa
     announce(here, there, 3.0)
     until(lambda: shown(here, there))
     assert [record.getMessage() for record in caplog.records if "cannot read" in record.getMessage()] == [
-        "worker 0: other hosts cannot read its slot 2: no more pages"
+        "worker 0: cannot register its buffer 'slot 2' for network transfers, so other hosts cannot read that buffer:"
+        " no more pages"
     ]
 
 

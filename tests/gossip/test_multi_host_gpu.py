@@ -78,7 +78,10 @@ def test_gpu_memory_that_cannot_be_registered_is_not_used(hosts, caplog, monkeyp
     refused, really = [], Agent.register
     monkeypatch.setattr(Agent, "register", register)
     here, there = hosts(0, ipc=ipc), hosts(1, ipc=ipc)
-    assert "worker 0: messages go through host memory: no such memory" in caplog.text
+    assert (
+        "worker 0: cannot receive from other hosts directly into GPU memory, so messages go through host memory:"
+        " no such memory"
+    ) in caplog.text
     meet(here, there)
     assert not carry(here, there, 2.0)[1] & ON_GPU
     assert not carry(there, here, 2.0)[1] & ON_GPU

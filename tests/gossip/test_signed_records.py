@@ -70,8 +70,8 @@ def test_a_forged_record_is_ignored_and_logged_until_the_true_one_is_there(caplo
     assert mine.get("directory", 30.0) == "/dev/shm/mine"
     later.join()
     assert [record.message for record in caplog.records] == [
-        "store: record 'directory' is ignored: got a record with a wrong signature, expected one signed with this"
-        " job's secret"
+        "rendezvous store: record 'directory' is ignored: got a record with a wrong signature, expected one signed with"
+        " this job's secret"
     ]
 
 

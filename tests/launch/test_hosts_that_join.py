@@ -124,7 +124,7 @@ def test_a_host_whose_rank_was_given_away_while_it_was_silent_joins_again(host, 
     c.trains((1, 1))
     for pid in silent:
         os.kill(pid, signal.SIGCONT)
-    b.says("the job has given its ranks to another one; rejoining")
+    b.says("the job has given its ranks to another host; rejoining")
     b.trains((2, 0))
     c.trains((1, 1))
 

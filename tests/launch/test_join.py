@@ -138,4 +138,5 @@ def test_methods_whose_workers_cannot_be_joined_say_so(capsys, announced, exchan
     said = refused(capsys, "--join", "run")
     assert said.startswith("gosgd: --join: got a job with exchange.method ")
     reason = "it is synchronous" if "fully_sync" in exchange else "its "
-    assert f"expected async_diloco, balanced_sync or gosgd: {reason}" in said
+    assert f"which cannot be joined because {reason}" in said
+    assert "; expected async_diloco, balanced_sync or gosgd" in said

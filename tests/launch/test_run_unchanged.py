@@ -111,7 +111,7 @@ def check_saved_consensus(folder, shared):
 def test_without_restarts_the_survivor_takes_all_samples_and_rank_0_saves_in_the_end(job):
     during = "if rank == 0 and epoch == 1 and once('killed'):\n    os.kill(os.getpid(), signal.SIGKILL)"
     error = run(job, "--restarts", "0", during=during)
-    assert "the others continue without it" in error
+    assert "so the other workers continue without it" in error
     assert "all_reduce in epoch 2 lacks the contribution of rank 0" in error
     assert set(rows_of(job, 2)) == set(rows_of(job, 3)) == set(range(200))
     assert {tuple(note["sum"]) for note in notes(job, "ended") if note["ended"] == 3} == {(2, 2)}  # scaled up
@@ -354,7 +354,7 @@ for rows in DataLoader(range(200), 4, sampler=DistributedSampler(range(200), shu
 dist.barrier()
 sys.exit()
 """
-    assert "has left its loop before the end of epoch 0" in run(job, "--steps", "by-speed", before=before)
+    assert "has left its training loop before the end of epoch 0" in run(job, "--steps", "by-speed", before=before)
 
 
 @pytest.mark.slow

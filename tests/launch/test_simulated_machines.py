@@ -127,14 +127,14 @@ def test_workers_that_do_not_fit_into_the_gpus_are_told_what_would(tmp_path, mon
         check_gpu_memory(memory, workers, shard, gpus)
         return
     with pytest.raises(
-        ValueError, match=rf"21\.5 GB of GPU memory each.* with 25\.8 GB, expected them to fit; use {advice}$"
+        ValueError, match=rf"21\.5 GB of GPU memory each.* do not fit on .* up to 25\.8 GB each, so use {advice}$"
     ):
         check_gpu_memory(memory, workers, shard, gpus)
 
 
 def test_a_model_that_is_too_large_for_one_gpu_is_told_to_be_sharded(tmp_path, monkeypatch):
     monkeypatch.setattr("gosgd.launch.programs.memory_check._largest_gpu", lambda: 24 << 30)
-    with pytest.raises(ValueError, match=r"expected them to fit; use --workers 4 train\.shard=2$"):
+    with pytest.raises(ValueError, match=r"they do not fit on .*, so use --workers 4 train\.shard=2$"):
         check_gpu_memory({"weights": 40 << 30}, 8, 1, 8)
-    with pytest.raises(ValueError, match=r"expected them to fit; use a smaller model$"):
+    with pytest.raises(ValueError, match=r"they do not fit on .*, so use a smaller model$"):
         check_gpu_memory({"weights": 400 << 30}, 1, 1, 8)

@@ -357,12 +357,12 @@ HASTY = "from gosgd.gossip.membership import signed_records; signed_records._INV
         (
             ["exchange.rho=0.25"],
             {},
-            [r"exchange\.rho: got 0\.25 on this host and 0\.5 on worker 0's, expected the same configuration"] * 2,
+            [r"exchange\.rho: got 0\.25 on this host and 0\.5 on worker 0's host, expected the same configuration"] * 2,
         ),
         (
             [],
             {"PYTHONPATH": "{job}/other:{path}"},
-            [r"got gosgd 9\.9\.9 on this host and \S+ on worker 0's; install the same version"] * 2,
+            [r"got gosgd 9\.9\.9 on this host and \S+ on worker 0's host; install the same version"] * 2,
         ),
         ([], {"PYTHONPATH": "{job}/without:{path}"}, [r"need nixl, .*; pip install .*\[cluster\]"] * 2),
         (

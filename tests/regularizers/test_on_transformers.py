@@ -153,5 +153,5 @@ def test_reve_says_why_it_refuses_a_language_model():
     model, inputs = build("gpt2", task="CausalLM"), inputs_for("gpt2")
     reve = Reve(model)
     model(**inputs)
-    with pytest.raises(ValueError, match=r"got targets \[5, 7\], .* A language model has one for each token"):
+    with pytest.raises(ValueError, match=r"got targets of shape \[5, 7\], .* A language model has one for each token"):
         reve(inputs["input_ids"])

@@ -174,7 +174,7 @@ def test_another_text_is_evaluated_without_the_corpus():
         ("model.width=2", 2, "expected a key that evaluation can override"),
         ("data.normalize=false", 2, "data.normalize cannot change"),
         ("data={name: digits}", 2, "expected a table as in training"),
-        ("data.test_path=odd.csv", 2, "got the class 'aa', expected those of the model"),
+        ("data.test_path=odd.csv", 2, "got the class 'aa', expected one of the model's classes"),
         ("data.test_path=none.csv", 2, "data.test_path: found no file"),
         ("--json=none/out.json", 2, "expected a file in a folder that exists"),
         ("data.held_out=validation", 0, "may have been trained on these"),

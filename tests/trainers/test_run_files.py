@@ -175,7 +175,7 @@ def test_a_directory_that_another_job_has_used_since_it_was_checked_is_refused(t
         directory.check(resume=False)
     quick.prepare(loaded, workers=1)
     quick.release()
-    with pytest.raises(ValueError, match="which another job has just used; expected a new directory"):
+    with pytest.raises(ValueError, match="another job has used while this job was starting; expected a new directory"):
         slow.prepare(loaded, workers=1)
     assert quick.job_number() == 0
 
@@ -245,6 +245,6 @@ def test_a_file_system_without_locks_holds_a_run_all_the_same(tmp_path, monkeypa
     directory.prepare(load("digits", [], Run), workers=1)
     directory.release()
     assert (
-        "run does not support file locks (Function not implemented): make sure that no other host uses it"
-        in caplog.text
+        "run does not support file locks (Function not implemented): make sure that no job on another host uses this"
+        " run directory" in caplog.text
     )

@@ -117,7 +117,10 @@ def test_an_adapter_is_loaded_without_its_base():
         ("optimizer.groups=[{match: tail, lr: 1}]", "matches no parameter"),
         ("optimizer.groups=[{match: '*', lr: 1}, {match: head, lr: 2}]", "in earlier groups"),
         ("optimizer.groups=[{match: head, lr: -1}]", "groups.0: lr: got -1, expected a number > 0"),
-        ("optimizer.groups=[{match: head, beta1: 0.5}]", "groups.0: beta1: got an option that a group cannot have"),
+        (
+            "optimizer.groups=[{match: head, beta1: 0.5}]",
+            "groups.0: beta1: got an option that this optimizer's parameter groups cannot have",
+        ),
         ("optimizer={name: 'torch.optim:SGD', groups: [{match: head, lrr: 1}]}", "did you mean 'lr'"),
     ],
 )
