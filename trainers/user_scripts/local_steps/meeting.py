@@ -262,7 +262,7 @@ class ConsensusMeeting:
         silent = [rank for rank, one in others.items() if rank not in team.ranks and one.has_weights and one.in_step]
         if silent := [rank for rank in silent if ranks.responds(rank, others[rank])]:
             _log.warning(
-                "the consensus (averaged) model of epoch %d excludes ranks %s, which are unresponsive",
+                "the consensus (averaged) model of epoch %d excludes ranks %s, which are still inside a step",
                 position.epoch,
                 silent,
             )
