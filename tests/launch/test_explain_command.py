@@ -210,7 +210,7 @@ def test_the_memory_limit_of_a_container_a_slurm_job_or_a_service_is_found(tmp_p
 def test_workers_to_which_torchrun_shows_one_gpu_each_are_not_taken_to_share_it(job, monkeypatch):
     monkeypatch.setattr(torch.accelerator, "device_count", lambda: 1)
     monkeypatch.setattr(memory_check, "_largest_gpu", lambda: 15_000)  # the size of one worker and a half
-    with pytest.raises(ValueError, match="they do not fit on .*, so use --workers 1"):
+    with pytest.raises(ValueError, match=r"they do not fit on .*, so use --workers 1"):
         make_plan(load("small.yaml", [], Run), "never")
     variables = {"TORCHELASTIC_RUN_ID": "a", "LOCAL_WORLD_SIZE": "2", "LOCAL_RANK": "0", "CUDA_VISIBLE_DEVICES": "0"}
     for name, value in variables.items():

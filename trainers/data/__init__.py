@@ -65,7 +65,10 @@ def _build_registered(config: DataConfig, encoding: Encoding | None, regression:
         )
     if regression:
         if not isinstance(config, TableConfig):
-            raise UserError(f"got task regression for data {name!r}, expected numeric targets: a table or custom data")
+            raise UserError(
+                f"task: got regression for the data {name!r}, which has classes or tokens; expected numeric targets, so"
+                " use a table or custom data, or choose another task"
+            )
         if config.target_type == "classes":
             raise UserError(
                 "data.target_type: got classes, expected numbers for task regression; remove data.target_type"
