@@ -119,7 +119,9 @@ def test_a_job_whose_calls_of_mix_disagree_ends_with_the_cause(capfd):
 
 
 @pytest.mark.nightly
-def test_train_takes_a_rule_and_a_graph_that_cannot_be_imported():
+def test_train_takes_a_rule_and_a_graph_that_cannot_be_imported(job, monkeypatch):
+    monkeypatch.syspath_prepend(job)  # as for a script in that folder: `load_model` imports the model's class
+
     class Constant(gosgd.UpdateRule):
         def exchange(self, weights, state, mix):
             return mix(torch.full_like(weights, self.rank))
