@@ -40,6 +40,9 @@ PAGES = [
 REALLY_RUN = [*(DOCS / "extending").glob("*.md"), *(DOCS / "regularizers").glob("*.md")]
 """Pages on which `gosgd train` takes code of the reader's own, or losses that only a step shows to work."""
 
+REPEATED = [DOCS / "guide/reports.md"]
+"""Pages whose slow commands the tutorial has too."""
+
 NOT_HERE = {
     r"make ": "builds an environment of its own; CI runs make test with the slow tests",
     r"pip install": "builds an environment of its own; make does it",
@@ -136,7 +139,11 @@ def runnable(page):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", list(filter(runnable, PAGES)), ids=lambda page: str(page.relative_to(ROOT)))
+@pytest.mark.parametrize(
+    "page",
+    [pytest.param(page, marks=pytest.mark.nightly if page in REPEATED else ()) for page in filter(runnable, PAGES)],
+    ids=lambda page: str(page.relative_to(ROOT)),
+)
 def test_the_commands_of_a_page_run(page, here, subtests, monkeypatch):
     """They run in their order, because one may use the files of another; a failure does not end the test."""
     monkeypatch.setattr(plots, "HERE", here / "plots")

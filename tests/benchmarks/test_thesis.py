@@ -181,6 +181,7 @@ def test_the_kept_results_are_made_again_at_their_scale(tmp_path, capsys, monkey
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_kept_trains_again_what_the_pages_already_show(tmp_path):
     pages = ["--pages", str(tmp_path / "pages")]
     thesis.main(["figure_5_1", "--scale", "smoke", *pages, "--out", str(tmp_path / "first")])

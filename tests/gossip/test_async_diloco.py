@@ -100,6 +100,7 @@ def test_the_model_moves_by_one_update_for_each_step_of_the_job_whatever_the_spe
         (0.003, {}, 50, 1),
     ],
 )
+@pytest.mark.in_ci("*-options1-*", "*-options2-*", "*-options5-*", "*-options6-*")
 def test_the_automatic_period_and_bits_follow_the_link(copies_per_s, options, period, bits):
     """Three packets of 1.03 bits per weight are 0.097 copies, and 0.135 with reports. They may take 0.9 periods."""
 

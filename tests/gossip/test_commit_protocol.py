@@ -114,6 +114,7 @@ class TakesNoReports(Process):
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_the_exploration_finds_that_the_reports_of_the_last_sum_are_part_of_the_state():
     with pytest.raises(AssertionError, match="reports of another one"):
         explore(WHILE_ONE_JOINS, TakesNoReports)

@@ -53,7 +53,7 @@ def test_accelerate_builds_ddp_in_a_new_interpreter(job):
     check_weights(job, in_one_process(lambda step: range(2)), ranks=(0, 1))
 
 
-@pytest.mark.parametrize("library", ["transformers", "lightning"])
+@pytest.mark.parametrize("library", [pytest.param("transformers", marks=pytest.mark.nightly), "lightning"])
 def test_a_trainer_has_the_weights_of_torchrun(tmp_path_factory, with_libraries, library):
     ddp = Job(tmp_path_factory.mktemp("torchrun"), with_libraries).under_torchrun(f"libraries.py {library}")
     job = Job(tmp_path_factory.mktemp("gosgd"), with_libraries).under_gosgd(f"libraries.py {library}", EQUAL)

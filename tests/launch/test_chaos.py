@@ -229,6 +229,7 @@ def test_the_longest_time_without_a_step_is_reported():
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_a_divided_batch_gives_the_same_model_under_kills_stops_and_partitions(job):
     (job / "slowly").touch()  # so the job outlasts its faults on any machine
     given = ["own.yaml", "exchange={method: balanced_sync, silence_s: 1}", "--workers", "3", "--steps", "250"]

@@ -49,6 +49,7 @@ def check_complete_training(folder):
 
 
 @pytest.mark.parametrize("trainer", TRAINERS)
+@pytest.mark.in_ci("transformers")
 def test_a_killed_worker_returns_and_the_trainer_completes_its_epochs(job, launch, trainer):
     launch("gosgd", SCRIPT, trainer, "kill")
     check_complete_training(job)
@@ -73,6 +74,7 @@ def test_a_stopped_trainer_saves_and_loses_no_step(job, launch, steps):
 
 
 @pytest.mark.parametrize("trainer", TRAINERS)
+@pytest.mark.in_ci("lightning")
 def test_early_stopping_ends_all_workers_with_the_same_best_model(job, launch, trainer):
     launch("gosgd", SCRIPT, trainer, "early")
     first, second = results(job)

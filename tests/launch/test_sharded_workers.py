@@ -109,6 +109,7 @@ def test_sharded_workers_average_their_gradients_under_torchrun(job):
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_a_worker_that_loses_a_process_restarts_as_a_whole_and_rejoins(job):
     (job / "slowly").touch()
     run = job / "run"

@@ -36,6 +36,7 @@ def test_a_report_reads_all_figures_of_a_run(name):
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_one_page_compares_runs_of_all_releases(tmp_path):
     pytest.importorskip("matplotlib")
     runs = [STORED / release / "gosgd" for release in RELEASES] + [STORED / "directory_8/simulated"]

@@ -71,7 +71,7 @@ def test_a_death_ends_a_script_without_ddp(run):
         slow("die=1:14 late two_updates"),
     ],
 )
-@pytest.mark.in_ci("*logs", "*two_models", "*unused", "*prefetcher", "* gather*", "*two_updates")
+@pytest.mark.in_ci("*logs", "*unused", "*prefetcher", "* gather*", "*two_updates")
 def test_the_others_wait_for_a_dead_rank_and_end_with_the_result_of_torchrun(run, with_torchrun, traits):
     train(run, traits)
     with run.output_on_failure():

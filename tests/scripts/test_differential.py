@@ -61,12 +61,8 @@ def test_same_results_as_ddp(name, run, with_ddp):
 @pytest.mark.in_ci(
     "loop_warmup_and_scaler",
     "loop_gan",
-    "loop_collectives",
-    "loop_folds",
     "loop_stream",
     "loop_accumulation",
-    "trainer_early_stopping",
-    "lightning_intervals",
 )
 def test_same_models_as_ddp_with_balanced_sync(name, run, with_ddp):
     case, ddp = CASES[name], with_ddp(name)

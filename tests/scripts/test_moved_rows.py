@@ -99,6 +99,7 @@ def test_the_parts_stay_equal_where_others_could_change_the_result(kinds, name):
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_random_models_are_cut_above_an_operation_only_if_that_mixes_no_rows(tmp_path_factory, with_libraries):
     apart = both_runs(tmp_path_factory, with_libraries, KINDS, SEEDS[::2])
     together = both_runs(tmp_path_factory, with_libraries, KINDS, SEEDS[1::2])

@@ -42,6 +42,7 @@ def batches_of_steps(run, rank):
 
 
 @pytest.mark.parametrize("traits", ["trl", "own_tokens stream"])
+@pytest.mark.in_ci("own_tokens stream")
 def test_whole_batches_move_in_the_ratio_of_the_split(run, check_result, traits):
     train(run, traits, TWO_TO_ONE)
     check_result(traits)

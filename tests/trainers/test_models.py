@@ -82,6 +82,7 @@ def test_gpt_has_the_size_of_gpt_2_and_sees_no_later_tokens():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SMALL)
+@pytest.mark.in_ci("cnn", "wide_resnet")
 def test_the_seed_decides_the_weights(name):
     config = MODELS.config(name)(activation="maxmin", **SMALL[name])
     states = []

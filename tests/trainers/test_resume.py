@@ -117,6 +117,7 @@ def test_a_run_stopped_by_a_signal_goes_on_to_the_bit(source, monkeypatch, metho
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS)
+@pytest.mark.in_ci("gosgd", "fully_sync")
 def test_muon_goes_on_to_the_bit_after_a_signal(source, monkeypatch, method):
     optimizer = "optimizer={name: muon, lr: 0.01, decay: weights, schedule: {name: cosine, warmup: 2}}"
     given = [f"exchange={METHODS[method]}", optimizer, "train.clip=1", "train.steps=10"]
