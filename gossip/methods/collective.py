@@ -115,12 +115,10 @@ class Collective(Exchange):
             error += (own.double() - mean).square().sum()
         return float(self._all_reduce(error))
 
-    def _all_reduce(self, tensor: Tensor) -> Tensor:
-        """Replace a tensor by its sum over the workers, and return it."""
-        if self.job.is_large_simulation:
-            central_all_reduce(tensor, self.group)
-        else:
-            dist.all_reduce(tensor, group=self.group)
+    def _all_reduce(self, tensor: Tensor, group: dist.ProcessGroup | None = None) -> Tensor:
+        """Replace a tensor by its sum over the workers, and return it. `group` may be one of the `side_groups`."""
+        all_reduce = central_all_reduce if self.job.is_large_simulation else dist.all_reduce
+        all_reduce(tensor, group=group or self.group)
         return tensor
 
     def consensus(self) -> Consensus | None:

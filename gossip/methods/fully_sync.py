@@ -17,7 +17,8 @@ from gosgd.gossip.kinds.lockstep import Lockstep
 from gosgd.gossip.methods.base import METHODS
 from gosgd.gossip.methods.collective import Collective
 from gosgd.gossip.methods.method_config import MethodConfig
-from gosgd.gossip.weight_means import all_reduce_bytes, average_in_group
+from gosgd.gossip.simulated_time.central_all_reduce import central_average_hook
+from gosgd.gossip.weight_means import all_reduce_bytes
 from gosgd.gossip.weights.added_tensors import CHANGED, KEPT
 from gosgd.utils.errors import UserError
 
@@ -54,7 +55,10 @@ class FullySync(Collective):
         self.expect_averaged_gradients()
         if self.job.workers == 1 or self.job.shard is not None:
             return model
-        return data_parallel(model, self._other_modules, None, self.options.find_unused_parameters)
+        wrapped = data_parallel(model, self._other_modules, None, self.options.find_unused_parameters)
+        if self.job.is_large_simulation and self.flat.vector.is_cpu:
+            wrapped.register_comm_hook(None, central_average_hook)
+        return wrapped
 
     def expect_averaged_gradients(self) -> None:
         """Join the process group, over which the caller wraps the model in DDP."""
@@ -88,7 +92,7 @@ class FullySync(Collective):
             self.job.clock.all_reduce_gradients(reversed([one for one in modules.parameters() if one in self.flat]))
             self.job.clock.all_reduce(buffers.nbytes)
         if self.job.workers > 1 and len(buffers):
-            average_in_group(buffers, self.group, self.job.workers)
+            self._all_reduce(buffers).div_(self.job.workers)
             self.flat.write_back(slice(self.flat.parameter_size, self.flat.dimension))
         self._record_collective_move("average")
 

@@ -70,7 +70,9 @@ class MatrixExchange(Overlapping):
         if self.job.rank == 0 and self._may_use_center:
             self._rows[0] = torch.empty_like(self.flat.vector)
         self._central = self._restored = False
-        self._neighbours = NeighbourExchange(self.job.rank, self.flat.vector.device, self._count_transfer)
+        self._neighbours = NeighbourExchange(
+            self.job.rank, self.flat.vector.device, self._count_transfer, self._all_reduce
+        )
         self._agreement: Agreement | None = None
         self._check_agreement: Callable[[], None] = lambda: None  # on the newest matrix
         self._connected_edges: set[tuple[int, ...]] = set()

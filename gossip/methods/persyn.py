@@ -16,7 +16,7 @@ from gosgd.gossip.communication_matrices import Average, Schedule, Together, all
 from gosgd.gossip.methods.base import METHODS
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.methods.overlapping import Overlapping, check_overlap
-from gosgd.gossip.weight_means import all_reduce_bytes, average_in_group
+from gosgd.gossip.weight_means import all_reduce_bytes
 
 
 @lru_cache  # every step asks whether it is due
@@ -86,7 +86,7 @@ class PerSyn(Overlapping):
         else:
             self._start_transfer(
                 report=partial(self.job.clock.all_reduce, self.flat.vector.nbytes),
-                mix=partial(average_in_group, group=self.side_groups["overlap"], size=self.job.workers),
+                mix=lambda bucket: self._all_reduce(bucket, self.side_groups["overlap"]).div_(self.job.workers),
             )
         self.synchronisations += 1
 

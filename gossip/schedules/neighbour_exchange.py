@@ -67,16 +67,24 @@ class NeighbourExchange:
     Args:
         device: of the weights.
         on_transfer: is called before each multiplication.
+        all_reduce: sums a tensor over a `group`, for the complete graph.
 
     Attributes:
         group: one process of each worker; None for the default group.
     """
 
-    def __init__(self, rank: int, device: torch.device, on_transfer: Callable[[MixingTraffic], None]) -> None:
+    def __init__(
+        self,
+        rank: int,
+        device: torch.device,
+        on_transfer: Callable[[MixingTraffic], None],
+        all_reduce: Callable[..., object] = dist.all_reduce,
+    ) -> None:
         self.group: dist.ProcessGroup | None = None
         self._rank = rank
         self._device = device
         self._on_transfer = on_transfer
+        self._sum = all_reduce
         self._memory = torch.empty(0, dtype=torch.uint8, device="cpu")
 
     def mix(self, move: Mix, rows: Mapping[int, Tensor]) -> None:
@@ -118,7 +126,7 @@ class NeighbourExchange:
         kept = float(move.matrix[self._rank + 1, self._rank + 1]) - share
         for chunk in torch.split(vector, buffer_bytes // dtype.itemsize):
             total = self._buffer(len(chunk), dtype).copy_(chunk).mul_(share)
-            dist.all_reduce(total, group=self.group)
+            self._sum(total, group=self.group)
             torch.add(total.to(chunk.device), chunk, alpha=kept, out=chunk)
 
     def _batches(self, move: Mix, slots: int) -> list[_Batch]:

@@ -1,7 +1,6 @@
 """An all-reduce for many simulated workers, with 2 M messages where gloo's ring sends 4 M^2 through the same CPUs."""
 
-from __future__ import annotations
-
+# DDP compares the annotations of a hook with its own types, so they must not be postponed.
 import math
 
 import torch
@@ -28,6 +27,15 @@ def central_all_reduce(tensor: Tensor, group: dist.ProcessGroup | None) -> None:
     else:
         dist.gather(flat, group=group, group_dst=0)
     dist.broadcast(flat, group=group, group_src=0)
+
+
+def central_average_hook(group: dist.ProcessGroup | None, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
+    """DDP communication hook that averages a bucket with `central_all_reduce`."""
+    gradients = bucket.buffer().mul_(1 / dist.get_world_size(group))  # DDP multiplies, and a division rounds otherwise
+    central_all_reduce(gradients, group)
+    future: torch.futures.Future[Tensor] = torch.futures.Future()
+    future.set_result(gradients)
+    return future
 
 
 def _sum_in_ring_order(terms: Tensor) -> Tensor:

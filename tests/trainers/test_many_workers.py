@@ -102,14 +102,16 @@ SYNCHRONOUS = {
     "overlap": "{method: matrix, schedule: one_peer_exponential, overlap_steps: 1}",
     "complete": "{method: matrix, schedule: complete}",
     "persyn": "{method: persyn, tau: 2}",
+    "overlapped_persyn": "{method: persyn, tau: 2, overlap_steps: 2}",
     "easgd": "{method: easgd, tau: 2}",
     "fully_sync": "{method: fully_sync}",
+    "unused_parameters": "{method: fully_sync, find_unused_parameters: true}",
 }
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", SYNCHRONOUS)
-@pytest.mark.in_ci("ring")
+@pytest.mark.in_ci("ring", "fully_sync")
 def test_the_communication_of_a_large_simulation_does_not_change_the_result(method, tmp_path):
     settings = f"exchange={SYNCHRONOUS[method]}", "run.workers=5"
     train("small", *settings)
