@@ -54,6 +54,13 @@ def write_table(name, seed, labels=("no", "yes")):
     Path(name).write_text("x,y,label\n" + "".join(f"{x},{y},{labels[int(x > y)]}\n" for x, y in points))
 
 
+@pytest.mark.parametrize(("metric", "in_trials"), [("accuracy", None), ("local_accuracy", True)])
+def test_trials_evaluate_local_models_only_for_a_local_target(metric, in_trials):
+    wanted = planned(f"{RATES}target: {metric}=0.9\nrun.eval_local: true")
+    assert {trial.loaded.config.run.eval_local for trial in trials_of(wanted)} == {in_trials}
+    assert wanted[0].loaded.config.run.eval_local
+
+
 def test_seeds_share_their_trials_and_other_swept_values_do_not():
     wanted = planned(RATES + "data.held_out: validation", "seed=0,1", "run.workers=2,4")
     trials = [trial.loaded.config for trial in trials_of(wanted)]

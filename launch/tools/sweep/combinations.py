@@ -262,7 +262,7 @@ class _SweepFile:
             loaded = validate(self._path, self._text, job, Run)
             run = loaded.config
             tests_best_model = reports_test and run.train.monitor is not None
-            implied = self._implied_by_target(run)
+            implied = self._implied_by_target(run, is_trial)
             if is_trial or tests_best_model:  # neither `tune` nor `train.monitor` may select on test data
                 implied[_SPLIT] = "validation"
             elif reports_test:
@@ -273,8 +273,11 @@ class _SweepFile:
         lacks_eval_every = "eval_every" not in run.run.model_fields_set
         return Combination(name, loaded, settings, variant, self._target, lacks_eval_every, tests_best_model)
 
-    def _implied_by_target(self, run: Run) -> dict[str, str]:
-        if self._target is None or not self._target.metric.startswith(LOCAL) or evaluates_local_models(run):
+    def _implied_by_target(self, run: Run, is_trial: bool) -> dict[str, str]:
+        if self._target is None or not self._target.metric.startswith(LOCAL):
+            # Evaluating every local model can cost more than the training, and cannot change the selection.
+            return {"run.eval_local": "null"} if is_trial and run.run.eval_local else {}
+        if evaluates_local_models(run):
             return {}
         if run.run.eval_local is False:
             raise UserError(f"run.eval_local: got false, expected true for the target {self._target}")
