@@ -8,6 +8,8 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any
 
+from gosgd import _compat
+
 if TYPE_CHECKING:
     from gosgd import regularizers
     from gosgd.gossip import (

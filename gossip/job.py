@@ -82,7 +82,7 @@ class Job:
     supervised: bool
     hosts: Hosts | None = None
     shard: Shard | None = None
-    server: tuple[str, ...] = ("-m", "gosgd.gossip.central.server_process")
+    server: tuple[str, ...] = ("-m", "gosgd.gossip.parameter_server.server_process")
     clock: Clock = WALL_CLOCK
 
     @classmethod

@@ -5,11 +5,10 @@ from torch import nn
 
 import gosgd
 from gosgd.gossip.kinds.base import Failure, Kind, Reaction, Rejoining
+from gosgd.gossip.kinds.legacy import CollectiveCoordination, Coordination, Supervision
 from gosgd.gossip.kinds.lockstep import Lockstep
 from gosgd.gossip.kinds.peers import Pushing
 from gosgd.gossip.kinds.with_server import WithServer
-from gosgd.gossip.lifecycle.coordination import CollectiveCoordination, Coordination
-from gosgd.gossip.lifecycle.supervision import Supervision
 
 FLAGS = ("collective", "rejoins", "has_server", "gossips", "has_mass", "shards", "averages_published")
 

@@ -12,10 +12,10 @@ import gosgd
 from gosgd import MuonAdamW
 from gosgd.configs import load
 from gosgd.gossip.weights import orthogonalization
+from gosgd.gossip.weights.hidden_matrices import hidden_matrices
 from gosgd.launch.programs.memory_check import _optimizer_state
 from gosgd.trainers.config import Run
 from gosgd.trainers.models.gpt import Gpt, GptConfig
-from gosgd.trainers.optim.hidden_matrices import hidden_matrices
 from gosgd.trainers.optim.muon import MuonConfig
 from gosgd.trainers.optim.optimizers import AdamWConfig, build, options_of, restore
 from gosgd.utils.errors import UserError

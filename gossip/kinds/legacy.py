@@ -1,14 +1,19 @@
-"""The names under which releases up to 0.3.0 had the worker's half of a kind. See gosgd.gossip.kinds."""
+"""Constructors of kinds with the signatures that releases up to 0.3.0 had. gosgd itself does not use them."""
 
 from __future__ import annotations
 
-from gosgd.gossip.kinds.base import Checkpoint as Checkpoint
-from gosgd.gossip.kinds.base import CheckpointStore as CheckpointStore
-from gosgd.gossip.kinds.base import Kind, Rejoining
-from gosgd.gossip.kinds.base import Participant as Participant
-from gosgd.gossip.kinds.lockstep import CollectiveParticipant as CollectiveParticipant
-from gosgd.gossip.kinds.lockstep import Lockstep
+from gosgd.gossip.kinds.base import Kind, Participant, Rejoining
+from gosgd.gossip.kinds.lockstep import CollectiveParticipant, Lockstep
 from gosgd.gossip.kinds.peers import Pushing
+from gosgd.gossip.kinds.with_server import WithServer
+
+
+class ServerSupervision(WithServer):
+    """`WithServer`, with its option as an argument."""
+
+    def __init__(self, method: str, restarts_server: bool = True) -> None:
+        super().__init__(method)
+        self.restarts_server = restarts_server
 
 
 class Coordination(Kind):

@@ -1,1 +1,0 @@
-"""The released name of the server's command. See gosgd.gossip.parameter_server."""
