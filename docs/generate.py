@@ -20,7 +20,7 @@ from typing import Any
 from docs.key_reference import Key, about, keys
 from gosgd.configs.component_registry import Registry
 from gosgd.gossip.methods import METHODS
-from gosgd.gossip.simulated_time.options import SimulateConfig
+from gosgd.gossip.simulation.options import SimulateConfig
 from gosgd.launch.tools.advice import RULES
 from gosgd.regularizers import REGULARIZERS
 from gosgd.trainers.config import Run, RunOptions, Train

@@ -11,11 +11,7 @@ from torch import nn
 from torch.distributed import ProcessGroup
 from torch.optim import Optimizer
 
-from gosgd.gossip.consensus.consensus_error import consensus_error
-from gosgd.gossip.devices.sharded_replicas import forget_gathered
-from gosgd.gossip.health.recovery import DivergedError
-from gosgd.gossip.job import Job
-from gosgd.gossip.membership.published_weights import consensus_of
+from gosgd.gossip.communication.membership.published_weights import consensus_of
 from gosgd.gossip.methods import (
     EASGD,
     METHODS,
@@ -31,6 +27,10 @@ from gosgd.gossip.methods import (
 )
 from gosgd.gossip.methods.replicated_exchange import ReplicatedExchange
 from gosgd.gossip.rules import ChocoSign, ChocoTopK, FedProx, GradientTracking, Scaffold, UpdateRule
+from gosgd.gossip.runtime.health.recovery import DivergedError
+from gosgd.gossip.runtime.job import Job
+from gosgd.gossip.weights.consensus_error import consensus_error
+from gosgd.gossip.weights.sharded_replicas import forget_gathered
 from gosgd.utils.errors import UserError
 
 __all__ = [

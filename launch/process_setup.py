@@ -218,8 +218,8 @@ def clean_up_after_launcher(run_directory: Path) -> None:
 
     for number in STOP_SIGNALS:
         signal.signal(number, signal.SIG_IGN)
-    from gosgd.gossip.job import JOB
-    from gosgd.gossip.membership.job_directory import JobDirectory
+    from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+    from gosgd.gossip.runtime.job import JOB
     from gosgd.trainers.run_files.run_directory import RunDirectory
 
     directory, rank = RunDirectory(run_directory), os.environ.get("RANK")

@@ -24,7 +24,7 @@ import gosgd
 from docs import generate, plots
 from docs.key_reference import keys
 from gosgd.gossip.analysis import expected_error
-from gosgd.gossip.membership import status
+from gosgd.gossip.communication.membership import status
 from gosgd.launch.cli import main
 from gosgd.launch.cli import parser as command_line
 

@@ -8,7 +8,7 @@ from support.commands import Command, environment
 from support.commands import main as gosgd
 from support.interpreters import python, torchrun
 
-from gosgd.gossip.membership.job_directory import root
+from gosgd.gossip.communication.membership.shm_directory import root
 
 pytestmark = pytest.mark.slow
 

@@ -10,8 +10,8 @@ from typing_extensions import Self
 
 from gosgd.configs.schema_base import Config
 from gosgd.gossip import METHODS
-from gosgd.gossip.kinds.base import Kind
-from gosgd.gossip.simulated_time.options import SimulateConfig
+from gosgd.gossip.runtime.kinds.base import Kind
+from gosgd.gossip.simulation.options import SimulateConfig
 from gosgd.regularizers import REGULARIZERS
 from gosgd.trainers.data import DATA
 from gosgd.trainers.data.base import ImageConfig, split_options

@@ -6,8 +6,8 @@ import dataclasses
 from statistics import fmean
 from typing import Any
 
-from gosgd.gossip.lifecycle.gathering import gather
 from gosgd.gossip.methods import Exchange
+from gosgd.gossip.runtime.lifecycle.gathering import gather
 from gosgd.trainers.config import Run
 from gosgd.trainers.data.base import Batches, CustomData, Data, split_options
 from gosgd.trainers.data.sampling.partitions import OwnConfig

@@ -13,11 +13,11 @@ from typing import Any
 import torch
 from torch import nn
 
-from gosgd.gossip.devices.sharded_replicas import GROUP_TIMEOUT, group_of_replica
-from gosgd.gossip.job import Job
-from gosgd.gossip.membership.member import Member
+from gosgd.gossip.communication.membership.member import Member
 from gosgd.gossip.methods import METHODS
 from gosgd.gossip.methods.replication import Replication
+from gosgd.gossip.runtime.job import Job
+from gosgd.gossip.weights.sharded_replicas import GROUP_TIMEOUT, group_of_replica
 from gosgd.regularizers import Regularizer
 from gosgd.trainers import tasks
 from gosgd.trainers.checkpoints.model_state import load_local_state, local_state

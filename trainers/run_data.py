@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 
 from gosgd.configs.component_registry import Custom
-from gosgd.gossip.job import Job
+from gosgd.gossip.runtime.job import Job
 from gosgd.trainers import data as datasets
 from gosgd.trainers.checkpoints.warm_start import kept_encoding
 from gosgd.trainers.config import Run

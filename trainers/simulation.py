@@ -8,15 +8,15 @@ from collections.abc import Sequence
 
 import torch
 
-from gosgd.gossip.clock import WALL_CLOCK, Clock
-from gosgd.gossip.job import Job
-from gosgd.gossip.membership.member import Finish
+from gosgd.gossip.communication.clock import WALL_CLOCK, Clock
+from gosgd.gossip.communication.membership.member import Finish
 from gosgd.gossip.methods import METHODS, Exchange
-from gosgd.gossip.simulated_time.asynchronous_clock import AsynchronousClock
-from gosgd.gossip.simulated_time.cluster import SimulatedCluster
-from gosgd.gossip.simulated_time.simulated_clock import SimulatedClock
-from gosgd.gossip.simulated_time.step_times import StepTimes
-from gosgd.gossip.simulated_time.synchronous_clock import SynchronousClock
+from gosgd.gossip.runtime.job import Job
+from gosgd.gossip.simulation.asynchronous_clock import AsynchronousClock
+from gosgd.gossip.simulation.cluster import SimulatedCluster
+from gosgd.gossip.simulation.simulated_clock import SimulatedClock
+from gosgd.gossip.simulation.step_times import StepTimes
+from gosgd.gossip.simulation.synchronous_clock import SynchronousClock
 from gosgd.trainers.config import Run, method_kind_of_run, method_options_of_run
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.run_files.run_summary import Deviation, RunSummary

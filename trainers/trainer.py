@@ -16,13 +16,13 @@ import torch
 from torch import nn
 
 from gosgd import gossip
-from gosgd.gossip.devices.sharded_replicas import Shard
-from gosgd.gossip.health.recovery import DivergedError
-from gosgd.gossip.job import Job
-from gosgd.gossip.membership.member import Member
+from gosgd.gossip.communication.membership.member import Member
+from gosgd.gossip.methods.balanced_sync.membership import StoppedError
 from gosgd.gossip.methods.collective import Collective
 from gosgd.gossip.methods.replication import Replication
-from gosgd.gossip.synchronous.membership import StoppedError
+from gosgd.gossip.runtime.health.recovery import DivergedError
+from gosgd.gossip.runtime.job import Job
+from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.trainers import tasks
 from gosgd.trainers.checkpoints.personal_warm_start import load_initial_personal_layers
 from gosgd.trainers.checkpoints.tensor_file import Writers

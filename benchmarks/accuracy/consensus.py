@@ -19,7 +19,7 @@ from gosgd.gossip.communication_matrices import messages
 from gosgd.gossip.methods.downpour import DownpourConfig
 from gosgd.gossip.methods.easgd import EASGDConfig
 from gosgd.gossip.methods.fully_sync import FullySyncConfig
-from gosgd.gossip.methods.gosgd_options import GoSGDConfig
+from gosgd.gossip.methods.gosgd.options import GoSGDConfig
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.methods.none import NoneConfig
 from gosgd.gossip.methods.persyn import PerSynConfig

@@ -19,8 +19,8 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 from benchmarks.common import command_line, paired_training, report
 from gosgd.gossip.analysis.simulator import Settings, Turn
-from gosgd.gossip.methods.gosgd_simulation import GossipSimulation
-from gosgd.gossip.queue.peer_selection import exponential
+from gosgd.gossip.methods.gosgd.consensus_simulation import GossipSimulation
+from gosgd.gossip.methods.gosgd.peer_selection import exponential
 from gosgd.trainers import data as datasets
 from gosgd.trainers import models
 from gosgd.trainers.data.augmentation import Augment

@@ -23,7 +23,7 @@ import gosgd
 from benchmarks.accuracy import fine_tuning
 from benchmarks.common import command_line, report
 from benchmarks.common.simulated_clock import simulated_job
-from gosgd.gossip.job import Job
+from gosgd.gossip.runtime.job import Job
 from gosgd.trainers import data, models
 from gosgd.trainers.data.images.mnist import FashionMnistConfig
 from gosgd.trainers.data.text.text_dataset import TextConfig, text

@@ -21,7 +21,7 @@ from torch.utils.data import DataLoader
 
 from benchmarks.common import command_line, report
 from gosgd.configs import Loaded, load
-from gosgd.gossip.job import Job
+from gosgd.gossip.runtime.job import Job
 from gosgd.trainers import models
 from gosgd.trainers.config import Run
 from gosgd.trainers.data import DATA

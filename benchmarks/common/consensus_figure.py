@@ -11,7 +11,7 @@ import numpy.typing as npt
 
 from benchmarks.common import report
 from gosgd.gossip.analysis.simulator import Result, Settings, compare
-from gosgd.gossip.methods.gosgd_options import GoSGDConfig
+from gosgd.gossip.methods.gosgd.options import GoSGDConfig
 from gosgd.gossip.methods.persyn import PerSynConfig
 from gosgd.launch.output import load_pyplot
 

@@ -18,7 +18,7 @@ from typing import Any
 from benchmarks.common.network_namespaces import Network
 from benchmarks.common.sleeping_optimizer import SleepingSGD
 from benchmarks.common.train_command import ROOT, Settings
-from gosgd.gossip.membership.job_directory import root
+from gosgd.gossip.communication.membership.shm_directory import root
 from gosgd.trainers.run_files.run_directory import RunDirectory
 
 PORT = 29500

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from gosgd.gossip.membership.job_directory import JobDirectory, map_file
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory, map_file
 
 
 @contextmanager

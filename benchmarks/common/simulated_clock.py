@@ -16,8 +16,8 @@ from functools import partial
 from typing import TypeVar
 from unittest import mock
 
-from gosgd.gossip.job import Job
-from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.runtime.job import Job
 
 Result = TypeVar("Result")
 _READING_S = 1e-7

@@ -16,10 +16,10 @@ from unittest import mock
 import torch
 from torch import Tensor
 
-from gosgd.gossip.health import divergence
-from gosgd.gossip.queue import copying
-from gosgd.gossip.queue.copy_backends import GpuBackend, Streams
-from gosgd.gossip.synchronous import work_timer
+from gosgd.gossip.communication.queue import copying
+from gosgd.gossip.communication.queue.copy_backends import GpuBackend, Streams
+from gosgd.gossip.methods.balanced_sync import work_timer
+from gosgd.gossip.weights import divergence
 
 MEMORY_BYTES_PER_S = 1e12
 """Speed of a copy within the memory of a GPU."""

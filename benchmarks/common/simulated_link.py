@@ -17,13 +17,14 @@ from statistics import median
 from typing import Any
 from unittest import mock
 
-from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.control_words import Lanes, Words
-from gosgd.gossip.membership.lanes import Announcement, LaneReader
-from gosgd.gossip.membership.member import Member
-from gosgd.gossip.methods import async_diloco, gosgd
-from gosgd.gossip.simulated_time.network import Message, Network
-from gosgd.gossip.transports.shared_memory import SharedMemory
+from gosgd.gossip.communication.membership import control_block
+from gosgd.gossip.communication.membership.control_block import Lanes, Words
+from gosgd.gossip.communication.membership.mailboxes import Announcement, LaneReader
+from gosgd.gossip.communication.membership.member import Member
+from gosgd.gossip.communication.transports.shared_memory import SharedMemory
+from gosgd.gossip.methods.async_diloco import exchange as async_diloco
+from gosgd.gossip.methods.gosgd import exchange as gosgd
+from gosgd.gossip.simulation.network import Message, Network
 
 _REMEMBERED_TRANSFERS = 7
 
@@ -110,7 +111,7 @@ class _LinkedMemory(SharedMemory):
         self._inboxes = [self._index(self.me.rank, block) for block in range(self.blocks)]
 
     def _index(self, receiver: int, block: int) -> int:
-        return control_words.announcement(self._lanes.of(receiver, block))
+        return control_block.announcement(self._lanes.of(receiver, block))
 
     def _send(self, receiver: int, block: int) -> None:
         index = self._index(receiver, block)
@@ -118,7 +119,7 @@ class _LinkedMemory(SharedMemory):
 
         def arrived(throughput: float) -> None:
             self._links.arrived[self.me, index] = word
-            self.words[index + control_words.TRANSFER_NS] = round(1e9 * size / throughput)
+            self.words[index + control_block.TRANSFER_NS] = round(1e9 * size / throughput)
             self._links.throughputs[receiver].append(throughput)
 
         announcement = Announcement.decode(word)

@@ -11,9 +11,9 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from benchmarks.common.shared_memory import SharedCounters
-from gosgd.gossip.job import Job
-from gosgd.gossip.methods.balanced_sync import BalancedSync
+from gosgd.gossip.methods.balanced_sync.exchange import BalancedSync
 from gosgd.gossip.methods.fully_sync import FullySync
+from gosgd.gossip.runtime.job import Job
 from gosgd.trainers import models
 from gosgd.trainers.models import ModelConfig, Shape
 from gosgd.trainers.models.cnn import CnnConfig

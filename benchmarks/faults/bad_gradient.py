@@ -24,11 +24,11 @@ from benchmarks.common.shared_memory import job_directories
 from benchmarks.common.training_loops import NETWORKS, Loop
 from benchmarks.speed.message_precision import Messages
 from gosgd.configs import load
-from gosgd.gossip.devices.sharded_replicas import Shard
-from gosgd.gossip.health.divergence import MEASURED_EVERY, DivergenceWatch
-from gosgd.gossip.job import Job
-from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.runtime.job import Job
+from gosgd.gossip.weights.divergence import MEASURED_EVERY, DivergenceWatch
 from gosgd.gossip.weights.flat_parameters import FlatParameters
+from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.launch.tools.worker_pool import WorkerPool
 from gosgd.trainers import data as datasets
 from gosgd.trainers.config import Run

@@ -30,9 +30,9 @@ from benchmarks.common.report import spread
 from benchmarks.common.shared_memory import job_directories
 from benchmarks.common.torchft_job import TorchftJob, TorchftWorker, free_port, require_torchft
 from benchmarks.common.training_loops import NETWORKS
-from gosgd.gossip.job import Job
-from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.methods.balanced_sync import BalancedSync, Part
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.methods.balanced_sync.exchange import BalancedSync, Part
+from gosgd.gossip.runtime.job import Job
 from gosgd.launch.process_setup import PR_SET_PDEATHSIG, prctl
 
 WORKERS = 4

@@ -19,14 +19,14 @@ import gosgd
 from benchmarks.common import command_line, report
 from benchmarks.common.shared_memory import SharedCounters, job_directories
 from benchmarks.common.training_loops import NETWORKS
-from gosgd.gossip.job import Job
-from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.control_words import Member
-from gosgd.gossip.membership.host_members import JobMembers
-from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.communication.membership import control_block
+from gosgd.gossip.communication.membership.control_block import Member
+from gosgd.gossip.communication.membership.host_members import JobMembers
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.queue.mass import TOTAL
+from gosgd.gossip.communication.queue.mass_audit import audit
 from gosgd.gossip.methods import Exchange
-from gosgd.gossip.queue.mass import TOTAL
-from gosgd.gossip.queue.mass_audit import audit
+from gosgd.gossip.runtime.job import Job
 from gosgd.launch.tools.worker_pool import WorkerPool
 
 WORKERS = 8
@@ -88,7 +88,7 @@ def snapshot(view: JobMembers, workers: int, ledger: bool) -> Snapshot:
     words = [view.open(Member(rank, 0)) for rank in range(workers)]
     merged = [
         [
-            control_words.sequence_of(words[to][control_words.acknowledgement(view.capacity, sender)])
+            control_block.sequence_of(words[to][control_block.acknowledgement(view.capacity, sender)])
             for to in range(workers)
         ]
         for sender in range(workers)
@@ -99,7 +99,7 @@ def snapshot(view: JobMembers, workers: int, ledger: bool) -> Snapshot:
             balanced = audit(view, workers).balanced
         except TimeoutError:
             balanced = None
-    return Snapshot(time.monotonic(), merged, [own[control_words.DONE] for own in words], balanced)
+    return Snapshot(time.monotonic(), merged, [own[control_block.DONE] for own in words], balanced)
 
 
 def take_snapshots(view: JobMembers, workers: int, seconds: float, ledger: bool = True) -> list[Snapshot]:

@@ -18,12 +18,12 @@ import numpy as np
 from benchmarks.common import command_line, report
 from benchmarks.common.shared_memory import job_directories
 from benchmarks.faults.stress_workers import DIMENSION, GO, LEAVE, LEAVE_S, StressJob, came_back, decoded, flags_of
-from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.control_words import FLAG, Member
-from gosgd.gossip.membership.host_members import JobMembers
-from gosgd.gossip.queue.mass import TOTAL
-from gosgd.gossip.queue.mass_audit import audit
-from gosgd.gossip.queue.message import MessageId
+from gosgd.gossip.communication.membership import control_block
+from gosgd.gossip.communication.membership.control_block import FLAG, Member
+from gosgd.gossip.communication.membership.host_members import JobMembers
+from gosgd.gossip.communication.queue.mass import TOTAL
+from gosgd.gossip.communication.queue.mass_audit import audit
+from gosgd.gossip.communication.queue.message import MessageId
 
 MESSAGES = 1_000_000
 WORKERS = 6
@@ -60,10 +60,10 @@ def counted(view: JobMembers, logs: Path) -> dict[str, int]:
 def _confirmed(view: JobMembers, member: Member, message_id: MessageId) -> bool:
     words = view.open(member)
     if message_id.sender == member:
-        word = words[control_words.announcement(message_id.receiver.rank)]
-        return bool(word & FLAG) or control_words.sequence_of(word) > message_id.sequence
-    acknowledgement = words[control_words.acknowledgement(view.capacity, message_id.sender.rank)] & ~FLAG
-    return acknowledgement >= control_words.pack(message_id.sequence, message_id.sender.generation)
+        word = words[control_block.announcement(message_id.receiver.rank)]
+        return bool(word & FLAG) or control_block.sequence_of(word) > message_id.sequence
+    acknowledgement = words[control_block.acknowledgement(view.capacity, message_id.sender.rank)] & ~FLAG
+    return acknowledgement >= control_block.pack(message_id.sequence, message_id.sender.generation)
 
 
 def disturb(job: StressJob, logs: Path, messages: int, generator: random.Random) -> dict[str, Any]:

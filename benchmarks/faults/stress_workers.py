@@ -21,17 +21,18 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from benchmarks.common.shared_memory import SharedCounters
-from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.control_words import Member, State
-from gosgd.gossip.membership.host_members import JobMembers
-from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.queue import joining_and_leaving
-from gosgd.gossip.queue.mass import share_out, split
-from gosgd.gossip.queue.mass_audit import audit
-from gosgd.gossip.queue.message import MessageId
-from gosgd.gossip.queue.protocol import MessageQueue
-from gosgd.gossip.transports.shared_memory import SharedMemory
-from gosgd.gossip.transports.vector_layout import VectorSpec
+from gosgd.gossip.communication.membership import control_block
+from gosgd.gossip.communication.membership.control_block import Member, State
+from gosgd.gossip.communication.membership.host_members import JobMembers
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.queue import first_weights
+from gosgd.gossip.communication.queue.mass import share_out, split
+from gosgd.gossip.communication.queue.mass_audit import audit
+from gosgd.gossip.communication.queue.message import MessageId
+from gosgd.gossip.communication.transports.shared_memory import SharedMemory
+from gosgd.gossip.communication.transports.vector_layout import VectorSpec
+from gosgd.gossip.methods.gosgd import leaving, receiving
+from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 
 DIMENSION, SLOTS = 4096, 4
 LEAVE, GO = 1, 2
@@ -76,8 +77,8 @@ class StressWorker:
         self._me, self._words = self._transport.me, self._transport.words
         self._generator = random.Random(repr((seed, *self._me)))
         mass = share_out(self._founders)[rank] if self._me.generation == 0 else 0
-        self._words[control_words.INITIAL] = mass
-        self._words[control_words.STATE] = State.ACTIVE if mass else State.JOINING
+        self._words[control_block.INITIAL] = mass
+        self._words[control_block.STATE] = State.ACTIVE if mass else State.JOINING
         name = f"{self._me.rank}-{self._me.generation}"
         self._log, self._torn = (
             os.open(logs / f"{name}.{kind}", os.O_WRONLY | os.O_CREAT | os.O_EXCL) for kind in ("merged", "torn")
@@ -91,17 +92,17 @@ class StressWorker:
         queue = self._queue
         while flags[0] < LEAVE:
             self._step += 1
-            if self._words[control_words.STATE] == State.ACTIVE and (peers := queue.available(self._step)):
+            if self._words[control_block.STATE] == State.ACTIVE and (peers := queue.available(self._step)):
                 queue.push(self._generator.choice(peers), split(queue.mass)[1], self._step)
-            joining_and_leaving.maintain(queue, self._step)
-            joining = self._words[control_words.STATE] == State.JOINING
-            if joining and joining_and_leaving.weights_are_lost(queue) and joining_and_leaving.must_begin(queue):
-                self._words[control_words.STATE] = State.ACTIVE
+            receiving.poll(queue, self._step)
+            joining = self._words[control_block.STATE] == State.JOINING
+            if joining and first_weights.weights_are_lost(queue) and first_weights.must_begin(queue):
+                self._words[control_block.STATE] = State.ACTIVE
 
     def leave(self, flags: SharedCounters) -> None:
         """Hand over the mass; the last worker stays until GO, so that its mass can be audited."""
         deadline = time.monotonic() + LEAVE_S
-        while (last := joining_and_leaving.leave(self._queue, self._step)) is None:
+        while (last := leaving.leave(self._queue, self._step)) is None:
             assert time.monotonic() < deadline, "no peer took over the mass"
             time.sleep(0.0005)
         if last:
@@ -161,7 +162,7 @@ class StressJob:
         count = self.view.generations()
         for rank in ranks:
             state = (
-                self.view.open(Member(rank, count[rank] - 1))[control_words.STATE] if count[rank] else State.STARTING
+                self.view.open(Member(rank, count[rank] - 1))[control_block.STATE] if count[rank] else State.STARTING
             )
             self.done["killed while joining"] += state < State.ACTIVE
             self.done["killed while stopped"] += self.stopped_until.pop(rank, None) is not None

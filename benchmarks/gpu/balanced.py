@@ -24,9 +24,9 @@ from benchmarks.common.report import spread
 from benchmarks.common.shared_memory import job_directories
 from benchmarks.common.training_loops import CLASSES, NETWORKS
 from benchmarks.gpu.steps import block
-from gosgd.gossip.job import Job
-from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.methods.balanced_sync import BalancedSync, Part
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.methods.balanced_sync.exchange import BalancedSync, Part
+from gosgd.gossip.runtime.job import Job
 from gosgd.launch.errors import RunFailedError
 from gosgd.launch.tools.worker_pool import WorkerPool
 

@@ -20,8 +20,8 @@ from benchmarks.common import report
 from benchmarks.common.report import spread
 from benchmarks.common.shared_memory import SharedCounters, job_directories
 from benchmarks.common.training_loops import NETWORKS, Loop
-from gosgd.gossip.job import Job
-from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.runtime.job import Job
 from gosgd.launch.tools.worker_pool import WorkerPool
 
 RATES = {"gossip 0.01": 0.01, "gossip 0.1": 0.1, "gossip 0.4": 0.4, "gossip 1": 1.0}

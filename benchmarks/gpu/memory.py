@@ -16,8 +16,8 @@ from benchmarks.common import report
 from benchmarks.common.report import spread
 from benchmarks.common.training_loops import NETWORKS
 from benchmarks.speed.message_precision import Messages
-from gosgd.gossip.queue.copy_backends import backend_for
-from gosgd.gossip.transports.cuda_ipc import ipc_of
+from gosgd.gossip.communication.queue.copy_backends import backend_for
+from gosgd.gossip.communication.transports.cuda_ipc import ipc_of
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 
 _SLOTS = 8  # more than fits into a cache

@@ -15,7 +15,7 @@ from benchmarks.common.shared_memory import job_directories
 from benchmarks.common.training_loops import CLASSES, NETWORKS, Loop, Network
 from benchmarks.speed import regularizers
 from benchmarks.speed.trainer import PlainLoop, TrainerLoop, batches, images
-from gosgd.gossip.job import Job
+from gosgd.gossip.runtime.job import Job
 from gosgd.trainers import models
 from gosgd.trainers.local_step.train_step import compiled, to_channels_last
 from gosgd.trainers.models import ModelConfig

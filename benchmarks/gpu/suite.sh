@@ -92,8 +92,8 @@ print("missing packages:", missing or "none")
 triton = importlib.import_module("triton").__version__ if importlib.util.find_spec("triton") else None
 headers = os.path.exists(os.path.join(sysconfig.get_paths()["include"], "Python.h"))
 print("to compile with: triton", triton, "C compiler", shutil.which("cc") or shutil.which("gcc"), "Python.h", headers)
-from gosgd.gossip.transports.cuda_driver import Driver, DriverError
-from gosgd.gossip.transports.cuda_ipc import CudaIpc
+from gosgd.gossip.communication.transports.cuda_driver import Driver, DriverError
+from gosgd.gossip.communication.transports.cuda_ipc import CudaIpc
 device, page = torch.device("cuda", 0), torch.zeros(1 << 20)
 for what, check in (("share memory through CUDA IPC", lambda: CudaIpc(device).make(1, torch.float32)),
                     ("page-lock host memory", lambda: Driver(device).lock(page.data_ptr(), page.nbytes))):

@@ -21,9 +21,9 @@ from benchmarks.common.torchft_job import LOOPBACK, TorchftJob, free_port
 from benchmarks.headline import rewritten, train
 from benchmarks.headline.trial import KILL_S, Outcome, Trial
 from benchmarks.scripts import jobs, launchers
-from gosgd.gossip.membership import job_directory
-from gosgd.gossip.store.signed_records import SECRET
-from gosgd.gossip.synchronous.split import divide
+from gosgd.gossip.communication.membership import shm_directory
+from gosgd.gossip.communication.store.signed_records import SECRET
+from gosgd.gossip.methods.balanced_sync.split import divide
 from gosgd.launch.supervisor.fork_server import METHOD
 
 _POLL_S = 0.02
@@ -98,8 +98,8 @@ class _Job:
         return [rewritten.__file__, trial.engine, *words]
 
     def _start(self, index: int, words: Sequence[str] = ()) -> subprocess.Popen[bytes]:
-        memory = self._stack.enter_context(tempfile.TemporaryDirectory(dir=job_directory.root()))
-        variables = self._environment | {job_directory.SHM_DIR: memory}
+        memory = self._stack.enter_context(tempfile.TemporaryDirectory(dir=shm_directory.root()))
+        variables = self._environment | {shm_directory.SHM_DIR: memory}
         if self._trial.engine in _TORCHFT:
             command = [*self._script(), f"--address={self._addresses[index]}", *words]
             variables |= {"RANK": str(index), "WORLD_SIZE": str(self._trial.workers)}

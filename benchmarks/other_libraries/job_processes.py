@@ -22,8 +22,8 @@ from typing_extensions import Self
 
 from benchmarks.other_libraries.job_files import DATA, MODEL, StepLog, Steps, Task
 from benchmarks.other_libraries.worker import EXIT, RESULT, STARTED
-from gosgd.gossip.job import JOB
-from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.runtime.job import JOB
 
 ROOT = Path(__file__).parents[2]
 _POLL_S = 0.002

@@ -10,7 +10,7 @@ from torch import nn
 
 from benchmarks.common.simulated_gpu import BUSES, SimulatedGpu
 from gosgd import GoSGD
-from gosgd.gossip.methods.gosgd_options import GoSGDConfig
+from gosgd.gossip.methods.gosgd.options import GoSGDConfig
 
 _JITTER = 0.03
 

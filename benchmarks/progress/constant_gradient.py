@@ -21,9 +21,9 @@ from benchmarks.common.shared_memory import job_directories
 from benchmarks.common.simulated_clock import simulated_job
 from benchmarks.common.simulated_gpu import BUSES, SimulatedGpu
 from benchmarks.progress.timings import CPU, TIMINGS, CudaGpu, Gpu
-from gosgd.gossip.job import Job
-from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.store.rendezvous import Hosts
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.store.rendezvous import Hosts
+from gosgd.gossip.runtime.job import Job
 from gosgd.launch.tools.worker_pool import WorkerPool
 
 _JITTER = 0.03

@@ -10,7 +10,7 @@ from benchmarks.scripts import comparison, training
 from benchmarks.scripts.__main__ import held_out_loss
 from benchmarks.scripts.jobs import Launcher, Pace
 from benchmarks.scripts.launchers import gosgd_run, torchrun
-from gosgd.gossip.synchronous.split import divide
+from gosgd.gossip.methods.balanced_sync.split import divide
 
 STEP_TIMES = (1.0, 1.0, 2.0, 5.0)
 

@@ -19,9 +19,9 @@ import torch
 from benchmarks.common import command_line, network_namespaces, report
 from benchmarks.common.train_command import Settings
 from benchmarks.simulation.jobs import train
-from gosgd.gossip.membership.job_directory import root
-from gosgd.gossip.simulated_time.options import SimulateConfig
-from gosgd.gossip.simulated_time.step_times import StepTimes
+from gosgd.gossip.communication.membership.shm_directory import root
+from gosgd.gossip.simulation.options import SimulateConfig
+from gosgd.gossip.simulation.step_times import StepTimes
 from gosgd.launch.tools.report.run_reader import RunData
 
 MBITS_PER_S = 16

@@ -8,8 +8,8 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from benchmarks.common import command_line, report
-from gosgd.gossip.simulated_time.cluster import SimulatedCluster
-from gosgd.gossip.simulated_time.options import SimulateConfig
+from gosgd.gossip.simulation.cluster import SimulatedCluster
+from gosgd.gossip.simulation.options import SimulateConfig
 
 _FIRST_MIB, _NVLINK = 32, "300GB/s"
 

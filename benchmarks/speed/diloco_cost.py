@@ -20,12 +20,12 @@ from benchmarks.common import command_line, peak_memory, report
 from benchmarks.common.report import spread
 from benchmarks.common.shared_memory import job_directories
 from benchmarks.common.training_loops import NETWORKS
-from gosgd.gossip.diloco import sign_compression
-from gosgd.gossip.diloco.base_weights import BaseWeights
-from gosgd.gossip.diloco.outer_step import matrices_of
-from gosgd.gossip.diloco.packets import Header
-from gosgd.gossip.job import Job
-from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.methods.async_diloco import sign_compression
+from gosgd.gossip.methods.async_diloco.base_weights import BaseWeights
+from gosgd.gossip.methods.async_diloco.outer_step import matrices_of
+from gosgd.gossip.methods.async_diloco.packets import Header
+from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.launch.tools.worker_pool import WorkerPool
 

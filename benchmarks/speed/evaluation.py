@@ -10,8 +10,8 @@ from pathlib import Path
 
 from benchmarks.common import command_line, report
 from gosgd.configs import load
-from gosgd.gossip.job import Job
-from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.runtime.job import Job
 from gosgd.launch.tools.worker_pool import WorkerPool
 from gosgd.trainers import data as datasets
 from gosgd.trainers.config import Run

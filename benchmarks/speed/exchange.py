@@ -21,8 +21,8 @@ from benchmarks.common import command_line, report
 from benchmarks.common.report import Spread, spread
 from benchmarks.common.shared_memory import SharedCounters, job_directories
 from benchmarks.common.training_loops import NETWORKS, SYNCHRONOUS, Loop, Timing, synchronous_loop, timed
-from gosgd.gossip.job import Job
-from gosgd.gossip.membership.job_directory import JobDirectory, map_file
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory, map_file
+from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.launch.tools.worker_pool import WorkerPool
 

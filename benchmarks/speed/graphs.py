@@ -11,7 +11,7 @@ from torch import nn
 
 import gosgd
 from benchmarks.common import command_line, peak_memory, report
-from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
 from gosgd.launch.tools.worker_pool import WorkerPool
 
 

@@ -27,9 +27,9 @@ from benchmarks.common.shared_memory import SharedCounters, job_directories
 from benchmarks.common.training_loops import BATCH_SIZE, NETWORKS, Loop, timed
 from benchmarks.speed.exchange import Round, flattened, ratios
 from benchmarks.speed.socket_baseline import SocketExchange, connect
-from gosgd.gossip.job import Job
-from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.store.rendezvous import Hosts
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.store.rendezvous import Hosts
+from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.launch.tools.worker_pool import WorkerPool
 

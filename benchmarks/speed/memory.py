@@ -16,8 +16,8 @@ from benchmarks.common import command_line, peak_memory, report
 from benchmarks.common.report import spread
 from benchmarks.common.shared_memory import job_directories
 from benchmarks.common.training_loops import NETWORKS, SYNCHRONOUS, Loop, synchronous_loop
-from gosgd.gossip.job import Job
-from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.runtime.job import Job
 from gosgd.launch.tools.worker_pool import WorkerPool
 
 VARIANTS: dict[str, dict[str, Any] | None] = {

@@ -18,9 +18,9 @@ from torch import Tensor
 from benchmarks.common import command_line, report
 from benchmarks.common.report import spread
 from benchmarks.common.training_loops import NETWORKS
-from gosgd.gossip.methods.gosgd_options import WIRES
-from gosgd.gossip.queue.copying import WeightCopier
-from gosgd.gossip.transports.vector_layout import VectorSpec, default_blocks, with_block
+from gosgd.gossip.communication.queue.copying import WeightCopier
+from gosgd.gossip.communication.transports.vector_layout import VectorSpec, default_blocks, with_block
+from gosgd.gossip.methods.gosgd.options import WIRES
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 
 COPY = "plain copy"

@@ -18,7 +18,7 @@ import gosgd
 from benchmarks.common import command_line, peak_memory, report
 from benchmarks.speed.tables import write_table
 from gosgd.configs import load
-from gosgd.gossip.job import Job
+from gosgd.gossip.runtime.job import Job
 from gosgd.launch.cli.main import main as gosgd_command
 from gosgd.trainers.config import Run
 from gosgd.trainers.run_files.run_directory import RunDirectory

@@ -18,8 +18,8 @@ from benchmarks.common import command_line, report
 from benchmarks.common.report import Spread, spread
 from benchmarks.common.shared_memory import SharedCounters, job_directories
 from benchmarks.common.training_loops import BATCH_SIZE, NETWORKS, Loop
-from gosgd.gossip.job import Job
-from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.runtime.job import Job
 from gosgd.launch.tools.worker_pool import WorkerPool
 
 METHODS = ["none", "gossip", "fully_sync"]

@@ -25,8 +25,8 @@ from torch.nn import functional
 from benchmarks.common import command_line, report
 from benchmarks.common.shared_memory import job_directories
 from benchmarks.speed.trainer import images
-from gosgd.gossip.job import Job
-from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.runtime.job import Job
 from gosgd.launch.programs.load_config import read
 from gosgd.trainers.config import Run
 from gosgd.trainers.local_step.train_step import initial_model

@@ -21,7 +21,7 @@ from benchmarks.common.report import spread
 from benchmarks.common.shared_memory import job_directories
 from benchmarks.common.training_loops import BATCH_SIZE, CLASSES, NETWORKS
 from benchmarks.other_libraries.worker import timed
-from gosgd.gossip.job import Job
+from gosgd.gossip.runtime.job import Job
 from gosgd.trainers.config import Run
 from gosgd.trainers.data.augmentation import Augment
 from gosgd.trainers.data.base import Batches, ImageConfig

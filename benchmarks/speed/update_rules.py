@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 import gosgd
 from benchmarks.common import command_line, report
-from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
 from gosgd.gossip.rules.base import MixFunction, State
 from gosgd.launch.tools.worker_pool import WorkerPool
 

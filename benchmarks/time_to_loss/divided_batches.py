@@ -19,10 +19,10 @@ from benchmarks.time_to_loss.own_methods import JITTER, WEIGHT_BYTES_PER_STEP_SE
 from benchmarks.time_to_loss.simulated_ddp import BACKWARD_PART, all_reduce_s
 from benchmarks.time_to_loss.stopwatch import Stopwatch
 from benchmarks.time_to_loss.trial import EVENT_STEPS, RESTART_STEPS, Outcome, Trial
-from gosgd.gossip.job import Job
-from gosgd.gossip.methods.balanced_sync import BalancedSync, BalancedSyncConfig, Part
-from gosgd.gossip.queue.joining_and_leaving import JobOverError
-from gosgd.gossip.synchronous.split import Split
+from gosgd.gossip.communication.queue.first_weights import JobOverError
+from gosgd.gossip.methods.balanced_sync.exchange import BalancedSync, BalancedSyncConfig, Part
+from gosgd.gossip.methods.balanced_sync.split import Split
+from gosgd.gossip.runtime.job import Job
 
 _COMMIT_S = 0.003
 """Processor time from the sum of the gradients to the next pass, for the commit and the split; measured on an EPYC."""

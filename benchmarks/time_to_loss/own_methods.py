@@ -16,8 +16,8 @@ from benchmarks.common.simulated_link import SimulatedLinks
 from benchmarks.time_to_loss.language_model import Replica, count_parameters, link_bytes_per_s
 from benchmarks.time_to_loss.stopwatch import Stopwatch
 from benchmarks.time_to_loss.trial import EVENT_STEPS, RESTART_STEPS, Outcome, Trial
-from gosgd.gossip.job import Job
-from gosgd.gossip.queue.joining_and_leaving import JobOverError
+from gosgd.gossip.communication.queue.first_weights import JobOverError
+from gosgd.gossip.runtime.job import Job
 
 JITTER = 0.03
 _HOST_PART = 0.2

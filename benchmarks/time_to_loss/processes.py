@@ -25,10 +25,10 @@ from benchmarks.time_to_loss import divided_batches, own_methods, real_ddp, stre
 from benchmarks.time_to_loss.language_model import link_bytes_per_s
 from benchmarks.time_to_loss.stopwatch import Stopwatch
 from benchmarks.time_to_loss.trial import EVENT_STEPS, OWN_ENGINES, REAL_SLOWDOWN, RESTART_STEPS, Outcome, Trial
-from gosgd.gossip.job import JOB, Job
-from gosgd.gossip.membership import job_directory
-from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.store.signed_records import SECRET
+from gosgd.gossip.communication.membership import shm_directory
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.store.signed_records import SECRET
+from gosgd.gossip.runtime.job import JOB, Job
 from gosgd.launch.process_setup import PR_SET_PDEATHSIG, prctl
 
 _FAST_MBITS_PER_S = 1000.0
@@ -98,7 +98,7 @@ def _train(trial: Trial, folder: Path) -> None:
             os.environ |= {"MASTER_ADDR": network.addresses[0], "GLOO_SOCKET_IFNAME": "eth0"}
             os.environ |= {"UCX_TLS": "tcp", "UCX_NET_DEVICES": "eth0"}
             memories = [
-                stack.enter_context(tempfile.TemporaryDirectory(dir=job_directory.root())) for _ in network.names
+                stack.enter_context(tempfile.TemporaryDirectory(dir=shm_directory.root())) for _ in network.names
             ]
             hosts = list(zip(network.names, memories, strict=True))
             stopwatch = Stopwatch(trial.workers, partial(_slow_down, trial, network))
@@ -161,7 +161,7 @@ def _work(
     """Train as one worker. `hosts` has the network namespace and the shared memory of each rank, if they differ."""
     os.environ |= {"RANK": str(rank), "LOCAL_RANK": str(0 if hosts else rank)}
     if hosts:
-        namespace, os.environ[job_directory.SHM_DIR] = hosts[rank]
+        namespace, os.environ[shm_directory.SHM_DIR] = hosts[rank]
         network_namespaces.move_to(namespace)
     if trial.engine == "balanced_sync":
         outcome = divided_batches.train(trial, Job.from_environment(), stopwatch, restarts)

@@ -23,8 +23,8 @@ from benchmarks.time_to_loss.language_model import Replica
 from benchmarks.time_to_loss.simulated_ddp import all_reduce_s
 from benchmarks.time_to_loss.stopwatch import Stopwatch
 from benchmarks.time_to_loss.trial import Outcome, Trial
-from gosgd.gossip.diloco.outer_step import make_orthogonal
-from gosgd.gossip.diloco.packets import Matrix
+from gosgd.gossip.methods.async_diloco.outer_step import make_orthogonal
+from gosgd.gossip.methods.async_diloco.packets import Matrix
 from gosgd.gossip.weights.hidden_matrices import hidden_weights
 
 _ROW = 256

@@ -19,8 +19,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from gosgd.gossip.analysis.trace import check_versions
 from gosgd.gossip.communication_matrices import Average, Copy, Elastic, Flush, Merge, Mix, Move, Row
+from gosgd.gossip.runtime.trace import check_versions
 from gosgd.utils import format_versions
 from gosgd.utils.errors import UserError
 

@@ -1,4 +1,4 @@
-"""Exchange methods, one file each. Importing this package registers the methods of all its modules."""
+"""Exchange methods, one file or package each. Importing this package registers the methods of all its modules."""
 
 from importlib import import_module
 from pkgutil import iter_modules

@@ -21,31 +21,31 @@ from torch.utils.hooks import RemovableHandle
 from typing_extensions import Self
 
 from gosgd.configs.component_registry import Registry
-from gosgd.gossip.analysis.tracer import Tracer
-from gosgd.gossip.consensus.consensus_error import Consensus
-from gosgd.gossip.consensus.consensus_reader import ConsensusReader
-from gosgd.gossip.consensus.publishing import Publishing
-from gosgd.gossip.devices.sharded_replicas import Shard, find_shard
-from gosgd.gossip.health.recovery import Replacement
-from gosgd.gossip.health.weight_guard import WeightGuard
-from gosgd.gossip.job import Job
-from gosgd.gossip.kinds.base import Kind
-from gosgd.gossip.kinds.flags import flags_of, with_flags
-from gosgd.gossip.lifecycle.hooks import after_each_step, before_training_pass
-from gosgd.gossip.lifecycle.listener import Listener, StoppedByPeer, listener_of
-from gosgd.gossip.lifecycle.shared_memory_space import make_room, shared_memory
-from gosgd.gossip.lifecycle.startup import check_models
-from gosgd.gossip.membership.job_view import JobView
-from gosgd.gossip.membership.member import Finish, JobPhase, Member
-from gosgd.gossip.membership.published_weights import Published, Publisher
+from gosgd.gossip.communication.membership.job_view import JobView
+from gosgd.gossip.communication.membership.member import Finish, JobPhase, Member
+from gosgd.gossip.communication.membership.published_weights import Published, Publisher
+from gosgd.gossip.communication.queue.mass import share_out
+from gosgd.gossip.communication.transports.base import Transport
+from gosgd.gossip.communication.transports.shared_memory import SharedMemory
+from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 from gosgd.gossip.methods.method_config import MethodConfig
-from gosgd.gossip.queue.mass import share_out
-from gosgd.gossip.transports.base import Transport
-from gosgd.gossip.transports.shared_memory import SharedMemory
-from gosgd.gossip.transports.vector_layout import VectorSpec
-from gosgd.gossip.weights.added_tensor_search import AddedTensorSearch
+from gosgd.gossip.runtime.added_tensor_search import AddedTensorSearch
+from gosgd.gossip.runtime.consensus.consensus_reader import ConsensusReader
+from gosgd.gossip.runtime.consensus.publishing import Publishing
+from gosgd.gossip.runtime.health.recovery import Replacement
+from gosgd.gossip.runtime.health.weight_guard import WeightGuard
+from gosgd.gossip.runtime.job import Job
+from gosgd.gossip.runtime.kinds.base import Kind
+from gosgd.gossip.runtime.kinds.flags import flags_of, with_flags
+from gosgd.gossip.runtime.lifecycle.hooks import after_each_step, before_training_pass
+from gosgd.gossip.runtime.lifecycle.listener import Listener, StoppedByPeer, listener_of
+from gosgd.gossip.runtime.lifecycle.shared_memory_space import make_room, shared_memory
+from gosgd.gossip.runtime.lifecycle.startup import check_models
+from gosgd.gossip.runtime.tracer import Tracer
 from gosgd.gossip.weights.added_tensors import AddedTensors
+from gosgd.gossip.weights.consensus_error import Consensus
 from gosgd.gossip.weights.flat_parameters import FlatParameters
+from gosgd.gossip.weights.sharded_replicas import Shard, find_shard
 from gosgd.gossip.weights.weight_checks import CHECKED_EVERY, WeightChecks
 from gosgd.utils.errors import UserError
 

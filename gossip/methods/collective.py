@@ -12,13 +12,13 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from gosgd.gossip.consensus.consensus_error import Consensus
-from gosgd.gossip.devices.sharded_replicas import Shard
-from gosgd.gossip.kinds.lockstep import Lockstep
-from gosgd.gossip.membership.published_weights import Published
+from gosgd.gossip.communication.membership.published_weights import Published
 from gosgd.gossip.methods.base import Exchange
 from gosgd.gossip.methods.method_config import MethodConfig
-from gosgd.gossip.simulated_time.central_all_reduce import central_all_reduce
+from gosgd.gossip.runtime.kinds.lockstep import Lockstep
+from gosgd.gossip.simulation.central_all_reduce import central_all_reduce
+from gosgd.gossip.weights.consensus_error import Consensus
+from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.gossip.weights.tensor_pieces import pieces
 from gosgd.utils.errors import UserError
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from gosgd.gossip.methods.base import Exchange
-from gosgd.gossip.methods.gosgd_options import GoSGDConfig
-from gosgd.gossip.methods.matrix_options import MatrixConfig
+from gosgd.gossip.methods.gosgd.options import GoSGDConfig
+from gosgd.gossip.methods.matrix.options import MatrixConfig
 from gosgd.gossip.methods.method_config import MethodConfig
 
 

@@ -18,11 +18,11 @@ from torch import Tensor
 from typing_extensions import Self
 
 from gosgd.gossip.communication_matrices import CENTER, Elastic, Schedule, Together, WithCenter, all_workers
-from gosgd.gossip.kinds.lockstep import Lockstep
 from gosgd.gossip.methods.base import METHODS, Exchange, log
 from gosgd.gossip.methods.collective import Collective
 from gosgd.gossip.methods.server_based import ServerBased, ServerBasedConfig
-from gosgd.gossip.weight_means import all_reduce_bytes
+from gosgd.gossip.runtime.kinds.lockstep import Lockstep
+from gosgd.gossip.weights.weight_means import all_reduce_bytes
 from gosgd.utils.errors import UserError
 
 

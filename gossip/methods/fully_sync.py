@@ -11,15 +11,15 @@ from typing import ClassVar, Literal
 from torch import nn
 
 from gosgd.gossip.communication_matrices import CENTER, Average, Schedule, Together, all_workers
-from gosgd.gossip.devices.data_parallel import data_parallel
-from gosgd.gossip.devices.sharded_replicas import average_gradients
-from gosgd.gossip.kinds.lockstep import Lockstep
 from gosgd.gossip.methods.base import METHODS
 from gosgd.gossip.methods.collective import Collective
 from gosgd.gossip.methods.method_config import MethodConfig
-from gosgd.gossip.simulated_time.central_all_reduce import central_average_hook
-from gosgd.gossip.weight_means import all_reduce_bytes
+from gosgd.gossip.runtime.devices.data_parallel import data_parallel
+from gosgd.gossip.runtime.kinds.lockstep import Lockstep
+from gosgd.gossip.simulation.central_all_reduce import central_average_hook
 from gosgd.gossip.weights.added_tensors import CHANGED, KEPT
+from gosgd.gossip.weights.sharded_replicas import average_gradients
+from gosgd.gossip.weights.weight_means import all_reduce_bytes
 from gosgd.utils.errors import UserError
 
 

@@ -12,9 +12,9 @@ from typing_extensions import Self
 
 from gosgd.configs.schema_base import Config
 from gosgd.gossip.analysis.simulator import Settings, Simulation
+from gosgd.gossip.communication.transports.vector_layout import default_blocks
 from gosgd.gossip.communication_matrices import Schedule
 from gosgd.gossip.schedules.delayed_mixing import extra_copies
-from gosgd.gossip.transports.vector_layout import default_blocks
 from gosgd.utils.errors import UserError
 
 

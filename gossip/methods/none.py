@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Literal
 
-from gosgd.gossip.analysis.trace import row
+from gosgd.gossip.communication.membership.published_weights import consensus_of
+from gosgd.gossip.communication.transports.base import Transport
 from gosgd.gossip.communication_matrices import Schedule
-from gosgd.gossip.membership.published_weights import consensus_of
 from gosgd.gossip.methods.base import METHODS, Exchange
 from gosgd.gossip.methods.method_config import MethodConfig
-from gosgd.gossip.transports.base import Transport
+from gosgd.gossip.runtime.trace import row
 from gosgd.utils.errors import UserError
 
 

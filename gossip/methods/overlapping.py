@@ -10,11 +10,11 @@ from typing import Any
 
 import torch.distributed as dist
 
-from gosgd.gossip.devices.sharded_replicas import Shard
 from gosgd.gossip.methods.collective import Collective
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.schedules.delayed_mixing import DelayedMixing, PendingTransfer
 from gosgd.gossip.schedules.neighbour_exchange import sends_from_host
+from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.utils.errors import UserError
 
 _STATE_KEYS = ("overlap_owner", "overlap_transfer", "overlap_result", "overlap_buffers")

@@ -7,12 +7,12 @@ from abc import abstractmethod
 from collections.abc import Callable
 from typing import Any
 
-from gosgd.gossip.kinds.peers import Pushing
-from gosgd.gossip.lifecycle.startup import agree_on_weights, polling_period, wait_for_founders
-from gosgd.gossip.membership.member import JobPhase, State
+from gosgd.gossip.communication.membership.member import JobPhase, State
+from gosgd.gossip.communication.queue import first_weights
+from gosgd.gossip.communication.queue.peers import Peers
 from gosgd.gossip.methods.base import Exchange, log
-from gosgd.gossip.queue import joining_and_leaving
-from gosgd.gossip.queue.peers import Peers
+from gosgd.gossip.runtime.kinds.peers import Pushing
+from gosgd.gossip.runtime.lifecycle.startup import agree_on_weights, polling_period, wait_for_founders
 from gosgd.utils.errors import UserError
 from gosgd.utils.usable_processors import overload
 
@@ -100,10 +100,10 @@ class PeerExchange(Exchange):
             if self.status.state == State.ACTIVE:
                 return True
             now = time.monotonic()
-            if not joining_and_leaving.weights_are_lost(self.queue):
+            if not first_weights.weights_are_lost(self.queue):
                 others_had_weights = now
             elif self.view.phase() == JobPhase.OVER:
-                raise joining_and_leaving.JobOverError(
+                raise first_weights.JobOverError(
                     f"worker {self.me.rank} started after all others had left: the job is already over"
                 )
             elif now - others_had_weights > _WAIT_TO_BEGIN_S or self._is_first_to_begin():
@@ -127,7 +127,7 @@ class PeerExchange(Exchange):
         """Return whether this worker is the one that begins if no worker has weights."""
         # Founders on other hosts appear only after a while, and one of them may come first.
         all_known = all(self.view.has_joined(rank) for rank in range(self.job.directory.founders))
-        return all_known and joining_and_leaving.must_begin(self.queue)
+        return all_known and first_weights.must_begin(self.queue)
 
     def _continue_from_published(self) -> None:
         """Begin with the newest weights that any worker has published, or with this worker's own if there are none."""

@@ -16,7 +16,7 @@ from gosgd.gossip.communication_matrices import Average, Schedule, Together, all
 from gosgd.gossip.methods.base import METHODS
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.methods.overlapping import Overlapping, check_overlap
-from gosgd.gossip.weight_means import all_reduce_bytes
+from gosgd.gossip.weights.weight_means import all_reduce_bytes
 
 
 @lru_cache  # every step asks whether it is due

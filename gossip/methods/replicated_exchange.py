@@ -10,9 +10,9 @@ from torch.nn.utils import get_total_norm
 from torch.optim import Optimizer
 from typing_extensions import Self
 
-from gosgd.gossip.lifecycle.hooks import after_each_step, before_training_pass
 from gosgd.gossip.methods.base import Exchange
 from gosgd.gossip.methods.replication import Replication
+from gosgd.gossip.runtime.lifecycle.hooks import after_each_step, before_training_pass
 from gosgd.utils.errors import UserError
 
 _ROUNDING = 1e-4

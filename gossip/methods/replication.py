@@ -16,23 +16,23 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
-from gosgd.gossip.devices.data_parallel import data_parallel
-from gosgd.gossip.devices.plain_broadcast import broadcast_plain
-from gosgd.gossip.devices.sharded_replicas import GROUP_TIMEOUT, Shard, are_consecutive, find_shard
-from gosgd.gossip.health.recovery import DivergedError, reset_state
-from gosgd.gossip.job import Job
+from gosgd.gossip.communication.queue.first_weights import JobOverError
 from gosgd.gossip.methods.base import Exchange
 from gosgd.gossip.methods.collective import Collective
 from gosgd.gossip.methods.fully_sync import FullySync, FullySyncConfig
-from gosgd.gossip.methods.gosgd import GoSGD
-from gosgd.gossip.methods.matrix import MatrixExchange
-from gosgd.gossip.queue.joining_and_leaving import JobOverError
-from gosgd.gossip.queue.learning_rate_scaling import LearningRateScaling
-from gosgd.gossip.rule_execution.parameter_vectors import ParameterVectors
-from gosgd.gossip.rule_execution.update_hook import UpdateHook
-from gosgd.gossip.weight_means import average_in_group
+from gosgd.gossip.methods.gosgd.exchange import GoSGD
+from gosgd.gossip.methods.matrix.exchange import MatrixExchange
+from gosgd.gossip.rules.execution.parameter_vectors import ParameterVectors
+from gosgd.gossip.rules.execution.update_hook import UpdateHook
+from gosgd.gossip.runtime.devices.data_parallel import data_parallel
+from gosgd.gossip.runtime.devices.plain_broadcast import broadcast_plain
+from gosgd.gossip.runtime.health.recovery import DivergedError, reset_state
+from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.weights.flat_parameters import FlatParameters
+from gosgd.gossip.weights.learning_rate_scaling import LearningRateScaling
 from gosgd.gossip.weights.optimizer_hooks import before_step
+from gosgd.gossip.weights.sharded_replicas import GROUP_TIMEOUT, Shard, are_consecutive, find_shard
+from gosgd.gossip.weights.weight_means import average_in_group
 from gosgd.utils.errors import UserError
 
 Result = TypeVar("Result")

@@ -13,17 +13,17 @@ from typing import Any, ClassVar, Literal
 from pydantic import Field, field_validator
 from torch import Tensor
 
-from gosgd.gossip.health.recovery import Replacement
-from gosgd.gossip.kinds.base import Kind
-from gosgd.gossip.kinds.with_server import WithServer
+from gosgd.gossip.communication.parameter_server.client import CentralClient, LocalAddress, RemoteAddress
+from gosgd.gossip.communication.parameter_server.server import Server
+from gosgd.gossip.communication.parameter_server.server_process import RESTARTS, ServerProcess
+from gosgd.gossip.communication.parameter_server.server_protocol import check_socket_path
+from gosgd.gossip.communication.transports.base import Transport
+from gosgd.gossip.communication.transports.shared_memory import SharedMemory
 from gosgd.gossip.methods.base import Exchange
 from gosgd.gossip.methods.method_config import MethodConfig
-from gosgd.gossip.parameter_server.client import CentralClient, LocalAddress, RemoteAddress
-from gosgd.gossip.parameter_server.server import Server
-from gosgd.gossip.parameter_server.server_process import RESTARTS, ServerProcess
-from gosgd.gossip.parameter_server.server_protocol import check_socket_path
-from gosgd.gossip.transports.base import Transport
-from gosgd.gossip.transports.shared_memory import SharedMemory
+from gosgd.gossip.runtime.health.recovery import Replacement
+from gosgd.gossip.runtime.kinds.base import Kind
+from gosgd.gossip.runtime.kinds.with_server import WithServer
 from gosgd.utils.deprecation import warn_deprecated
 
 _POLL_S = 0.1

@@ -18,7 +18,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from gosgd.gossip.devices.background_queue import BackgroundQueue
+from gosgd.gossip.runtime.devices.background_queue import BackgroundQueue
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 
 _BUCKETS = 16

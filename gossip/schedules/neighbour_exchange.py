@@ -11,7 +11,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from gosgd.gossip.communication_matrices import Mix
-from gosgd.gossip.weight_means import summation_dtype
+from gosgd.gossip.weights.weight_means import summation_dtype
 
 BUFFER_BYTES = 2**24
 _SPARSE_DEGREE = 4

@@ -21,9 +21,9 @@ from torch.nn.parameter import is_lazy
 from torch.utils.dlpack import from_dlpack, to_dlpack  # type: ignore[attr-defined]
 from torch.utils.weak import WeakIdKeyDictionary
 
-from gosgd.gossip.devices import sharded_replicas
-from gosgd.gossip.devices.sharded_replicas import Part, Scattered
+from gosgd.gossip.weights import sharded_replicas
 from gosgd.gossip.weights.local_tensors import layer_patterns, local_tensors
+from gosgd.gossip.weights.sharded_replicas import Part, Scattered
 from gosgd.gossip.weights.tensor_pieces import all_finite, checksum, largest_magnitude, pieces
 from gosgd.utils.errors import UserError
 

@@ -7,7 +7,7 @@ from fnmatch import fnmatchcase
 
 from torch import Tensor, nn
 
-from gosgd.gossip.devices.sharded_replicas import is_sharded
+from gosgd.gossip.weights.sharded_replicas import is_sharded
 from gosgd.utils.errors import UserError, clip
 
 

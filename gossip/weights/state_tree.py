@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from gosgd.gossip.devices.sharded_replicas import Scattered
+from gosgd.gossip.weights.sharded_replicas import Scattered
 from gosgd.utils.errors import UserError
 
 _DEEPEST = 100

@@ -25,7 +25,7 @@ from gosgd.utils.errors import UserError
 
 if TYPE_CHECKING:
     from gosgd.gossip.methods.method_config import MethodConfig
-    from gosgd.gossip.simulated_time.options import SimulateConfig
+    from gosgd.gossip.simulation.options import SimulateConfig
     from gosgd.gossip.weights.flat_parameters import FlatParameters
     from gosgd.trainers.config import Run
 
@@ -168,7 +168,7 @@ def _check_link(given: Namespace, job: Run) -> None:
 
 def _simulate_section(given: Namespace, job: Run) -> SimulateConfig | None:
     """Return the job's `simulate` section as the options change it, or None if neither describes a cluster."""
-    from gosgd.gossip.simulated_time.options import SimulateConfig
+    from gosgd.gossip.simulation.options import SimulateConfig
 
     changes: dict[str, Any] = {}
     if given.step_time is not None:

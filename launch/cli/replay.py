@@ -44,7 +44,7 @@ def run(given: Namespace) -> int:
 
     from gosgd.gossip.methods import METHODS
     from gosgd.gossip.methods.custom_code import custom_class
-    from gosgd.gossip.methods.matrix_options import MatrixConfig
+    from gosgd.gossip.methods.matrix.options import MatrixConfig
     from gosgd.trainers.evaluation.completed_run import load_config
     from gosgd.trainers.evaluation.training_replay import replay
     from gosgd.trainers.run_files.run_directory import RunDirectory

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import sys
 
-from gosgd.gossip.devices.device_assignment import require_gpu
+from gosgd.gossip.runtime.devices.device_assignment import require_gpu
 from gosgd.launch.errors import DONE, report
 from gosgd.utils.errors import UserError
 

@@ -11,7 +11,7 @@ import sys
 from collections.abc import Sequence
 from typing import NoReturn
 
-from gosgd.gossip.store.signed_records import SECRET, secret_file
+from gosgd.gossip.communication.store.signed_records import SECRET, secret_file
 from gosgd.launch.argument_parser import NOT_RESUMED
 from gosgd.launch.cluster.control_characters import refuse_control_characters
 from gosgd.launch.cluster.yaml_job import PORT, check_job

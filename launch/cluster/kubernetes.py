@@ -14,7 +14,7 @@ from pathlib import Path
 
 import yaml
 
-from gosgd.gossip.lifecycle.shared_memory_space import shared_memory
+from gosgd.gossip.runtime.lifecycle.shared_memory_space import shared_memory
 from gosgd.launch.cluster.control_characters import refuse_control_characters
 from gosgd.launch.cluster.elastic import ElasticCommands, explain_length
 from gosgd.launch.cluster.job_of_command import job_of_command

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import ClassVar
 
 from gosgd.configs import dump
-from gosgd.gossip.kinds.base import Kind
+from gosgd.gossip.runtime.kinds.base import Kind
 from gosgd.launch.cluster.control_characters import refuse_control_characters
 from gosgd.launch.cluster.finished_run import is_finished
 from gosgd.launch.errors import say

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from gosgd.configs.user_code_location import CodeOrigin, origin_of
-from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
 from gosgd.launch.diagnosis.local_ranks import StackFiles
 from gosgd.launch.diagnosis.rank_state import DiagnosisFiles
 from gosgd.launch.diagnosis.stacks import dumped_stacks, in_loader_process, place_in

@@ -6,8 +6,8 @@ import math
 import time
 from collections.abc import Mapping, Sequence
 
-from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.membership.job_view import JobView
+from gosgd.gossip.communication.membership.job_view import JobView
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
 from gosgd.launch.diagnosis.deadlocks import is_deadlock, likely_mistake
 from gosgd.launch.diagnosis.local_ranks import LocalRanks, StackFiles
 from gosgd.launch.diagnosis.patience import Patience

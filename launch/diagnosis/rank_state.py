@@ -10,7 +10,7 @@ from pathlib import Path
 
 from pydantic import BaseModel
 
-from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
 from gosgd.launch.diagnosis.stacks import Place
 from gosgd.trainers.diagnosis.findings import Finding
 from gosgd.trainers.diagnosis.waits import Counts, Wait

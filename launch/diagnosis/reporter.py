@@ -23,9 +23,9 @@ from typing import Any
 import torch
 
 from gosgd.configs.user_code_location import CodeOrigin, origin_of
-from gosgd.gossip.job import Job
-from gosgd.gossip.store.relayed_store import supervised_hosts
-from gosgd.gossip.store.rendezvous import listening_address
+from gosgd.gossip.communication.store.relayed_store import supervised_hosts
+from gosgd.gossip.communication.store.rendezvous import listening_address
+from gosgd.gossip.runtime.job import Job
 from gosgd.launch.diagnosis.flight_recorder import FlightRecorder
 from gosgd.launch.diagnosis.patience import Patience
 from gosgd.launch.diagnosis.rank_state import DUMP_SIGNAL, Activity, DiagnosisFiles, ProcessReport, RankState

@@ -10,7 +10,7 @@ from typing import Any
 
 from torch._C._distributed_c10d import Store
 
-from gosgd.gossip.store.signed_records import Records
+from gosgd.gossip.communication.store.signed_records import Records
 from gosgd.utils.errors import UserError
 
 _NONCE_BYTES = 12

@@ -11,7 +11,7 @@ from typing import Any
 
 from torch.distributed import DistError
 
-from gosgd.gossip.store.rendezvous import PATIENCE_S, Hosts
+from gosgd.gossip.communication.store.rendezvous import PATIENCE_S, Hosts
 from gosgd.launch.errors import say
 
 _BEAT_S = 5.0

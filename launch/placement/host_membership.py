@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.store.relayed_store import HostFile
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.store.relayed_store import HostFile
 from gosgd.launch.diagnosis.rank_state import HostDiagnosis
 from gosgd.launch.errors import RunFailedError
 from gosgd.launch.placement.relay import Relay

@@ -6,11 +6,11 @@ import time
 
 from pydantic import BaseModel
 
-from gosgd.gossip.membership.host_members import JobMembers
-from gosgd.gossip.membership.job_view import JobView
-from gosgd.gossip.membership.lanes import sent_messages
-from gosgd.gossip.membership.member import Member, State
-from gosgd.gossip.queue.mass import TOTAL
+from gosgd.gossip.communication.membership.host_members import JobMembers
+from gosgd.gossip.communication.membership.job_view import JobView
+from gosgd.gossip.communication.membership.mailboxes import sent_messages
+from gosgd.gossip.communication.membership.member import Member, State
+from gosgd.gossip.communication.queue.mass import TOTAL
 from gosgd.launch.diagnosis.rank_state import HostDiagnosis
 
 

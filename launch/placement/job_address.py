@@ -8,7 +8,7 @@ import time
 
 from torch._C._distributed_c10d import Store
 
-from gosgd.gossip.store.signed_records import SECRET, Records, job_key, secret_file
+from gosgd.gossip.communication.store.signed_records import SECRET, Records, job_key, secret_file
 from gosgd.launch.placement.encrypted_records import EncryptedRecords, check_encryption
 from gosgd.launch.placement.host_status import HostStatus
 from gosgd.launch.placement.relay import CHALLENGES, ROSTER, status_record

@@ -8,11 +8,11 @@ import secrets
 from collections.abc import Sequence
 from functools import partial
 
-from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.store.rendezvous import interface
+from gosgd.gossip.communication.store.signed_records import SECRET, secret_file
+from gosgd.gossip.communication.transports.remote.nixl import check_installed
 from gosgd.gossip.methods import METHODS
-from gosgd.gossip.store.rendezvous import interface
-from gosgd.gossip.store.signed_records import SECRET, secret_file
-from gosgd.gossip.transports.remote.nixl import check_installed
 from gosgd.launch.errors import DONE, say
 from gosgd.launch.placement.address import Address
 from gosgd.launch.placement.host_membership import HostMembership, RanksLostError

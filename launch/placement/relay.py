@@ -17,12 +17,12 @@ from typing import Any
 
 from torch._C._distributed_c10d import Store
 
-from gosgd.gossip.membership.host_members import JobMembers
-from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.membership.job_history import JobHistory
-from gosgd.gossip.membership.job_view import JobView
-from gosgd.gossip.store.relayed_store import RelayedStore
-from gosgd.gossip.store.signed_records import Records
+from gosgd.gossip.communication.membership.host_members import JobMembers
+from gosgd.gossip.communication.membership.job_history import JobHistory
+from gosgd.gossip.communication.membership.job_view import JobView
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.store.relayed_store import RelayedStore
+from gosgd.gossip.communication.store.signed_records import Records
 from gosgd.launch.diagnosis.rank_state import DiagnosisFiles, HostDiagnosis
 from gosgd.launch.placement.host_status import HostStatus, WorkerWatch
 from gosgd.launch.placement.roster import Roster

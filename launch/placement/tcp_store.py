@@ -16,7 +16,7 @@ from typing import TypeVar
 import torch
 from torch._C._distributed_c10d import Store, TCPStore
 
-from gosgd.gossip.store.time_limit import call_within
+from gosgd.gossip.communication.store.time_limit import call_within
 from gosgd.launch.placement.address import Address
 from gosgd.utils.errors import UserError
 

@@ -17,8 +17,8 @@ from pathlib import Path
 from pydantic import BaseModel
 
 from gosgd.configs import dump
-from gosgd.gossip.job import Job
-from gosgd.gossip.store.rendezvous import PATIENCE_S, Hosts
+from gosgd.gossip.communication.store.rendezvous import PATIENCE_S, Hosts
+from gosgd.gossip.runtime.job import Job
 from gosgd.launch.argument_parser import NOT_RESUMED
 from gosgd.launch.errors import FAILED, INVALID_INPUT, convert_path_errors, report, say
 from gosgd.launch.placement.heartbeat import get_while_alive, heartbeat

@@ -19,9 +19,9 @@ from pathlib import Path
 from types import FrameType
 from typing import TextIO
 
-from gosgd.gossip.job import Job
-from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.store.signed_records import Records
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.store.signed_records import Records
+from gosgd.gossip.runtime.job import Job
 from gosgd.launch.errors import FAILED, RunFailedError, report
 from gosgd.launch.placement.address import Address
 from gosgd.launch.placement.host_membership import HostMembership

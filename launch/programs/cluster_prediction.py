@@ -15,18 +15,18 @@ import torch.distributed as dist
 from torch import nn
 
 from gosgd.gossip.communication_matrices import Copy, Flush, Mix, Move, Schedule, Together, WithCenter, as_one_rule
-from gosgd.gossip.job import Job
-from gosgd.gossip.methods.balanced_sync import BalancedSyncConfig
+from gosgd.gossip.methods.balanced_sync.exchange import BalancedSyncConfig
 from gosgd.gossip.methods.fully_sync import FullySyncConfig
-from gosgd.gossip.methods.gosgd_options import GoSGDConfig
+from gosgd.gossip.methods.gosgd.options import GoSGDConfig
+from gosgd.gossip.methods.gosgd.peer_selection import ADAPTIVE, UNIFORM, chooser
 from gosgd.gossip.methods.method_config import MethodConfig
-from gosgd.gossip.queue.peer_selection import ADAPTIVE, UNIFORM, chooser
+from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.schedules.neighbour_exchange import MixingTraffic
-from gosgd.gossip.simulated_time.event_queue import EventQueue
-from gosgd.gossip.simulated_time.options import SimulateConfig
-from gosgd.gossip.simulated_time.synchronous_clock import SynchronousClock
-from gosgd.gossip.weight_means import all_reduce_bytes
+from gosgd.gossip.simulation.event_queue import EventQueue
+from gosgd.gossip.simulation.options import SimulateConfig
+from gosgd.gossip.simulation.synchronous_clock import SynchronousClock
 from gosgd.gossip.weights.flat_parameters import FlatParameters
+from gosgd.gossip.weights.weight_means import all_reduce_bytes
 from gosgd.trainers.config import Run
 from gosgd.utils.errors import UserError
 

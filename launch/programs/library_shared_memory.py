@@ -6,8 +6,8 @@ import math
 import shutil
 from collections.abc import Mapping
 
-from gosgd.gossip.membership.job_directory import root
-from gosgd.gossip.methods.balanced_sync import BalancedSyncConfig
+from gosgd.gossip.communication.membership.shm_directory import root
+from gosgd.gossip.methods.balanced_sync.exchange import BalancedSyncConfig
 from gosgd.trainers.config import Run, method_kind_of_run, method_options_of_run
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.data.loader_memory import DEV_SHM, LoaderQueue

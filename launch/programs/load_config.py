@@ -16,9 +16,9 @@ from torch import nn
 from gosgd.configs import ConfigError, Custom, Loaded, import_object, load
 from gosgd.configs.loader import RECIPES, recipes
 from gosgd.configs.user_code_location import is_mistake, message
-from gosgd.gossip.kinds.base import Kind
 from gosgd.gossip.methods import METHODS, Exchange
 from gosgd.gossip.methods.method_config import MethodConfig
+from gosgd.gossip.runtime.kinds.base import Kind
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.launch.argument_parser import NOT_RESUMED
 from gosgd.launch.process_setup import add_working_directory_to_path

@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from typing import Any, ClassVar, TypeVar, cast
 
 from gosgd.configs import Loaded
-from gosgd.gossip.job import Job
-from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.runtime.job import Job
 from gosgd.launch.programs.join_handshake import JobDescription, Proposal
 from gosgd.launch.programs.local_files import LocalFiles
 from gosgd.launch.supervisor.fork_server import ForkServer

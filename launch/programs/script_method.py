@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from gosgd.gossip.kinds.base import Kind
 from gosgd.gossip.methods import METHODS
-from gosgd.gossip.methods.balanced_sync import BalancedSyncConfig
+from gosgd.gossip.methods.balanced_sync.exchange import BalancedSyncConfig
 from gosgd.gossip.methods.method_config import MethodConfig
+from gosgd.gossip.runtime.kinds.base import Kind
 from gosgd.launch.programs.script_imports import uses_gosgd
 from gosgd.trainers.user_scripts.config import BALANCED, Script, ScriptOptions
 from gosgd.utils.errors import UserError

@@ -10,9 +10,9 @@ from typing import Any
 
 import yaml
 
-from gosgd.gossip.devices.device_assignment import find_accelerators
-from gosgd.gossip.job import Job
-from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.runtime.devices.device_assignment import find_accelerators
+from gosgd.gossip.runtime.job import Job
 from gosgd.launch.argument_parser import NOT_RESUMED
 from gosgd.launch.programs.join_handshake import JobDescription, Proposal
 from gosgd.launch.programs.program import Program

@@ -13,16 +13,16 @@ from torch.nn.parameter import is_lazy
 
 from gosgd.configs import Loaded, dump
 from gosgd.configs.loader import flatten
-from gosgd.gossip.devices.device_assignment import require_gpu
-from gosgd.gossip.lifecycle.shared_memory_space import check_room, shared_memory
-from gosgd.gossip.membership import open_file_limit
-from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.membership.member import Member
-from gosgd.gossip.membership.memory_fence import load as load_fence
+from gosgd.gossip.communication.membership import open_file_limit
+from gosgd.gossip.communication.membership.member import Member
+from gosgd.gossip.communication.membership.memory_fence import load as load_fence
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
 from gosgd.gossip.methods import METHODS, Exchange
-from gosgd.gossip.methods.gosgd_options import GoSGDConfig
+from gosgd.gossip.methods.gosgd.options import GoSGDConfig
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.methods.replication import supports_replication
+from gosgd.gossip.runtime.devices.device_assignment import require_gpu
+from gosgd.gossip.runtime.lifecycle.shared_memory_space import check_room, shared_memory
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.launch.argument_parser import NOT_RESUMED
 from gosgd.launch.errors import say

@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
 from gosgd.configs import Loaded, load
-from gosgd.gossip.job import Job
-from gosgd.gossip.lifecycle.shared_memory_space import make_room
-from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
 from gosgd.gossip.methods import METHODS
+from gosgd.gossip.runtime.job import Job
+from gosgd.gossip.runtime.lifecycle.shared_memory_space import make_room
 from gosgd.launch.argument_parser import NOT_RESUMED
 from gosgd.launch.process_setup import add_working_directory_to_path, is_child_of_torchrun
 from gosgd.launch.programs.config_on_join import plan_with_host_settings

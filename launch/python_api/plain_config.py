@@ -12,7 +12,7 @@ import torch
 
 from gosgd.configs import import_object
 from gosgd.configs.loader import dump_value
-from gosgd.gossip.rule_execution.loading import names_rule
+from gosgd.gossip.rules.execution.loading import names_rule
 from gosgd.gossip.schedules.stochastic_matrices import is_networkx_graph
 from gosgd.launch.python_api.object_store import ObjectStore
 from gosgd.utils.errors import UserError

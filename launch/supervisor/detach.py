@@ -15,8 +15,8 @@ import tempfile
 from collections.abc import Sequence
 from typing import IO
 
-from gosgd.gossip.membership.host_members import JobMembers
-from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.communication.membership.host_members import JobMembers
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
 from gosgd.launch.errors import DONE
 from gosgd.launch.process_setup import DETACHED
 from gosgd.launch.supervisor.job_spec import JobSpec

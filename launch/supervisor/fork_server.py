@@ -55,7 +55,7 @@ _IMPORTS = (
     "gosgd.launch.workers.yaml_main",
     "gosgd.launch.workers.yaml_worker",
     "gosgd.launch.workers.server_main",
-    "gosgd.gossip.parameter_server.server_process",
+    "gosgd.gossip.communication.parameter_server.server_process",
     "torch._dynamo",
     "torch.utils.serialization",
 )

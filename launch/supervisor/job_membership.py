@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
 from gosgd.launch.diagnosis.rank_state import HostDiagnosis
 from gosgd.launch.supervisor.job_spec import JobSpec
 from gosgd.utils.errors import UserError

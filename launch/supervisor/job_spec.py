@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
-from gosgd.gossip.kinds.base import Kind
+from gosgd.gossip.runtime.kinds.base import Kind
 from gosgd.trainers.run_files.run_directory import RunDirectory
 
 

@@ -20,8 +20,8 @@ from typing import Any
 from tqdm import tqdm
 from typing_extensions import Self
 
-from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.membership.job_view import JobView
+from gosgd.gossip.communication.membership.job_view import JobView
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
 from gosgd.launch.output import figure_format, number, table
 from gosgd.launch.supervisor.job_spec import JobSpec
 from gosgd.launch.supervisor.new_metrics import NewMetrics

@@ -8,8 +8,8 @@ import signal
 import time
 from pathlib import Path
 
-from gosgd.gossip.job import JOB
-from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.runtime.job import JOB
 from gosgd.launch.process_setup import GRACE, SUPERVISOR
 from gosgd.launch.supervisor.fork_server import ForkServer, ProcessSpec
 from gosgd.launch.supervisor.job_membership import Placement

@@ -18,12 +18,12 @@ from typing import Any, NamedTuple, NoReturn
 
 import torch
 
-from gosgd.gossip.health.recovery import reported_divergence
-from gosgd.gossip.kinds.base import Failure, JobCannotContinueError, Reaction
-from gosgd.gossip.lifecycle.shared_memory_space import make_room
-from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.membership.job_view import JobView
-from gosgd.gossip.membership.member import Member
+from gosgd.gossip.communication.membership.job_view import JobView
+from gosgd.gossip.communication.membership.member import Member
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.runtime.health.recovery import reported_divergence
+from gosgd.gossip.runtime.kinds.base import Failure, JobCannotContinueError, Reaction
+from gosgd.gossip.runtime.lifecycle.shared_memory_space import make_room
 from gosgd.launch.diagnosis.crashes import Crashes
 from gosgd.launch.diagnosis.hang_watch import HangWatch
 from gosgd.launch.diagnosis.local_ranks import StackFiles

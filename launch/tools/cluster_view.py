@@ -7,9 +7,9 @@ from typing import Any
 
 from gosgd.gossip.methods.fully_sync import FullySyncConfig
 from gosgd.gossip.methods.method_config import MethodConfig
-from gosgd.gossip.simulated_time.cluster import SimulatedCluster
-from gosgd.gossip.simulated_time.options import SimulateConfig
-from gosgd.gossip.simulated_time.step_times import StepTimes
+from gosgd.gossip.simulation.cluster import SimulatedCluster
+from gosgd.gossip.simulation.options import SimulateConfig
+from gosgd.gossip.simulation.step_times import StepTimes
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.launch.output import table
 from gosgd.launch.programs.cluster_prediction import Prediction, predict

@@ -20,9 +20,9 @@ import traceback
 from collections.abc import Callable, Iterator, Sequence
 from typing import NoReturn
 
-from gosgd.gossip.devices.sharded_replicas import Shard
-from gosgd.gossip.job import JOB, REPLICA, Job
-from gosgd.gossip.membership.job_directory import remove_stale
+from gosgd.gossip.communication.membership.shm_directory import remove_stale
+from gosgd.gossip.runtime.job import JOB, REPLICA, Job
+from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.launch.errors import FAILED
 from gosgd.launch.process_setup import (
     PR_SET_PDEATHSIG,

@@ -19,9 +19,9 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from gosgd.configs import load
-from gosgd.gossip.job import Job
-from gosgd.gossip.queue.joining_and_leaving import JobOverError
-from gosgd.gossip.transports.cuda_ipc import use_host_memory
+from gosgd.gossip.communication.queue.first_weights import JobOverError
+from gosgd.gossip.communication.transports.cuda_ipc import use_host_memory
+from gosgd.gossip.runtime.job import Job
 from gosgd.launch.diagnosis.tracebacks import format_for_user, format_lines_of_user
 from gosgd.launch.errors import DONE, FAILED, INVALID_INPUT, exit_code, say
 from gosgd.launch.process_setup import exit_on_signals

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from gosgd.gossip.job import Job
+from gosgd.gossip.runtime.job import Job
 from gosgd.launch.diagnosis.rank_state import Activity, RankState
 from gosgd.launch.diagnosis.reporter import Reporter
 from gosgd.launch.diagnosis.stacks import Stack

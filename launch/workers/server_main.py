@@ -25,7 +25,7 @@ def main(arguments: Sequence[str]) -> int:
     restore_python_path()
     end_with_launcher()
     log_to_stderr()
-    from gosgd.gossip.parameter_server.server_process import serve
+    from gosgd.gossip.communication.parameter_server.server_process import serve
     from gosgd.trainers.run_files.loggers import Metrics
     from gosgd.trainers.run_files.run_directory import RunDirectory
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from gosgd.configs import load
-from gosgd.gossip.job import Job
+from gosgd.gossip.runtime.job import Job
 from gosgd.launch.errors import DONE
 from gosgd.launch.process_setup import add_working_directory_to_path
 from gosgd.launch.workers.group_processes import run_in_group

@@ -11,10 +11,10 @@ from pathlib import Path
 
 from gosgd.configs import load
 from gosgd.configs.user_code_location import in_users_code, is_mistake, message
-from gosgd.gossip.health.recovery import DivergedError
-from gosgd.gossip.job import Job
-from gosgd.gossip.membership.job_view import JobView
-from gosgd.gossip.queue.joining_and_leaving import JobOverError
+from gosgd.gossip.communication.membership.job_view import JobView
+from gosgd.gossip.communication.queue.first_weights import JobOverError
+from gosgd.gossip.runtime.health.recovery import DivergedError
+from gosgd.gossip.runtime.job import Job
 from gosgd.launch.diagnosis.reporter import Reporter
 from gosgd.launch.errors import DONE, FAILED, INVALID_INPUT, UNSAVED, convert_path_errors, report, say
 from gosgd.launch.process_setup import exit_on_signals, log_to_stderr

@@ -14,8 +14,8 @@ from support.remote_objects import until
 from benchmarks.common import evaluation_curves, report, train_command
 from benchmarks.faults import recovery_time, stopped_workers, stress, stress_workers
 from benchmarks.speed import exchange, memory, regularizers, slow_worker, trainer
-from gosgd.gossip.membership.control_words import Member
-from gosgd.gossip.queue.message import MessageId
+from gosgd.gossip.communication.membership.control_block import Member
+from gosgd.gossip.communication.queue.message import MessageId
 
 ROOT = Path(__file__).parent.parent.parent
 

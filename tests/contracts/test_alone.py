@@ -13,7 +13,7 @@ from support.workers import make_model
 from torch import nn
 
 import gosgd
-from gosgd.gossip.membership.job_directory import root
+from gosgd.gossip.communication.membership.shm_directory import root
 
 
 @pytest.fixture

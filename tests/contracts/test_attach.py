@@ -14,8 +14,8 @@ from support.workers import make_model
 from torch import nn
 
 import gosgd
-from gosgd.gossip.job import Job
-from gosgd.gossip.membership.job_directory import JobDirectory, remove_stale, root
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory, remove_stale, root
+from gosgd.gossip.runtime.job import Job
 
 ROOT = Path(__file__).parent.parent.parent
 

@@ -16,8 +16,8 @@ from support.balanced_workers import (
 from support.remote_objects import RemoteError, answers, ask_all, process_state, until
 from support.workers import Team, make_worker
 
-from gosgd.gossip.membership.host_members import JobMembers
-from gosgd.gossip.membership.member import Member
+from gosgd.gossip.communication.membership.host_members import JobMembers
+from gosgd.gossip.communication.membership.member import Member
 
 PATIENT = {"silence_s": 300}
 """A busy machine must not look like a frozen worker."""

@@ -9,7 +9,7 @@ import torch
 from support.workers import Worker, batch, make_model
 
 import gosgd
-from gosgd.gossip.consensus import recent_consensus as consensus_model
+from gosgd.gossip.runtime.consensus import recent_consensus as consensus_model
 
 
 class Evaluator(Worker):

@@ -21,8 +21,8 @@ from support.hosts import (
 from support.remote_objects import answers, ask_all, until
 
 from benchmarks.common.network_namespaces import network
-from gosgd.gossip.membership.control_words import Member, State
-from gosgd.gossip.queue.mass import TOTAL, share_out
+from gosgd.gossip.communication.membership.control_block import Member, State
+from gosgd.gossip.communication.queue.mass import TOTAL, share_out
 
 pytestmark = [
     pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl()),

@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 from support.workers import Worker
 
-from gosgd.gossip.membership.job_view import JobView
-from gosgd.gossip.membership.member import JobPhase, State
+from gosgd.gossip.communication.membership.job_view import JobView
+from gosgd.gossip.communication.membership.member import JobPhase, State
 
 
 class Interruptible(Worker):

@@ -10,7 +10,7 @@ from support.remote_objects import PATIENCE_S, answers, until
 from support.workers import Worker
 from torch import nn
 
-from gosgd.gossip.diloco import shared_base
+from gosgd.gossip.methods.async_diloco import shared_base
 
 WORKERS, BLOCKS, GROUP, GENERATIONS = 4, 2, 512, 2
 CELLS = WORKERS * GENERATIONS

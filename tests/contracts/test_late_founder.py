@@ -5,7 +5,7 @@ import pytest
 from support.remote_objects import until
 from support.workers import Impatient
 
-from gosgd.gossip.queue.mass import MINT, share_out
+from gosgd.gossip.communication.queue.mass import MINT, share_out
 
 
 @pytest.fixture

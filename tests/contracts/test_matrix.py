@@ -8,8 +8,8 @@ from support.remote_objects import RemoteError
 from support.workers import make_model
 
 import gosgd
-from gosgd.gossip.membership.job_directory import root
-from gosgd.gossip.methods.matrix import checked
+from gosgd.gossip.communication.membership.shm_directory import root
+from gosgd.gossip.methods.matrix.exchange import checked
 
 
 def test_live_weights_are_the_products_of_the_schedule(team):

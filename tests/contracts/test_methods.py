@@ -11,10 +11,10 @@ from support.workers import Impatient, Team, batch, make_model
 from torch import nn
 
 import gosgd
-from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.control_words import Member, State
-from gosgd.gossip.membership.host_members import JobMembers
-from gosgd.gossip.queue.mass import MINT, TOTAL
+from gosgd.gossip.communication.membership import control_block
+from gosgd.gossip.communication.membership.control_block import Member, State
+from gosgd.gossip.communication.membership.host_members import JobMembers
+from gosgd.gossip.communication.queue.mass import MINT, TOTAL
 
 
 @pytest.fixture
@@ -268,7 +268,7 @@ def test_a_stopped_joining_worker_does_not_keep_the_others_from_continuing_the_j
         worker.answer()
         worker.begin("start")
     view = JobMembers(job.directory)
-    until(lambda: all(view.open(Member(rank, 1))[control_words.STATE] == State.JOINING for rank in (0, 1)))
+    until(lambda: all(view.open(Member(rank, 1))[control_block.STATE] == State.JOINING for rank in (0, 1)))
     stopped, other = job.workers
     stopped.signal(signal.SIGSTOP)
     third.kill()

@@ -6,7 +6,7 @@ from support.device_workers import GpuWorker, OverlappingWorker
 from support.remote_objects import until
 from support.workers import replayed
 
-from gosgd.gossip.queue.mass import TOTAL
+from gosgd.gossip.communication.queue.mass import TOTAL
 
 pytestmark = pytest.mark.gpu
 

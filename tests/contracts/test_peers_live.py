@@ -6,7 +6,7 @@ import torch
 from support.remote_objects import RemoteError, until
 from support.workers import Worker
 
-from gosgd.gossip.queue.mass import TOTAL
+from gosgd.gossip.communication.queue.mass import TOTAL
 
 
 @pytest.mark.slow

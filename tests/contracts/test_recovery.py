@@ -11,8 +11,9 @@ from support.workers import Worker, batch, make_model
 from torch import nn
 
 import gosgd
-from gosgd.gossip.health.recovery import reported_divergence
-from gosgd.gossip.queue import weight_request
+from gosgd.gossip.communication.queue import first_weights
+from gosgd.gossip.methods.gosgd import weight_request
+from gosgd.gossip.runtime.health.recovery import reported_divergence
 
 
 class Unstable(Worker):
@@ -45,7 +46,7 @@ class Unstable(Worker):
         self.model[2].weight.data[1, 1] = value
 
     def set_patience(self, seconds):
-        weight_request.PATIENCE_S = seconds
+        first_weights.PATIENCE_S = seconds
 
     def warnings(self):
         return [record.getMessage() for record in self.records.buffer]

@@ -16,7 +16,7 @@ from torch.nn import functional
 
 from gosgd import regularizers
 from gosgd.configs import load
-from gosgd.gossip.job import Job
+from gosgd.gossip.runtime.job import Job
 from gosgd.regularizers import REGULARIZERS
 from gosgd.regularizers.edm import edm_loss, group_means
 from gosgd.regularizers.mean_square import mean_square_loss

@@ -10,8 +10,8 @@ from support.workers import make_model, replayed
 
 import gosgd
 from gosgd.gossip.analysis.replay import Replay, read
-from gosgd.gossip.analysis.trace import Recorder
-from gosgd.gossip.membership.control_words import Member
+from gosgd.gossip.communication.membership.control_block import Member
+from gosgd.gossip.runtime.trace import Recorder
 
 METHODS = {
     "none": ("none", {}),

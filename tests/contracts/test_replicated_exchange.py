@@ -8,7 +8,7 @@ import pytest
 from support.commands import Command, environment
 from support.interpreters import torchrun
 
-from gosgd.gossip.membership.job_directory import root
+from gosgd.gossip.communication.membership.shm_directory import root
 
 
 @pytest.mark.slow

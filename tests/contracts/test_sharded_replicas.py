@@ -12,8 +12,8 @@ from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor.parallel import RowwiseParallel, parallelize_module
 
-from gosgd.gossip.devices.sharded_replicas import find_shard
-from gosgd.gossip.membership.job_directory import root
+from gosgd.gossip.communication.membership.shm_directory import root
+from gosgd.gossip.weights.sharded_replicas import find_shard
 
 
 @pytest.mark.slow

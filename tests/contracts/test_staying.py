@@ -7,7 +7,7 @@ import pytest
 from support.remote_objects import until
 from support.workers import Impatient
 
-from gosgd.gossip.queue.mass import TOTAL, share_out
+from gosgd.gossip.communication.queue.mass import TOTAL, share_out
 
 
 @pytest.mark.slow

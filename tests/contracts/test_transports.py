@@ -9,8 +9,8 @@ from support.device_members import OnGpu
 from support.members import Cluster, Processes, Threads
 from support.remote_objects import PATIENCE_S, answers, ask_all, until
 
-from gosgd.gossip.membership.control_words import Member, State
-from gosgd.gossip.queue.mass import MINT, TOTAL, share_out
+from gosgd.gossip.communication.membership.control_block import Member, State
+from gosgd.gossip.communication.queue.mass import MINT, TOTAL, share_out
 
 ON_GPU = pytest.param(OnGpu, marks=pytest.mark.gpu)
 

@@ -16,7 +16,7 @@ from support.ports import free_port
 from torch.distributed.elastic.multiprocessing.subprocess_handler import subprocess_handler
 from troubled_jobs import launched, line, troubled
 
-from gosgd.gossip.membership.job_directory import root
+from gosgd.gossip.communication.membership.shm_directory import root
 from gosgd.launch.diagnosis.rank_state import Activity, RankState
 from gosgd.launch.diagnosis.stacks import Place
 from gosgd.launch.diagnosis.text import describe_places

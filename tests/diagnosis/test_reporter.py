@@ -7,8 +7,8 @@ import sys
 import pytest
 import torch
 
-from gosgd.gossip.job import Job
-from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.runtime.job import Job
 from gosgd.launch.diagnosis.hang_watch import HangWatch
 from gosgd.launch.diagnosis.local_ranks import StackFiles
 from gosgd.launch.diagnosis.patience import Patience

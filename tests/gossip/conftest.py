@@ -2,7 +2,7 @@
 
 import pytest
 
-from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
 
 
 @pytest.fixture

@@ -2,8 +2,8 @@
 
 import json
 
-from gosgd.gossip.diloco.delivery import Delivery
-from gosgd.gossip.queue.channels import Channels
+from gosgd.gossip.communication.queue.channels import Channels
+from gosgd.gossip.methods.async_diloco.delivery import Delivery
 
 
 class CountedMember:

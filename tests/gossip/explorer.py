@@ -18,11 +18,11 @@ from typing import Any, NamedTuple
 
 from model_transport import TAPE, Access, ModelTransport, Pause, Player, Scenario, Stream, number
 
-from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.control_words import Member, State
-from gosgd.gossip.queue.mass import Ledger
-from gosgd.gossip.queue.mass_audit import balance
-from gosgd.gossip.queue.message import MessageId
+from gosgd.gossip.communication.membership import control_block
+from gosgd.gossip.communication.membership.control_block import Member, State
+from gosgd.gossip.communication.queue.mass import Ledger
+from gosgd.gossip.communication.queue.mass_audit import balance
+from gosgd.gossip.communication.queue.message import MessageId
 
 
 class End(NamedTuple):
@@ -69,7 +69,7 @@ class Explorer:
     def __init__(self, scenario: Scenario, check_end: Callable[[dict[Member, End], Ledger], Any] | None = None) -> None:
         self.scenario, self.check_end = scenario, check_end
         self._members = sorted(scenario.programs)
-        self._size = control_words.size(scenario.lanes.total)
+        self._size = control_block.size(scenario.lanes.total)
         self._bases: dict[tuple[Member, int, bytes], int] = {}
         self._base_list: list[tuple[Member, int, bytes]] = []
         self._nodes: list[_Node] = []
@@ -82,10 +82,10 @@ class Explorer:
         self._checked: set[tuple[int, int]] = set()
         self._balanced: set[tuple[Any, int]] = set()
         outside = {
-            control_words.details(lane, turn) + word
+            control_block.details(lane, turn) + word
             for lane in range(scenario.lanes.total)
             for turn in (0, 1)
-            for word in (control_words.SLOT, control_words.AT_STEP)
+            for word in (control_block.SLOT, control_block.AT_STEP)
         }
         words = range(len(self._members) * self._size)
         self._of_the_ledger = itemgetter(*(index for index in words if index % self._size not in outside))
@@ -185,11 +185,11 @@ class Explorer:
         if earlier:
             first = Member(*divmod(earlier - 1, 1 << 20))
             lanes = self.scenario.lanes
-            acknowledgement = control_words.acknowledgement(
+            acknowledgement = control_block.acknowledgement(
                 lanes.total, lanes.of(message_id.sender.rank, message_id.block)
             )
-            said = self._value(memory, (first, acknowledgement)) & ~control_words.FLAG
-            read = said >= control_words.pack(message_id.sequence, message_id.sender.generation)
+            said = self._value(memory, (first, acknowledgement)) & ~control_block.FLAG
+            read = said >= control_block.pack(message_id.sequence, message_id.sender.generation)
             died = crashed >> self._members.index(first) & 1 and first == message_id.receiver and not read
             assert died, f"message {message_id} was merged twice, by {first} and by {by}"
         return self._changed(memory, ("merged", message_id), number(by))
@@ -211,7 +211,7 @@ class Explorer:
             if before in self._members and not crashed >> self._members.index(before) & 1:
                 continue
             words[member] = values[place * self._size : (place + 1) * self._size]
-            if not crashed >> place & 1 and words[member][control_words.STATE] != State.GONE:
+            if not crashed >> place & 1 and words[member][control_block.STATE] != State.GONE:
                 alive.add(member)
         return balance(words, alive, self.scenario.capacity, self.scenario.founders, blocks=self.scenario.blocks)
 

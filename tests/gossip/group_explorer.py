@@ -16,11 +16,11 @@ from functools import cache
 from itertools import combinations
 from typing import Any, NamedTuple
 
-from gosgd.gossip.membership.failure_detector import Liveness
-from gosgd.gossip.membership.member import Member
-from gosgd.gossip.synchronous.commits import Action, Commits, Standing, reconcile
-from gosgd.gossip.synchronous.quorum import Agreement, Seat
-from gosgd.gossip.synchronous.split import Split, gaps
+from gosgd.gossip.communication.membership.failure_detector import Liveness
+from gosgd.gossip.communication.membership.member import Member
+from gosgd.gossip.methods.balanced_sync.commits import Action, Commits, Standing, reconcile
+from gosgd.gossip.methods.balanced_sync.quorum import Agreement, Seat
+from gosgd.gossip.methods.balanced_sync.split import Split, gaps
 
 SAMPLES = 6
 GREET, TRANSFER, BARRIER, FIRST_SUM = range(4)

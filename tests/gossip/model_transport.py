@@ -10,12 +10,12 @@ from dataclasses import InitVar, dataclass
 from functools import partial
 from typing import Any
 
-from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.control_words import Lanes, Member, State
-from gosgd.gossip.queue.mass import share_out
-from gosgd.gossip.queue.message import Counters, MessageId
-from gosgd.gossip.queue.protocol import MessageQueue
-from gosgd.gossip.transports.base import Transport
+from gosgd.gossip.communication.membership import control_block
+from gosgd.gossip.communication.membership.control_block import Lanes, Member, State
+from gosgd.gossip.communication.queue.mass import share_out
+from gosgd.gossip.communication.queue.message import Counters, MessageId
+from gosgd.gossip.communication.transports.base import Transport
+from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 
 PAYLOAD = 2
 Access = tuple[Any, ...]
@@ -77,24 +77,24 @@ class ModelWords:
         return TAPE.final[self.member][index]
 
     def __setitem__(self, index: int, value: int) -> None:
-        if index == control_words.HELD:  # a hint that no decision of the protocol depends on
+        if index == control_block.HELD:  # a hint that no decision of the protocol depends on
             return
         assert self.own and self._changes(index), f"word {index} is not one that {self.member} was expected to write"
         TAPE("store", (self.member, index), value)
         self.known[index] = value
 
     def _changes(self, index: int) -> bool:
-        if index < control_words.HEADER:
-            return index in (control_words.STATE, control_words.MINTED)
-        lane, offset = divmod(index - control_words.HEADER, control_words.ANNOUNCEMENT_SIZE)
+        if index < control_block.HEADER:
+            return index in (control_block.STATE, control_block.MINTED)
+        lane, offset = divmod(index - control_block.HEADER, control_block.ANNOUNCEMENT_SIZE)
         if lane < self.lanes.total:
-            end = control_words.DETAILS + 2 * control_words.DETAILS_SIZE
+            end = control_block.DETAILS + 2 * control_block.DETAILS_SIZE
             other = lane // self.lanes.blocks != self.member.rank
-            return other and (offset == 0 or control_words.DETAILS <= offset < end)
+            return other and (offset == 0 or control_block.DETAILS <= offset < end)
         lane, offset = divmod(
-            index - control_words.acknowledgement(self.lanes.total, 0), control_words.ACKNOWLEDGEMENT_SIZE
+            index - control_block.acknowledgement(self.lanes.total, 0), control_block.ACKNOWLEDGEMENT_SIZE
         )
-        return lane // self.lanes.blocks != self.member.rank and offset <= control_words.RECEIVED + 1
+        return lane // self.lanes.blocks != self.member.rank and offset <= control_block.RECEIVED + 1
 
 
 class ModelTransport(Transport):
@@ -292,4 +292,4 @@ class Scenario:
     def initial(self, member: Member) -> dict[int, int]:
         state = State.JOINING if member in self.born_later else State.ACTIVE
         steps = 0 if member in self.born_later else self.steps_made
-        return {control_words.INITIAL: self.genesis(member), control_words.STATE: int(state), control_words.DONE: steps}
+        return {control_block.INITIAL: self.genesis(member), control_block.STATE: int(state), control_block.DONE: steps}

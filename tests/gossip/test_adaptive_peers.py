@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gosgd.gossip.queue.adaptive_peers import AdaptiveRule, PeerState
+from gosgd.gossip.methods.gosgd.adaptive_peers import AdaptiveRule, PeerState
 
 POSITIVE = st.floats(0, 1e6)
 

@@ -13,12 +13,12 @@ import gosgd
 from benchmarks.common.simulated_clock import simulated_job
 from benchmarks.common.simulated_gpu import BUSES, SimulatedGpu
 from benchmarks.common.simulated_link import SimulatedLinks
-from gosgd.gossip.diloco import delivery, shared_base
-from gosgd.gossip.membership.host_members import make_partition
-from gosgd.gossip.membership.member import State
+from gosgd.gossip.communication.membership.host_members import make_partition
+from gosgd.gossip.communication.membership.member import State
+from gosgd.gossip.communication.queue import copying
+from gosgd.gossip.communication.queue.copy_backends import GpuBackend
 from gosgd.gossip.methods import peer_exchange
-from gosgd.gossip.queue import copying
-from gosgd.gossip.queue.copy_backends import GpuBackend
+from gosgd.gossip.methods.async_diloco import delivery, shared_base
 from gosgd.utils.errors import UserError
 
 SIZE = 8 * 4096
@@ -486,7 +486,7 @@ def test_a_trace_is_refused(tmp_path):
 def test_hosts_that_join_leave_and_are_lost_end_with_one_base_and_read_no_published_weights(monkeypatch):
     monkeypatch.setenv("UCX_TLS", "tcp")
     monkeypatch.setenv("UCX_NET_DEVICES", "lo")
-    remote = "gosgd.gossip.transports.remote"
+    remote = "gosgd.gossip.communication.transports.remote"
     for name in ("_UPDATE_S", "_TRAINING_UPDATE_S", "_DEATHS_S", "_HISTORY_S"):
         monkeypatch.setattr(f"{remote}.network_thread.{name}", 0.05)
     monkeypatch.setattr(f"{remote}.multi_host.ABSENCE_S", 0.5)

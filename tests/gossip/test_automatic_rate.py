@@ -11,11 +11,11 @@ from support.in_process import InProcess, Meeting
 import gosgd
 from benchmarks.common.simulated_clock import simulated_job
 from benchmarks.common.simulated_link import SimulatedLinks
-from gosgd.gossip.methods.gosgd_options import GoSGDConfig
-from gosgd.gossip.queue.automatic_rate import AutomaticRate, Limit, best_rho
-from gosgd.gossip.queue.link_pacer import LinkPacer
-from gosgd.gossip.queue.mass import TOTAL
-from gosgd.gossip.queue.protocol import MessageQueue
+from gosgd.gossip.communication.queue.mass import TOTAL
+from gosgd.gossip.methods.gosgd.automatic_rate import AutomaticRate, Limit, best_rho
+from gosgd.gossip.methods.gosgd.link_pacer import LinkPacer
+from gosgd.gossip.methods.gosgd.options import GoSGDConfig
+from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 
 MESSAGE_BYTES = 1000
 

@@ -11,11 +11,11 @@ from scipy.linalg import hadamard
 from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from gosgd.gossip.diloco import host_vector, sign_compression
-from gosgd.gossip.diloco.base_weights import BaseWeights
-from gosgd.gossip.diloco.outer_step import OuterRule, matrices_of
-from gosgd.gossip.diloco.packets import Header, Matrix, round_bytes, split_into_blocks, split_large
-from gosgd.gossip.diloco.period import BlockSchedule
+from gosgd.gossip.methods.async_diloco import host_vector, sign_compression
+from gosgd.gossip.methods.async_diloco.base_weights import BaseWeights
+from gosgd.gossip.methods.async_diloco.outer_step import OuterRule, matrices_of
+from gosgd.gossip.methods.async_diloco.packets import Header, Matrix, round_bytes, split_into_blocks, split_large
+from gosgd.gossip.methods.async_diloco.period import BlockSchedule
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 
 DEVICES = ["cpu", pytest.param("cuda", marks=pytest.mark.gpu)]

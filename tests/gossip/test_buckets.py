@@ -5,8 +5,8 @@ import weakref
 import pytest
 import torch
 
-from gosgd.gossip.synchronous.buckets import Buckets
-from gosgd.gossip.synchronous.group import Group
+from gosgd.gossip.methods.balanced_sync.buckets import Buckets
+from gosgd.gossip.methods.balanced_sync.group import Group
 
 
 class RecordingGroup(Group):

@@ -4,8 +4,8 @@ import pytest
 from explorer import Explorer
 from model_transport import TAPE, ModelTransport, Scenario
 
-from gosgd.gossip.membership.control_words import SLOT_INDEX, Member
-from gosgd.gossip.queue.channels import Channels
+from gosgd.gossip.communication.membership.control_block import SLOT_INDEX, Member
+from gosgd.gossip.communication.queue.channels import Channels
 
 A, B, C, B1 = Member(0, 0), Member(1, 0), Member(2, 0), Member(1, 1)
 SLOT_BYTES = 8

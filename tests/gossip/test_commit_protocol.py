@@ -5,9 +5,9 @@ import gc
 import pytest
 from group_explorer import GroupExplorer, Process, Scenario
 
-from gosgd.gossip.membership.member import Member
-from gosgd.gossip.synchronous import quorum
-from gosgd.gossip.synchronous.commits import Action
+from gosgd.gossip.communication.membership.member import Member
+from gosgd.gossip.methods.balanced_sync import quorum
+from gosgd.gossip.methods.balanced_sync.commits import Action
 
 RESTARTED, THIRD = Member(0, 1), Member(2, 0)
 WHILE_ONE_JOINS = Scenario(2, ("crash", "error"), THIRD, steps=0, joins_at_once=True)

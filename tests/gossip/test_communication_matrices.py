@@ -5,6 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from gosgd.gossip.communication.queue.mass import TOTAL, merge_weight, split
 from gosgd.gossip.communication_matrices import (
     Average,
     Copy,
@@ -21,11 +22,10 @@ from gosgd.gossip.communication_matrices import (
 from gosgd.gossip.methods.downpour import DownpourConfig
 from gosgd.gossip.methods.easgd import EASGDConfig
 from gosgd.gossip.methods.fully_sync import FullySyncConfig
-from gosgd.gossip.methods.gosgd_options import GoSGDConfig
+from gosgd.gossip.methods.gosgd.options import GoSGDConfig
 from gosgd.gossip.methods.method_comparison import alternatives, named
 from gosgd.gossip.methods.none import NoneConfig
 from gosgd.gossip.methods.persyn import PerSynConfig
-from gosgd.gossip.queue.mass import TOTAL, merge_weight, split
 
 ROWS = 6
 DIMENSION = 3

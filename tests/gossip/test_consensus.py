@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from gosgd.gossip.consensus.consensus_error import OnlineEstimate, consensus_error
+from gosgd.gossip.weights.consensus_error import OnlineEstimate, consensus_error
 
 
 def test_the_error_is_the_squared_distance_from_the_mean_summed_over_workers():

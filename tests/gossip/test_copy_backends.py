@@ -7,9 +7,9 @@ import torch
 
 from benchmarks.common.simulated_clock import in_simulated_time
 from benchmarks.common.simulated_gpu import BUSES, SimulatedGpu
-from gosgd.gossip.queue.copy_backends import CopyBackend, GpuBackend, backend_for
-from gosgd.gossip.queue.copying import WeightCopier
-from gosgd.gossip.transports.int8_format import Int8Layout
+from gosgd.gossip.communication.queue.copy_backends import CopyBackend, GpuBackend, backend_for
+from gosgd.gossip.communication.queue.copying import WeightCopier
+from gosgd.gossip.weights.int8_format import Int8Layout
 
 D = 16  # elements of a weight matrix of 4 x 4, 64 bytes
 

@@ -7,9 +7,9 @@ import pytest
 import torch
 from torch import nn
 
-from gosgd.gossip.queue.copying import WeightCopier
-from gosgd.gossip.transports.int8_format import Int8Layout
+from gosgd.gossip.communication.queue.copying import WeightCopier
 from gosgd.gossip.weights.flat_parameters import FlatParameters
+from gosgd.gossip.weights.int8_format import Int8Layout
 from gosgd.utils.compile_with_fallback import PAYS_OFF
 
 
@@ -52,7 +52,7 @@ def test_a_model_of_float16_is_merged_as_it_is():
 @pytest.mark.in_ci("wire_dtype1-*")
 def test_a_write_measures_every_parameter_of_its_block_and_no_buffer(wire_dtype, compile_after, caplog, monkeypatch):
     for module in ("copying", "int8_rounding"):
-        monkeypatch.setattr(f"gosgd.gossip.queue.{module}._SMALL", 1)
+        monkeypatch.setattr(f"gosgd.gossip.communication.queue.{module}._SMALL", 1)
     model = nn.Linear(300, 300)
     model.register_buffer("variance", torch.full((100,), 1e9))
     flat = FlatParameters(model)

@@ -11,10 +11,10 @@ from counted_base import CountedMember
 from explorer import Explorer
 from model_transport import TAPE, ModelTransport, Scenario
 
-from gosgd.gossip.diloco.delivery import Sizes
-from gosgd.gossip.diloco.packet_log import PacketLog
-from gosgd.gossip.membership.control_words import Member
-from gosgd.gossip.queue.channels import Channels
+from gosgd.gossip.communication.membership.control_block import Member
+from gosgd.gossip.communication.queue.channels import Channels
+from gosgd.gossip.methods.async_diloco.delivery import Sizes
+from gosgd.gossip.methods.async_diloco.packet_log import PacketLog
 
 A, B, C = (Member(rank, 0) for rank in range(3))
 ONE_PACKET = len("0.0 packet 0")

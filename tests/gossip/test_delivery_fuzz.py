@@ -6,11 +6,11 @@ import random
 import pytest
 from counted_base import CountedMember
 
-from gosgd.gossip.diloco.delivery import Sizes
-from gosgd.gossip.membership.host_members import make_partition
-from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.transports.shared_memory import SharedMemory
-from gosgd.gossip.transports.vector_layout import VectorSpec
+from gosgd.gossip.communication.membership.host_members import make_partition
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.transports.shared_memory import SharedMemory
+from gosgd.gossip.communication.transports.vector_layout import VectorSpec
+from gosgd.gossip.methods.async_diloco.delivery import Sizes
 
 RANKS, BLOCKS, SLOT_BYTES = 4, 3, 512
 SPEC = VectorSpec(8, slots=3 * (RANKS - 1), blocks=3, slot_bytes=SLOT_BYTES)

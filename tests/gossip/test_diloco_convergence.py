@@ -10,7 +10,7 @@ import gosgd
 from benchmarks.common.simulated_clock import simulated_job
 from benchmarks.common.simulated_link import SimulatedLinks
 from gosgd.gossip.methods import peer_exchange
-from gosgd.gossip.methods.async_diloco_options import AsyncDiLoCoConfig
+from gosgd.gossip.methods.async_diloco.options import AsyncDiLoCoConfig
 
 
 @pytest.fixture(autouse=True)

@@ -10,16 +10,16 @@ from support.hosts import stand_still, why_no_nixl
 from support.remote_objects import until
 from torch.distributed import HashStore
 
-from gosgd.gossip.membership.job_history import JobHistory
-from gosgd.gossip.membership.member import Finish, Member
-from gosgd.gossip.queue.mass import TOTAL
-from gosgd.gossip.queue.mass_audit import audit
-from gosgd.gossip.transports.base import ReplacedError
+from gosgd.gossip.communication.membership.job_history import JobHistory
+from gosgd.gossip.communication.membership.member import Finish, Member
+from gosgd.gossip.communication.queue.mass import TOTAL
+from gosgd.gossip.communication.queue.mass_audit import audit
+from gosgd.gossip.communication.transports.base import ReplacedError
 from gosgd.utils.errors import UserError
 
 pytestmark = pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())
 
-REMOTE = "gosgd.gossip.transports.remote"
+REMOTE = "gosgd.gossip.communication.transports.remote"
 
 
 @pytest.fixture(autouse=True)

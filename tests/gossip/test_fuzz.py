@@ -14,19 +14,20 @@ from hypothesis import strategies as st
 from support.in_process import InProcess, Meeting
 from support.servers import ServerThread
 
-from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.control_words import FLAG, MASK, Member, State
-from gosgd.gossip.membership.host_members import JobMembers
-from gosgd.gossip.membership.job_directory import JobDirectory, remove_stale, root
-from gosgd.gossip.membership.job_view import JobView
-from gosgd.gossip.membership.published_weights import Publisher
-from gosgd.gossip.parameter_server.server_protocol import SocketChannel
-from gosgd.gossip.queue import joining_and_leaving
-from gosgd.gossip.queue.mass import LIMIT, TOTAL, share_out
-from gosgd.gossip.queue.mass_audit import audit
-from gosgd.gossip.queue.protocol import MessageQueue
-from gosgd.gossip.transports.shared_memory import SharedMemory
-from gosgd.gossip.transports.vector_layout import VectorSpec
+from gosgd.gossip.communication.membership import control_block
+from gosgd.gossip.communication.membership.control_block import FLAG, MASK, Member, State
+from gosgd.gossip.communication.membership.host_members import JobMembers
+from gosgd.gossip.communication.membership.job_view import JobView
+from gosgd.gossip.communication.membership.published_weights import Publisher
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory, remove_stale, root
+from gosgd.gossip.communication.parameter_server.server_protocol import SocketChannel
+from gosgd.gossip.communication.queue import first_weights
+from gosgd.gossip.communication.queue.mass import LIMIT, TOTAL, share_out
+from gosgd.gossip.communication.queue.mass_audit import audit
+from gosgd.gossip.communication.transports.shared_memory import SharedMemory
+from gosgd.gossip.communication.transports.vector_layout import VectorSpec
+from gosgd.gossip.methods.gosgd import leaving
+from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 
 CAPACITY, DIMENSION = 3, 8
 A, B = Member(0, 0), Member(1, 0)
@@ -36,12 +37,12 @@ words = st.one_of(
     st.integers(0, MASK),
     st.integers(0, 3),
     st.sampled_from([MASK, FLAG, FLAG - 1, TOTAL, TOTAL // 2, TOTAL + 1, 1 << 40, (1 << 40) - 1, 1 << 63]),
-    st.builds(control_words.pack, st.integers(0, 5), st.integers(0, 3)),
+    st.builds(control_block.pack, st.integers(0, 5), st.integers(0, 3)),
 )
 about_b = st.one_of(
-    st.integers(1, control_words.size(CAPACITY) - 1),
-    st.sampled_from([control_words.STATE, control_words.announcement(0), control_words.acknowledgement(CAPACITY, 0)]),
-    st.integers(control_words.announcement(0), control_words.announcement(1) - 1),
+    st.integers(1, control_block.size(CAPACITY) - 1),
+    st.sampled_from([control_block.STATE, control_block.announcement(0), control_block.acknowledgement(CAPACITY, 0)]),
+    st.integers(control_block.announcement(0), control_block.announcement(1) - 1),
 )
 junk = st.dictionaries(about_b, words, max_size=12)
 
@@ -66,8 +67,8 @@ def live_on(queue: MessageQueue) -> None:
         for peer in [*queue.available(step), *queue.peers]:
             queue.has_unread(peer)
             queue.push(peer, queue.mass // 2, step)
-        joining_and_leaving.weights_are_lost(queue)
-        joining_and_leaving.must_begin(queue)
+        first_weights.weights_are_lost(queue)
+        first_weights.must_begin(queue)
         queue.poll()
         queue.remove_dead()
         queue.mint()
@@ -75,8 +76,8 @@ def live_on(queue: MessageQueue) -> None:
 
 
 def found(transport, mass: int, merge: Merged) -> MessageQueue:
-    transport.words[control_words.INITIAL] = mass
-    transport.words[control_words.STATE] = State.ACTIVE
+    transport.words[control_block.INITIAL] = mass
+    transport.words[control_block.STATE] = State.ACTIVE
     transport.appear()
     return MessageQueue(transport, mass, lambda slot, message_id: None, merge)
 
@@ -84,7 +85,7 @@ def found(transport, mass: int, merge: Merged) -> MessageQueue:
 @pytest.mark.slow
 @settings(max_examples=300)
 @given(st.lists(junk, min_size=1, max_size=3))
-@example([{control_words.STATE: State.GONE, control_words.announcement(0): control_words.pack(1, 1)}])
+@example([{control_block.STATE: State.GONE, control_block.announcement(0): control_block.pack(1, 1)}])
 def test_a_member_lives_on_whatever_stands_in_anothers_words(changes):
     meeting, merge = Meeting(CAPACITY), Merged()
     mine, theirs = (InProcess(meeting, rank, DIMENSION) for rank in (0, 1))
@@ -96,15 +97,15 @@ def test_a_member_lives_on_whatever_stands_in_anothers_words(changes):
             theirs.words[index] = value
         live_on(queue)
     audit(meeting, 2)
-    joining_and_leaving.leave(queue, 9)
+    leaving.leave(queue, 9)
 
 
 def announce(theirs, shares: int, step: int, slot: int, sequence: int = 1) -> None:
-    block = control_words.details(0, sequence)
-    theirs.words[block + control_words.SLOT] = slot
-    theirs.words[block + control_words.MASS] = shares
-    theirs.words[block + control_words.AT_STEP] = step
-    theirs.words[control_words.announcement(0)] = control_words.pack(sequence, 0)
+    block = control_block.details(0, sequence)
+    theirs.words[block + control_block.SLOT] = slot
+    theirs.words[block + control_block.MASS] = shares
+    theirs.words[block + control_block.AT_STEP] = step
+    theirs.words[control_block.announcement(0)] = control_block.pack(sequence, 0)
 
 
 @pytest.mark.parametrize(
@@ -136,7 +137,7 @@ def test_a_peer_that_announces_nonsense_is_left_out_with_one_warning(job, caplog
     (warning,) = [record.message for record in caplog.records if record.levelno == logging.WARNING]
     assert warning.startswith("worker 1: left out of the exchange, because its message header is invalid: ")
     assert complaint in warning
-    theirs.words[control_words.STATE] = State.GONE
+    theirs.words[control_block.STATE] = State.GONE
     live_on(queue)
     assert queue.peers == []
     assert [message_id.sender for message_id in merge.messages] == [A], "our mail to it comes back when it is gone"

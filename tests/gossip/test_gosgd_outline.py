@@ -1,4 +1,4 @@
-"""The outline of the algorithm in gossip/methods/gosgd.py names code that exists."""
+"""The outline of the algorithm in gossip/methods/gosgd names code that exists."""
 
 import pkgutil
 import re
@@ -10,4 +10,5 @@ def test_each_line_of_the_algorithm_names_a_function_or_a_class():
     places = re.findall(r"  ([\w.]+:[\w.]+)$", gosgd.__doc__, re.MULTILINE)
     assert len(places) > 10
     for place in places:
-        assert callable(pkgutil.resolve_name(f"gosgd.gossip.{place}"))
+        package = gosgd.__name__ if place.startswith(".") else "gosgd.gossip."
+        assert callable(pkgutil.resolve_name(package + place))

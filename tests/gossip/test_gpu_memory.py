@@ -8,16 +8,16 @@ import torch
 from support.device_members import FileIpc, OnGpu
 from support.remote_objects import in_new_process, until
 
-from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.control_words import ON_GPU, Member, State
-from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.queue.mass import TOTAL
-from gosgd.gossip.queue.protocol import MessageQueue
-from gosgd.gossip.transports.base import SlotLostError
-from gosgd.gossip.transports.cuda_driver import DriverError
-from gosgd.gossip.transports.cuda_ipc import CudaIpc, as_tensor, ipc_of
-from gosgd.gossip.transports.shared_memory import SharedMemory
-from gosgd.gossip.transports.vector_layout import VectorSpec
+from gosgd.gossip.communication.membership import control_block
+from gosgd.gossip.communication.membership.control_block import ON_GPU, Member, State
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.queue.mass import TOTAL
+from gosgd.gossip.communication.transports.base import SlotLostError
+from gosgd.gossip.communication.transports.cuda_driver import DriverError
+from gosgd.gossip.communication.transports.cuda_ipc import CudaIpc, as_tensor, ipc_of
+from gosgd.gossip.communication.transports.shared_memory import SharedMemory
+from gosgd.gossip.communication.transports.vector_layout import VectorSpec
+from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 
 D = 64
 
@@ -251,7 +251,7 @@ def test_without_a_driver_there_is_no_device_memory(monkeypatch, caplog):
     def missing(name):
         raise OSError(f"{name}: cannot open shared object file")
 
-    monkeypatch.setattr("gosgd.gossip.transports.cuda_ipc.ctypes.CDLL", missing)
+    monkeypatch.setattr("gosgd.gossip.communication.transports.cuda_ipc.ctypes.CDLL", missing)
     with pytest.raises(DriverError, match="no CUDA driver"):
         CudaIpc(torch.device("cuda", 0))
     with caplog.at_level(logging.WARNING, "gosgd"):
@@ -309,7 +309,7 @@ def test_of_two_messages_the_one_that_arrived_is_merged_once_when_the_other_is_l
     for queue in (sender, receiver):
         queue.discover()
     (peer,) = sender.peers
-    peer.words[control_words.STATE] = State.ACTIVE
+    peer.words[control_block.STATE] = State.ACTIVE
     assert sender.push(peer, TOTAL // 8, 1)
     assert receiver.poll() == 1
     assert sender.push(peer, TOTAL // 8, 1, block=1)
@@ -319,7 +319,7 @@ def test_of_two_messages_the_one_that_arrived_is_merged_once_when_the_other_is_l
 
     monkeypatch.setattr(there, "slot", lost)
     assert receiver.poll() == 0
-    here.words[control_words.STATE] = State.GONE
+    here.words[control_block.STATE] = State.GONE
     here.close()
     monkeypatch.setattr(there, "dead", lambda member: member == here.me)
     assert receiver.remove_dead() == [here.me]

@@ -8,12 +8,12 @@ import pytest
 import torch.distributed as dist
 from support.remote_objects import PATIENCE_S
 
-from gosgd.gossip.synchronous.communicator import nccl_options
+from gosgd.gossip.methods.balanced_sync.communicator import nccl_options
 
 STUCK = """
 import threading
 import torch
-from gosgd.gossip.synchronous.group import Group
+from gosgd.gossip.methods.balanced_sync.group import Group
 
 records = {}
 

@@ -5,9 +5,9 @@ import math
 import pytest
 import torch
 
-from gosgd.gossip.queue.int8_rounding import Int8Rounding
-from gosgd.gossip.transports.int8_format import GROUP, Int8Layout
-from gosgd.gossip.transports.vector_layout import VectorSpec, with_block
+from gosgd.gossip.communication.queue.int8_rounding import Int8Rounding
+from gosgd.gossip.communication.transports.vector_layout import VectorSpec, with_block
+from gosgd.gossip.weights.int8_format import GROUP, Int8Layout
 
 
 def received(weights, rounding=None):
@@ -65,7 +65,7 @@ def test_a_weight_that_is_not_finite_shows_in_its_group_and_in_no_other(value):
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.in_ci("dtype0")
 def test_the_compiled_kernels_round_without_bias_and_merge_like_the_uncompiled_ones(dtype, caplog, monkeypatch):
-    monkeypatch.setattr("gosgd.gossip.queue.int8_rounding._SMALL", 1)
+    monkeypatch.setattr("gosgd.gossip.communication.queue.int8_rounding._SMALL", 1)
     weights = (normal(1100) * torch.logspace(-30, 30, 1100).unsqueeze(1)).to(dtype)
     weights[0] = weights[1, :40] = 0
     weights[-3:, 5] = torch.tensor([math.inf, -math.inf, math.nan])

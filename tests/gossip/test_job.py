@@ -14,10 +14,10 @@ from support.remote_objects import RemoteError, answers, ask_all, in_new_process
 from support.workers import Worker
 from torch.distributed import TCPStore
 
-from gosgd.gossip import job
-from gosgd.gossip.job import JOB, Job
-from gosgd.gossip.membership.job_directory import PREFIX, JobDirectory, root
-from gosgd.gossip.store.rendezvous import Hosts, group_by_host, interface
+from gosgd.gossip.communication.membership.shm_directory import PREFIX, JobDirectory, root
+from gosgd.gossip.communication.store.rendezvous import Hosts, group_by_host, interface
+from gosgd.gossip.runtime import job
+from gosgd.gossip.runtime.job import JOB, Job
 
 
 @pytest.fixture

@@ -10,13 +10,13 @@ import pytest
 from support.lock_holder import Holder
 from support.remote_objects import answers, in_new_process, process_state, reaped, until
 
-from gosgd.gossip.membership import job_directory
-from gosgd.gossip.membership.control_words import Member
-from gosgd.gossip.membership.host_members import JobMembers
-from gosgd.gossip.membership.job_directory import JobDirectory, map_file, remove_stale, root
-from gosgd.gossip.membership.liveness_locks import LockProbe, lock, unlock
-from gosgd.gossip.transports.shared_memory import SharedMemory
-from gosgd.gossip.transports.vector_layout import VectorSpec
+from gosgd.gossip.communication.membership import shm_directory
+from gosgd.gossip.communication.membership.control_block import Member
+from gosgd.gossip.communication.membership.host_members import JobMembers
+from gosgd.gossip.communication.membership.liveness_locks import LockProbe, lock, unlock
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory, map_file, remove_stale, root
+from gosgd.gossip.communication.transports.shared_memory import SharedMemory
+from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 
 
 @pytest.fixture
@@ -189,7 +189,7 @@ def test_ctrl_c_while_a_directory_is_made_leaves_nothing(monkeypatch):
         raise KeyboardInterrupt
 
     before = list(root().iterdir())
-    monkeypatch.setattr(job_directory, "lock", interrupted)
+    monkeypatch.setattr(shm_directory, "lock", interrupted)
     with pytest.raises(KeyboardInterrupt):
         JobDirectory.create(2, 2)
     assert list(root().iterdir()) == before

@@ -5,16 +5,16 @@ import json
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.membership.job_history import JobHistory
-from gosgd.gossip.membership.member import Member
-from gosgd.gossip.membership.status import MemberStatus
+from gosgd.gossip.communication.membership import control_block
+from gosgd.gossip.communication.membership.job_history import JobHistory
+from gosgd.gossip.communication.membership.member import Member
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.status import MemberStatus
 
 
 def with_steps(steps):
-    words = [0] * control_words.HEADER
-    words[control_words.DONE] = steps
+    words = [0] * control_block.HEADER
+    words[control_block.DONE] = steps
     return MemberStatus(words)
 
 

@@ -4,11 +4,11 @@ import pytest
 from torch import nn
 
 import gosgd
-from gosgd.gossip.kinds.base import Failure, Kind, Reaction, Rejoining
-from gosgd.gossip.kinds.legacy import CollectiveCoordination, Coordination, Supervision
-from gosgd.gossip.kinds.lockstep import Lockstep
-from gosgd.gossip.kinds.peers import Pushing
-from gosgd.gossip.kinds.with_server import WithServer
+from gosgd.gossip.runtime.kinds.base import Failure, Kind, Reaction, Rejoining
+from gosgd.gossip.runtime.kinds.legacy import CollectiveCoordination, Coordination, Supervision
+from gosgd.gossip.runtime.kinds.lockstep import Lockstep
+from gosgd.gossip.runtime.kinds.peers import Pushing
+from gosgd.gossip.runtime.kinds.with_server import WithServer
 
 FLAGS = ("collective", "rejoins", "has_server", "gossips", "has_mass", "shards", "averages_published")
 

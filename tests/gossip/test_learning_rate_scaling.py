@@ -6,7 +6,7 @@ import pytest
 import torch
 
 import gosgd
-from gosgd.gossip.queue.learning_rate_scaling import LearningRateScaling
+from gosgd.gossip.weights.learning_rate_scaling import LearningRateScaling
 
 OPTIMIZERS = {
     "sgd": lambda model, lr: torch.optim.SGD(model.parameters(), lr, momentum=0.9, weight_decay=0.1),

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gosgd.gossip.queue.mass import TOTAL, Ledger, merge_weight, share_out, split
+from gosgd.gossip.communication.queue.mass import TOTAL, Ledger, merge_weight, share_out, split
 
 shares = st.integers(0, TOTAL)
 

@@ -5,12 +5,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.in_process import InProcess, Meeting
 
-from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.control_words import State
-from gosgd.gossip.membership.member_table import MemberTable
-from gosgd.gossip.queue.mass import MINT, SCANT, TOTAL, share_out
-from gosgd.gossip.queue.mass_audit import audit
-from gosgd.gossip.queue.protocol import MessageQueue
+from gosgd.gossip.communication.membership import control_block
+from gosgd.gossip.communication.membership.control_block import State
+from gosgd.gossip.communication.membership.member_table import MemberTable
+from gosgd.gossip.communication.queue.mass import MINT, SCANT, TOTAL, share_out
+from gosgd.gossip.communication.queue.mass_audit import audit
+from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 
 CAPACITY = 3
 
@@ -32,8 +32,8 @@ class Job:
 
     def start(self, rank: int, mass: int, state: State) -> None:
         transport = InProcess(self.meeting, rank, 1, slots=self.slots)
-        transport.words[control_words.INITIAL] = mass
-        transport.words[control_words.STATE] = state
+        transport.words[control_block.INITIAL] = mass
+        transport.words[control_block.STATE] = state
         transport.appear()
         self.queues[rank] = MessageQueue(transport, mass, lambda slot, message_id: None, ignore)
 
@@ -94,8 +94,8 @@ def test_every_share_is_accounted_for_after_any_sequence_of_transfers_and_deaths
 def test_a_founder_that_never_appeared_counts_as_lost():
     meeting = Meeting(2)
     transport = InProcess(meeting, 0, 1)
-    transport.words[control_words.INITIAL] = share_out(2)[0]
-    transport.words[control_words.STATE] = State.ACTIVE
+    transport.words[control_block.INITIAL] = share_out(2)[0]
+    transport.words[control_block.STATE] = State.ACTIVE
     transport.appear()
     ledger = audit(meeting, 2)
     assert ledger.balanced
@@ -208,7 +208,7 @@ def test_an_audit_is_right_whenever_two_transfers_a_pair_interrupt_it():
         balanced += 1
         if view._left > 0:
             break
-    assert balanced > CAPACITY * control_words.size(CAPACITY)
+    assert balanced > CAPACITY * control_block.size(CAPACITY)
 
 
 def test_an_audit_takes_no_longer_when_many_workers_have_ended():

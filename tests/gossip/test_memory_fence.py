@@ -4,7 +4,7 @@ import ctypes.util
 
 import pytest
 
-from gosgd.gossip.membership import memory_fence
+from gosgd.gossip.communication.membership import memory_fence
 
 
 @pytest.mark.parametrize("machine", ["x86_64", "AMD64", "i686"])

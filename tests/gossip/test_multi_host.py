@@ -15,20 +15,20 @@ from torch import nn
 from torch.distributed import HashStore
 
 import gosgd
-from gosgd.gossip.job import Job
-from gosgd.gossip.lifecycle.startup import agree_on_weights
-from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.control_words import Lanes, Member, State
-from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.membership.published_weights import Publisher
-from gosgd.gossip.store.rendezvous import Hosts
-from gosgd.gossip.transports.remote import multi_host, network_thread
-from gosgd.gossip.transports.remote.connection import Connection
-from gosgd.gossip.transports.remote.host_joining import HostJoining
-from gosgd.gossip.transports.remote.nixl import LinkError
-from gosgd.gossip.transports.remote.remote_member import RemoteMember, RemoteWords
-from gosgd.gossip.transports.remote.state_updates import StateUpdate, words_for
-from gosgd.gossip.transports.vector_layout import VectorSpec
+from gosgd.gossip.communication.membership import control_block
+from gosgd.gossip.communication.membership.control_block import Lanes, Member, State
+from gosgd.gossip.communication.membership.published_weights import Publisher
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.store.rendezvous import Hosts
+from gosgd.gossip.communication.transports.remote import multi_host, network_thread
+from gosgd.gossip.communication.transports.remote.connection import Connection
+from gosgd.gossip.communication.transports.remote.host_joining import HostJoining
+from gosgd.gossip.communication.transports.remote.nixl import LinkError
+from gosgd.gossip.communication.transports.remote.remote_member import RemoteMember, RemoteWords
+from gosgd.gossip.communication.transports.remote.state_updates import StateUpdate, words_for
+from gosgd.gossip.communication.transports.vector_layout import VectorSpec
+from gosgd.gossip.runtime.job import Job
+from gosgd.gossip.runtime.lifecycle.startup import agree_on_weights
 
 pytestmark = pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())
 
@@ -51,7 +51,7 @@ def sockets():
 
 def test_what_is_being_read_of_who_stands_still_keeps_its_place_until_it_has_come(hosts, monkeypatch):
     """The read cannot be cancelled: its data arrive when the sender continues."""
-    monkeypatch.setattr("gosgd.gossip.transports.remote.network_thread.SILENCE_S", 0.5)
+    monkeypatch.setattr("gosgd.gossip.communication.transports.remote.network_thread.SILENCE_S", 0.5)
     here, there = hosts(0), hosts(1)
     meet(here, there)
     with stand_still(here):
@@ -85,7 +85,7 @@ def count_reads(member, monkeypatch):
 
 
 def test_a_large_message_is_read_in_pieces_between_which_its_sender_is_heard(hosts, monkeypatch):
-    monkeypatch.setattr("gosgd.gossip.transports.remote.connection._PIECE", 100)
+    monkeypatch.setattr("gosgd.gossip.communication.transports.remote.connection._PIECE", 100)
     here, there = hosts(0), hosts(1)
     meet(here, there)
     sizes = count_reads(here, monkeypatch)
@@ -153,12 +153,12 @@ def test_what_a_worker_shows_is_read_where_what_its_predecessor_showed_was(hosts
     meet(here, there)
     reader, places = Publisher(here), set()
     for step in (1, 2):
-        there.words[control_words.PUBLISHED_AT] = there.words[control_words.STEP] = step
-        until(lambda there=there, step=step: here.open(there.me)[control_words.STEP] == step)
-        assert here.open(there.me)[control_words.PUBLISHED_AT] == 0, "an evaluation waits for the weights of this step"
+        there.words[control_block.PUBLISHED_AT] = there.words[control_block.STEP] = step
+        until(lambda there=there, step=step: here.open(there.me)[control_block.STEP] == step)
+        assert here.open(there.me)[control_block.PUBLISHED_AT] == 0, "an evaluation waits for the weights of this step"
         Publisher(there).publish(torch.full((D,), float(step)), step)
         published = until(lambda there=there: reader.read(there.me))
-        assert here.open(there.me)[control_words.PUBLISHED_AT] == step
+        assert here.open(there.me)[control_block.PUBLISHED_AT] == step
         assert (published.vector.tolist(), published.step) == ([float(step)] * D, step)
         places.add(here.publication(there.me).data_ptr())
         if step == 1:
@@ -173,7 +173,7 @@ def test_what_a_worker_shows_is_read_where_what_its_predecessor_showed_was(hosts
 
 
 def test_who_leaves_waits_no_longer_than_until_it_was_heard(hosts, monkeypatch):
-    monkeypatch.setattr("gosgd.gossip.transports.remote.network_thread._FINAL_S", 1e6)
+    monkeypatch.setattr("gosgd.gossip.communication.transports.remote.network_thread._FINAL_S", 1e6)
     here, there = hosts(0), hosts(1)
     meet(here, there)
     here.close()
@@ -184,8 +184,8 @@ def test_who_leaves_waits_no_longer_than_until_it_was_heard(hosts, monkeypatch):
 
 def test_who_has_started_but_cannot_be_reached_is_reported(hosts, monkeypatch, caplog):
     """Its host may be behind a firewall; here its thread for messages does not run."""
-    monkeypatch.setattr("gosgd.gossip.transports.remote.network_thread._FIRST_ANSWER_S", 0.05)
-    monkeypatch.setattr("gosgd.gossip.transports.remote.network_thread.SILENCE_S", 0.1)
+    monkeypatch.setattr("gosgd.gossip.communication.transports.remote.network_thread._FIRST_ANSWER_S", 0.05)
+    monkeypatch.setattr("gosgd.gossip.communication.transports.remote.network_thread.SILENCE_S", 0.1)
     here, there = hosts(0), hosts(1)
     here.appear()
     here.add_member(there.address())
@@ -204,7 +204,7 @@ def test_a_member_that_never_appeared_leaves_no_agent(hosts):
 def test_state_gone_is_visible_only_with_the_last_acknowledgement():
     """Otherwise the sender gives up a message that it can take back."""
     me, lanes = Member(0, 0), Lanes(2, 1)
-    acknowledgement, last = control_words.acknowledgement(2, me.rank), control_words.pack(7, me.generation)
+    acknowledgement, last = control_block.acknowledgement(2, me.rank), control_block.pack(7, me.generation)
     seen = set()
 
     class ObservedWords(RemoteWords):
@@ -212,11 +212,11 @@ def test_state_gone_is_visible_only_with_the_last_acknowledgement():
 
         def __setitem__(self, index, value):
             super().__setitem__(index, value)
-            if remote.acknowledgements_known or self[control_words.STATE] == State.GONE:
+            if remote.acknowledgements_known or self[control_block.STATE] == State.GONE:
                 seen.add((remote.acknowledgements_known, self[acknowledgement]))
 
     remote = RemoteMember(Member(1, 0), Connection(None), words=ObservedWords())
-    sent = RemoteWords({control_words.STATE: State.GONE, acknowledgement: last})
+    sent = RemoteWords({control_block.STATE: State.GONE, acknowledgement: last})
     assert remote.apply(StateUpdate(remote.member, 1, 0, False, False, words_for(me.rank, sent, lanes)), me, lanes)
     assert seen == {(True, last)}
 

@@ -9,11 +9,11 @@ from support.hosts import KEY, why_no_nixl
 from support.remote_objects import until
 from support.two_hosts import D, await_each_other, carry, meet, two_hosts
 
-from gosgd.gossip.membership.control_words import ON_GPU, Member
-from gosgd.gossip.store.rendezvous import Hosts
-from gosgd.gossip.transports.cuda_driver import DriverError
-from gosgd.gossip.transports.remote.nixl import Agent, LinkError, rdma
-from gosgd.gossip.transports.remote.state_updates import Codec, MemberAddress, StateUpdate
+from gosgd.gossip.communication.membership.control_block import ON_GPU, Member
+from gosgd.gossip.communication.store.rendezvous import Hosts
+from gosgd.gossip.communication.transports.cuda_driver import DriverError
+from gosgd.gossip.communication.transports.remote.nixl import Agent, LinkError, rdma
+from gosgd.gossip.communication.transports.remote.state_updates import Codec, MemberAddress, StateUpdate
 
 pytestmark = pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())
 
@@ -105,7 +105,7 @@ def test_too_little_host_memory_is_said_and_the_rank_is_free_again(hosts, monkey
         raise ValueError("shared memory: got 0 bytes")
 
     with monkeypatch.context() as patch, pytest.raises(ValueError, match="shared memory: got 0 bytes"):
-        patch.setattr("gosgd.gossip.transports.slot_storage.map_tensor", full)
+        patch.setattr("gosgd.gossip.communication.transports.slot_storage.map_tensor", full)
         hosts(0)
     assert hosts(0, generation=1).me == Member(0, 1)
 
@@ -124,7 +124,7 @@ def test_workers_find_each_other_through_the_store(hosts, shared):
 
 def test_an_unreadable_address_hides_no_other_one(hosts, monkeypatch, caplog):
     """Any client of the store can write to it."""
-    monkeypatch.setattr("gosgd.gossip.transports.remote.registrar._RECORD_S", 0.2)
+    monkeypatch.setattr("gosgd.gossip.communication.transports.remote.registrar._RECORD_S", 0.2)
     store = torch.distributed.HashStore()
     store.add("job/lives/0", 1)
     store.set("job/member/0", "nonsense")

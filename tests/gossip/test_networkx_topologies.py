@@ -4,7 +4,7 @@ import networkx as nx
 import numpy as np
 import pytest
 
-from gosgd.gossip.methods.matrix_options import MatrixConfig
+from gosgd.gossip.methods.matrix.options import MatrixConfig
 
 PATH = np.array([[2, 1, 0], [1, 1, 1], [0, 1, 2]]) / 3
 

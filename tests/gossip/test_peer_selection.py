@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gosgd.gossip.queue.peer_selection import CHOOSERS, check_peers, chooser, exponential, ring, uniform
+from gosgd.gossip.methods.gosgd.peer_selection import CHOOSERS, check_peers, chooser, exponential, ring, uniform
 
 
 @pytest.mark.parametrize("name", sorted(CHOOSERS))

@@ -5,11 +5,12 @@ from explorer import Explorer
 from explorer_operations import appear, meet, poll, push, push_one_copy, remove_dead
 from model_transport import Player, Scenario
 
-from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.control_words import Member, State
-from gosgd.gossip.queue import joining_and_leaving
-from gosgd.gossip.queue.mass import MINT, TOTAL
-from gosgd.gossip.queue.protocol import MessageQueue
+from gosgd.gossip.communication.membership import control_block
+from gosgd.gossip.communication.membership.control_block import Member, State
+from gosgd.gossip.communication.queue import first_weights
+from gosgd.gossip.communication.queue.mass import MINT, TOTAL
+from gosgd.gossip.methods.gosgd import leaving, receiving
+from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 
 A, B, C, A1, B1, C1 = (Member(rank, generation) for generation in (0, 1) for rank in range(3))
 
@@ -20,11 +21,11 @@ def say(outcome: str):
 
 def feed(player: Player):
     """Push to joining members, unless one seems to have a message."""
-    joining_and_leaving.bootstrap(player.queue, player.messages + 1)
+    receiving.bootstrap(player.queue, player.messages + 1)
 
 
 def attempt(player: Player):
-    outcome = joining_and_leaving.leave(player.queue, player.messages + 1)
+    outcome = leaving.leave(player.queue, player.messages + 1)
     return None if outcome is None else "last" if outcome else "gone"
 
 
@@ -44,9 +45,9 @@ def mint(player: Player):
 def begin(player: Player):
     """Continue the job if no peer has weights."""
     queue = player.queue
-    joining = player.transport.words[control_words.STATE] == State.JOINING
-    if joining and joining_and_leaving.weights_are_lost(queue) and joining_and_leaving.must_begin(queue):
-        player.transport.words[control_words.STATE] = State.ACTIVE
+    joining = player.transport.words[control_block.STATE] == State.JOINING
+    if joining and first_weights.weights_are_lost(queue) and first_weights.must_begin(queue):
+        player.transport.words[control_block.STATE] = State.ACTIVE
         player.queue.mint()
         return "began"
     return None
@@ -234,7 +235,7 @@ def test_both_blocks_of_the_weights_end_with_the_same_member():
 
 def test_a_joiner_is_active_once_it_has_both_blocks():
     def state(player: Player):
-        active = player.transport.words[control_words.STATE] == State.ACTIVE
+        active = player.transport.words[control_block.STATE] == State.ACTIVE
         assert active == all(player.queue.masses)
         return "active" if active else "joining"
 

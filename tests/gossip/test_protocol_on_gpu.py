@@ -7,8 +7,8 @@ from explorer import Explorer
 from explorer_operations import appear, meet, poll, push, push_one_copy, remove_dead
 from model_transport import Player, Scenario
 
-from gosgd.gossip.membership.control_words import Member
-from gosgd.gossip.queue.completion_queue import CompletionQueue
+from gosgd.gossip.communication.membership.control_block import Member
+from gosgd.gossip.communication.queue.completion_queue import CompletionQueue
 
 A, B, C = (Member(rank, 0) for rank in range(3))
 B1 = Member(1, 1)
@@ -86,7 +86,7 @@ class SaysTheNewestFirst(CompletionQueue):
 
 @pytest.mark.parametrize(("broken", "complaint"), [(SaysAtOnce, "torn"), (SaysTheNewestFirst, "balance")])
 def test_the_explorer_detects_announcements_and_acknowledgements_before_the_copy_ends(monkeypatch, broken, complaint):
-    monkeypatch.setattr("gosgd.gossip.queue.protocol.CompletionQueue", broken)
+    monkeypatch.setattr("gosgd.gossip.methods.gosgd.protocol.CompletionQueue", broken)
     programs = {A: [meet, push(1), poll], B: [meet, poll, push(2, whole=True), poll], C: [meet, poll, push(1)]}
     with pytest.raises(AssertionError, match=complaint):
         explore(programs, 3, slots=1)

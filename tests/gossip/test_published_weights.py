@@ -8,12 +8,12 @@ import torch
 from support.fast_writer import FastWriter
 from support.remote_objects import in_new_process, reaped
 
-from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.control_words import Member
-from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.membership.published_weights import Published, Publisher, consensus_of
-from gosgd.gossip.transports.shared_memory import SharedMemory
-from gosgd.gossip.transports.vector_layout import VectorSpec
+from gosgd.gossip.communication.membership import control_block
+from gosgd.gossip.communication.membership.control_block import Member
+from gosgd.gossip.communication.membership.published_weights import Published, Publisher, consensus_of
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.transports.shared_memory import SharedMemory
+from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 
 
 @pytest.fixture
@@ -84,7 +84,7 @@ def test_weights_in_blocks_are_complete_while_the_next_ones_are_written(director
         assert found is not None
         assert torch.equal(found.vector, weights * step)
     first, last = publisher.newest(member.me, 0), publisher.newest(member.me, 2)
-    member.words[control_words.PUBLISHING] += 2  # the next first block is complete, the second one is being written
+    member.words[control_block.PUBLISHING] += 2  # the next first block is complete, the second one is being written
     assert first is not None and not first.intact()
     assert last is not None and last.intact()
     assert (first.mass, last.mass) == (7, 9), "every block has its own"

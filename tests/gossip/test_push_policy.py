@@ -7,12 +7,12 @@ from types import SimpleNamespace
 import pytest
 from support.in_process import InProcess, Meeting
 
-from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.control_words import State
-from gosgd.gossip.queue.mass import TOTAL
-from gosgd.gossip.queue.peer_selection import chooser
-from gosgd.gossip.queue.protocol import MessageQueue
-from gosgd.gossip.queue.push_policy import ByteBudget, ProportionalPushes, RandomPushes
+from gosgd.gossip.communication.membership import control_block
+from gosgd.gossip.communication.membership.control_block import State
+from gosgd.gossip.communication.queue.mass import TOTAL
+from gosgd.gossip.methods.gosgd.peer_selection import chooser
+from gosgd.gossip.methods.gosgd.protocol import MessageQueue
+from gosgd.gossip.methods.gosgd.push_policy import ByteBudget, ProportionalPushes, RandomPushes
 
 MESSAGE = 1000
 
@@ -28,7 +28,7 @@ def queues(workers, blocks=1):
     for rank in range(workers):
         transport = InProcess(meeting, rank, 1, slots=4 * blocks)
         found.append(MessageQueue(transport, TOTAL // workers, lambda slot, message_id: None, read))
-        transport.words[control_words.STATE] = State.ACTIVE
+        transport.words[control_block.STATE] = State.ACTIVE
         transport.appear()
     for queue in found:
         queue.discover()
@@ -55,7 +55,7 @@ def train(members, policies, merges=1, slow=1, rounds=500):
             duration *= 0.1
         else:
             steps[rank] += 1
-            queue.transport.words[control_words.DONE] += 1
+            queue.transport.words[control_block.DONE] += 1
             policy.push_next(steps[rank])
             policy.after_step(steps[rank])
             queue.poll()
@@ -113,7 +113,7 @@ def test_weights_in_blocks_are_pushed_at_the_same_steps_as_whole_weights():
         ]
         for step in range(1, 201):
             for queue, policy in zip(members, policies, strict=True):
-                queue.transport.words[control_words.DONE] = step
+                queue.transport.words[control_block.DONE] = step
                 policy.push_next(step)
                 policy.after_step(step)
                 queue.poll()
@@ -135,7 +135,7 @@ def test_a_peer_that_reads_nothing_does_not_keep_messages_from_the_others():
 
 def test_a_budget_of_bytes_skips_messages_and_their_mass_stays(monkeypatch):
     steps = 0
-    monkeypatch.setattr("gosgd.gossip.clock.time", SimpleNamespace(monotonic=lambda: steps / 1024))
+    monkeypatch.setattr("gosgd.gossip.communication.clock.time", SimpleNamespace(monotonic=lambda: steps / 1024))
     sender, receiver = queues(2)
     budget = ByteBudget(20.0 * MESSAGE, MESSAGE)
     rule = RandomPushes(sender, 1.0, random.Random(0), budget, chooser("uniform"))
@@ -154,7 +154,7 @@ def test_a_budget_of_bytes_skips_messages_and_their_mass_stays(monkeypatch):
 
 def test_a_budget_of_half_a_message_a_second_lets_one_through_every_two_seconds(monkeypatch):
     seconds = iter([0.0, 0.0, 1.0, 2.0])
-    monkeypatch.setattr("gosgd.gossip.clock.time", SimpleNamespace(monotonic=lambda: next(seconds)))
+    monkeypatch.setattr("gosgd.gossip.communication.clock.time", SimpleNamespace(monotonic=lambda: next(seconds)))
     budget = ByteBudget(0.5 * MESSAGE, MESSAGE)
     assert budget.messages()
     budget.spend()
@@ -185,11 +185,11 @@ def test_a_slot_that_is_added_while_slots_are_counted_is_used():
     meeting = Meeting(5)
     members = [GrowingMeanwhile(meeting, 0, 1, slots=1), *(InProcess(meeting, rank, 1) for rank in range(1, 5))]
     for member in members:
-        member.words[control_words.STATE] = State.ACTIVE
+        member.words[control_block.STATE] = State.ACTIVE
         member.appear()
     queue = MessageQueue(members[0], TOTAL, lambda *message: None, lambda *message: None)
     queue.discover()
     for peer in queue.peers:
         assert queue.push(peer, 1, 1)
     words = members[0].words
-    assert [words[control_words.details(rank, 1) + control_words.SLOT] for rank in range(1, 5)] == [0, 1, 2, 3]
+    assert [words[control_block.details(rank, 1) + control_block.SLOT] for rank in range(1, 5)] == [0, 1, 2, 3]

@@ -9,15 +9,15 @@ import pytest
 from support.members import Processes
 from support.remote_objects import RemoteError, in_new_process
 
-from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.control_words import Member, State
-from gosgd.gossip.membership.host_members import JobMembers
-from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.membership.open_file_limit import check
-from gosgd.gossip.queue.mass import TOTAL
-from gosgd.gossip.queue.protocol import MessageQueue
-from gosgd.gossip.transports.shared_memory import SharedMemory
-from gosgd.gossip.transports.vector_layout import VectorSpec
+from gosgd.gossip.communication.membership import control_block
+from gosgd.gossip.communication.membership.control_block import Member, State
+from gosgd.gossip.communication.membership.host_members import JobMembers
+from gosgd.gossip.communication.membership.open_file_limit import check
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.queue.mass import TOTAL
+from gosgd.gossip.communication.transports.shared_memory import SharedMemory
+from gosgd.gossip.communication.transports.vector_layout import VectorSpec
+from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 
 D = 64
 
@@ -84,17 +84,17 @@ def test_the_words_of_who_left_are_known_when_another_has_its_rank(directory):
     for age in range(3):
         there = enter(directory, 1)
         words = view.open(there.me)
-        there.words[control_words.DONE] = age
-        assert words[control_words.DONE] == age
-        there.words[control_words.STATE] = State.GONE
+        there.words[control_block.DONE] = age
+        assert words[control_block.DONE] == age
+        there.words[control_block.STATE] = State.GONE
         there.close()
         del words
     last = enter(directory, 1)
     assert view.generations() == [1, 4]
-    assert [view.open(Member(1, age))[control_words.DONE] for age in range(3)] == [0, 1, 2]
+    assert [view.open(Member(1, age))[control_block.DONE] for age in range(3)] == [0, 1, 2]
     assert [view.open(Member(1, age)).readonly for age in range(4)] == [True, True, True, False]
-    last.words[control_words.DONE] = 7
-    assert view.open(last.me)[control_words.DONE] == 7
+    last.words[control_block.DONE] = 7
+    assert view.open(last.me)[control_block.DONE] == 7
     here.close()
     last.close()
 
@@ -104,7 +104,7 @@ def test_of_what_earlier_members_on_a_rank_have_shown_the_newest_complete_weight
     for complete in (True, True, False, False):
         member = enter(directory, 1)
         member.publication(member.me, create=True)
-        member.words[control_words.PUBLISHED] = int(complete)
+        member.words[control_block.PUBLISHED] = int(complete)
         member.close()
         shown.append({int(path.name[2]) for path in directory.path.glob("*.published")})
     assert shown == [{0}, {0, 1}, {1, 2}, {1, 3}]
@@ -114,9 +114,9 @@ def test_who_has_weights_replaces_what_its_predecessor_has_shown(directory):
     """Otherwise each restart of a worker takes more shared memory than the job was planned with."""
     for _ in range(2):
         member = enter(directory, 1)
-        member.words[control_words.STATE] = State.ACTIVE
+        member.words[control_block.STATE] = State.ACTIVE
         member.publication(member.me, create=True)
-        member.words[control_words.PUBLISHED] = 1
+        member.words[control_block.PUBLISHED] = 1
         member.close()
     assert [path.name for path in directory.path.glob("*.published")] == ["1-1.published"]
 
@@ -161,9 +161,9 @@ def test_that_no_more_files_can_be_opened_is_no_sign_of_a_death(directory, monke
 
     there, view = enter(directory, 1), JobMembers(directory)
     with monkeypatch.context() as patch, pytest.raises(OSError, match="Too many"):
-        patch.setattr("gosgd.gossip.membership.host_members.map_file", full)
+        patch.setattr("gosgd.gossip.communication.membership.host_members.map_file", full)
         view.open(there.me)
-    assert view.open(there.me)[control_words.STATE] == State.STARTING
+    assert view.open(there.me)[control_block.STATE] == State.STARTING
     there.close()
 
 
@@ -173,14 +173,14 @@ def test_that_no_more_files_can_be_opened_is_no_mistake_of_a_sender(directory, m
 
     members = [enter(directory, rank) for rank in range(2)]
     for member in members:
-        member.words[control_words.STATE] = State.ACTIVE
+        member.words[control_block.STATE] = State.ACTIVE
     sender, receiver = (
         MessageQueue(member, TOTAL // 2, lambda *message: None, lambda *message: None) for member in members
     )
     for queue in (sender, receiver):
         queue.discover()
     assert sender.push(sender.peers[0], 1, 1)
-    monkeypatch.setattr("gosgd.gossip.transports.slot_storage.map_file", full)
+    monkeypatch.setattr("gosgd.gossip.communication.transports.slot_storage.map_file", full)
     with pytest.raises(OSError, match="Too many"):
         receiver.poll()
     assert receiver.peers[0].valid

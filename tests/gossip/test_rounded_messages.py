@@ -10,11 +10,12 @@ from torch import nn
 from torch.distributed import HashStore
 
 import gosgd
-from gosgd.gossip.job import Job
-from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.queue import joining_and_leaving
-from gosgd.gossip.store.rendezvous import Hosts
-from gosgd.gossip.transports.remote.nixl import Agent
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.store.rendezvous import Hosts
+from gosgd.gossip.communication.transports.remote.nixl import Agent
+from gosgd.gossip.methods.gosgd import leaving as joining_and_leaving
+from gosgd.gossip.methods.gosgd import receiving
+from gosgd.gossip.runtime.job import Job
 
 INT8 = {"wire_dtype": "int8"}
 ROUNDED = ["float16", "bfloat16", "int8"]
@@ -126,7 +127,7 @@ def test_a_joining_worker_gets_exact_weights_although_others_get_int8(workers):
     joining = gosgd.GoSGD(make_model(), job=Job(2, 2, 2, founder.job.directory, supervised=True), **INT8)
 
     def let_the_founder_answer():
-        joining_and_leaving.maintain(founder.queue, 0)
+        receiving.poll(founder.queue, 0)
         return False
 
     try:
@@ -173,7 +174,7 @@ def test_only_the_bytes_of_an_int8_message_cross_the_network(workers, monkeypatc
 
     def has_arrived():
         for worker in (sender, receiver):
-            joining_and_leaving.maintain(worker.queue, 0)
+            receiving.poll(worker.queue, 0)
         return receiver.mass == mass
 
     until(has_arrived)

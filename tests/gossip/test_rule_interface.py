@@ -10,7 +10,7 @@ from torch import nn
 
 import gosgd
 from gosgd.configs import dump, load
-from gosgd.gossip.methods.matrix_options import MatrixConfig
+from gosgd.gossip.methods.matrix.options import MatrixConfig
 from gosgd.trainers.config import Run, method_options_of_run
 
 

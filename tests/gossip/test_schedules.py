@@ -10,7 +10,7 @@ from support import schedules
 from gosgd.gossip.analysis.expected_error import expected, stationary
 from gosgd.gossip.analysis.simulator import Settings, simulate
 from gosgd.gossip.communication_matrices import messages
-from gosgd.gossip.methods.matrix_options import MatrixConfig
+from gosgd.gossip.methods.matrix.options import MatrixConfig
 from gosgd.gossip.methods.persyn import PerSynConfig
 from gosgd.gossip.schedules import graphs
 from gosgd.gossip.schedules.matrix_files import read_matrices

@@ -16,13 +16,13 @@ import torch
 from support.remote_objects import PATIENCE_S, in_new_process, reaped, until
 from support.servers import D, ServerInProcess, ServerThread, client_of, push
 
-from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.membership.liveness_locks import unlock
-from gosgd.gossip.parameter_server import server_protocol as protocol
-from gosgd.gossip.parameter_server import snapshots
-from gosgd.gossip.parameter_server.central_variable import CentralVariable, Snapshot
-from gosgd.gossip.parameter_server.server_process import serve
-from gosgd.gossip.parameter_server.server_protocol import ServerLostError
+from gosgd.gossip.communication.membership.liveness_locks import unlock
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.parameter_server import server_protocol as protocol
+from gosgd.gossip.communication.parameter_server import snapshots
+from gosgd.gossip.communication.parameter_server.central_variable import CentralVariable, Snapshot
+from gosgd.gossip.communication.parameter_server.server_process import serve
+from gosgd.gossip.communication.parameter_server.server_protocol import ServerLostError
 
 
 def created(folder, values: list[float], parameters: int = D, version: int = 0) -> CentralVariable:
@@ -142,7 +142,7 @@ def test_workers_can_connect_again_after_the_server_had_too_many_open_files(job)
 
 
 def test_the_first_workers_wait_for_each_other_for_a_limited_time_and_say_so(caplog, monkeypatch):
-    monkeypatch.setattr("gosgd.gossip.parameter_server.client._REPEAT_S", 0.1)
+    monkeypatch.setattr("gosgd.gossip.communication.parameter_server.client._REPEAT_S", 0.1)
     job = JobDirectory.create(2, 2)
     running = ServerThread(job, start_s=PATIENCE_S)
     client = client_of(job)

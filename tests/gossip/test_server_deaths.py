@@ -13,16 +13,16 @@ import torch
 from support.remote_objects import answers, in_new_process, reaped, until
 from support.servers import D, Mute, Pusher, ServerInProcess, ServerThread, check_moves, client_of, pull, push
 
-from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.control_words import State
-from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.membership.liveness_locks import is_held
-from gosgd.gossip.parameter_server import server_protocol as protocol
-from gosgd.gossip.parameter_server.central_variable import CentralVariable
-from gosgd.gossip.parameter_server.client import CentralClient, LocalAddress
-from gosgd.gossip.parameter_server.server_process import ServerProcess
-from gosgd.gossip.transports.shared_memory import SharedMemory
-from gosgd.gossip.transports.vector_layout import VectorSpec
+from gosgd.gossip.communication.membership import control_block
+from gosgd.gossip.communication.membership.control_block import State
+from gosgd.gossip.communication.membership.liveness_locks import is_held
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.parameter_server import server_protocol as protocol
+from gosgd.gossip.communication.parameter_server.central_variable import CentralVariable
+from gosgd.gossip.communication.parameter_server.client import CentralClient, LocalAddress
+from gosgd.gossip.communication.parameter_server.server_process import ServerProcess
+from gosgd.gossip.communication.transports.shared_memory import SharedMemory
+from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 
 
 def test_workers_that_are_killed_during_requests_leave_no_half_made_move(job):
@@ -103,7 +103,7 @@ def test_a_move_whose_server_died_before_it_could_answer_is_not_made_again(job, 
 
 
 def test_workers_log_what_they_wait_for_while_a_server_is_stopped_and_continue_after_it(job, caplog, monkeypatch):
-    monkeypatch.setattr("gosgd.gossip.parameter_server.client._REPEAT_S", 0.2)
+    monkeypatch.setattr("gosgd.gossip.communication.parameter_server.client._REPEAT_S", 0.2)
     with reaped([in_new_process(ServerInProcess, str(job.path))]) as (server,):
         server.answer()
         worker = Pusher(str(job.path), 0, D)
@@ -163,7 +163,9 @@ def test_a_request_that_an_interrupted_worker_has_given_up_still_moves_the_centr
 def test_a_restarted_worker_0_continues_after_all_workers_were_lost_and_the_server_ended(job):
     def start() -> CentralClient:
         transport = SharedMemory(job, 0, VectorSpec(D))
-        process = ServerProcess(job, ("-m", "gosgd.gossip.parameter_server.server_process"), None, restarts=0)
+        process = ServerProcess(
+            job, ("-m", "gosgd.gossip.communication.parameter_server.server_process"), None, restarts=0
+        )
         client = CentralClient(transport, D, LocalAddress(transport, process.alive))
         assert client.join(torch.zeros(D), 0)
         return client
@@ -184,7 +186,7 @@ def test_a_restarted_worker_0_continues_after_all_workers_were_lost_and_the_serv
 
 def test_an_interrupted_worker_waits_longer_for_the_answer_to_a_larger_vector(job, monkeypatch):
     monkeypatch.setattr(
-        "gosgd.gossip.parameter_server.client._BYTES_PER_S", D / 25, raising=False
+        "gosgd.gossip.communication.parameter_server.client._BYTES_PER_S", D / 25, raising=False
     )  # 100 s for this one
     running, stop = ServerThread(job), threading.Event()
     client = client_of(job)
@@ -243,7 +245,7 @@ def test_a_worker_that_left_while_it_could_not_reach_the_server_is_not_waited_fo
     second._transport.appear()
     second.close()
     assert first.leave(only_last=True) is False, "a lost worker is restarted"
-    second._transport.words[control_words.STATE] = State.GONE
+    second._transport.words[control_block.STATE] = State.GONE
     until(lambda: first.leave(only_last=True))
     first.leave()
     first.close()

@@ -19,19 +19,19 @@ from support.remote_workers import KEY, Link
 from support.servers import Mute, ServerInProcess, check_moves, pull, push
 from torch.distributed import HashStore, TCPStore
 
-from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.control_words import State
-from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.parameter_server import client as client_module
-from gosgd.gossip.parameter_server import server
-from gosgd.gossip.parameter_server import server_protocol as protocol
-from gosgd.gossip.parameter_server.client import CentralClient, RemoteAddress
-from gosgd.gossip.parameter_server.server import Server
-from gosgd.gossip.parameter_server.server_process import listen
-from gosgd.gossip.parameter_server.server_protocol import ServerLostError, SocketChannel
-from gosgd.gossip.store.rendezvous import Hosts
-from gosgd.gossip.transports.shared_memory import SharedMemory
-from gosgd.gossip.transports.vector_layout import VectorSpec
+from gosgd.gossip.communication.membership import control_block
+from gosgd.gossip.communication.membership.control_block import State
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.parameter_server import client as client_module
+from gosgd.gossip.communication.parameter_server import server
+from gosgd.gossip.communication.parameter_server import server_protocol as protocol
+from gosgd.gossip.communication.parameter_server.client import CentralClient, RemoteAddress
+from gosgd.gossip.communication.parameter_server.server import Server
+from gosgd.gossip.communication.parameter_server.server_process import listen
+from gosgd.gossip.communication.parameter_server.server_protocol import ServerLostError, SocketChannel
+from gosgd.gossip.communication.store.rendezvous import Hosts
+from gosgd.gossip.communication.transports.shared_memory import SharedMemory
+from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 
 D = 50_000
 
@@ -218,12 +218,12 @@ def test_strangers_that_answer_byte_by_byte_keep_nobody_out_for_long(cluster, mo
 def test_the_servers_host_sees_the_steps_and_weights_of_remote_workers(cluster):
     job = cluster(2)
     first, second = job.joined(1, 2)
-    first._transport.words[control_words.DONE] = first._transport.words[control_words.STEP] = 7
-    second._transport.words[control_words.DONE], second._transport.words[control_words.EARLIER] = 3, 20
+    first._transport.words[control_block.DONE] = first._transport.words[control_block.STEP] = 7
+    second._transport.words[control_block.DONE], second._transport.words[control_block.EARLIER] = 3, 20
     push(first, 1)
     push(second, 1)
     assert (second.total_steps(earlier=False), second.total_steps(earlier=True)) == (10, 30)
-    second._transport.words[control_words.DONE] = 5
+    second._transport.words[control_block.DONE] = 5
     assert second.total_steps(earlier=False) == 12, "its own steps since the last request count"
     first.publish(torch.full((D,), 4.0), 7)
     push(first, 1)
@@ -231,11 +231,11 @@ def test_the_servers_host_sees_the_steps_and_weights_of_remote_workers(cluster):
     assert [member.rank for member in here.members()] == [1, 2]
     member = here.members()[0]
     assert not here.dead(member)
-    assert here.open(member)[control_words.STEP] == 7
+    assert here.open(member)[control_block.STEP] == 7
     assert set(here.publication(member)[1].tolist()) == {4.0}
     second.leave()
     second.close()
-    until(lambda: here.open(here.members()[1])[control_words.STATE] == State.GONE)
+    until(lambda: here.open(here.members()[1])[control_block.STATE] == State.GONE)
     here.close()
 
 
@@ -245,7 +245,7 @@ def test_weights_are_published_while_another_worker_makes_a_move(cluster):
     here = SharedMemory(job.directory, 0, VectorSpec(D))
     with job.server._lock:
         worker.publish(torch.full((D,), 4.0), 7)
-        until(lambda: here.open(here.members()[0])[control_words.PUBLISHED])
+        until(lambda: here.open(here.members()[0])[control_block.PUBLISHED])
     assert set(here.publication(here.members()[0])[1].tolist()) == {4.0}
     here.close()
 
@@ -257,16 +257,16 @@ def test_steps_of_a_remote_worker_are_counted_once_after_its_server_was_restarte
 
     def seen() -> tuple[int, int]:
         words = [here.open(member) for member in here.all_members()]
-        return sum(one[control_words.DONE] for one in words), sum(one[control_words.EARLIER] for one in words)
+        return sum(one[control_block.DONE] for one in words), sum(one[control_block.EARLIER] for one in words)
 
     with reaped([in_new_process(start)]) as (dying,):
         dying.answer()
         (worker,) = job.joined(1)
-        worker._transport.words[control_words.DONE], worker._transport.words[control_words.EARLIER] = 7, 20
+        worker._transport.words[control_block.DONE], worker._transport.words[control_block.EARLIER] = 7, 20
         push(worker, 1)
         assert seen() == (7, 20)
     with reaped([in_new_process(start)]):
-        worker._transport.words[control_words.DONE] = 10
+        worker._transport.words[control_block.DONE] = 10
         push(worker, 1)
         assert seen() == (10, 20)
         assert not here.dead(here.members()[-1])
@@ -300,7 +300,7 @@ def test_a_worker_that_still_sends_its_first_vector_at_the_time_limit_is_not_los
 def test_a_restarted_worker_takes_w_and_the_step_count_of_its_predecessor(cluster):
     job = cluster(2)
     first, second = job.joined(1, 2)
-    first._transport.words[control_words.STEP] = first._transport.words[control_words.DONE] = 40
+    first._transport.words[control_block.STEP] = first._transport.words[control_block.DONE] = 40
     push(first, 1)
     again = job.worker(1, generation=1)
     assert again.join(torch.zeros(D), 0)

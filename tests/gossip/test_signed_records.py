@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from support.remote_objects import until
 from torch.distributed import HashStore
 
-from gosgd.gossip.store.signed_records import SECRET, Records, job_key, secret_file, sign, verify
+from gosgd.gossip.communication.store.signed_records import SECRET, Records, job_key, secret_file, sign, verify
 
 JOB = {SECRET: "a secret of some length", "TORCHELASTIC_RUN_ID": "1", "MASTER_ADDR": "here", "MASTER_PORT": "29500"}
 KEY = job_key(JOB)

@@ -13,15 +13,15 @@ from support.constant_weight import ConstantWeightConfig
 
 from gosgd.gossip.analysis import simulator
 from gosgd.gossip.analysis.simulator import Settings, compare, simulate
+from gosgd.gossip.communication.queue.mass import TOTAL
 from gosgd.gossip.methods.downpour import DownpourConfig
 from gosgd.gossip.methods.easgd import EASGDConfig
 from gosgd.gossip.methods.fully_sync import FullySyncConfig
-from gosgd.gossip.methods.gosgd_options import GoSGDConfig
-from gosgd.gossip.methods.gosgd_simulation import Others
-from gosgd.gossip.methods.matrix import MatrixConfig
+from gosgd.gossip.methods.gosgd.consensus_simulation import Others
+from gosgd.gossip.methods.gosgd.options import GoSGDConfig
+from gosgd.gossip.methods.matrix.exchange import MatrixConfig
 from gosgd.gossip.methods.none import NoneConfig
 from gosgd.gossip.methods.persyn import PerSynConfig
-from gosgd.gossip.queue.mass import TOTAL
 from gosgd.launch.tools.consensus.cases import PairwiseConfig
 
 CONFIGS = [

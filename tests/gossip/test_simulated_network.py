@@ -6,11 +6,11 @@ import statistics
 import pytest
 import torch
 
-from gosgd.gossip.job import Job
-from gosgd.gossip.simulated_time.network import Message, Network, all_reduce_seconds
-from gosgd.gossip.simulated_time.options import SimulateConfig
-from gosgd.gossip.simulated_time.step_times import StepTimes
-from gosgd.gossip.simulated_time.synchronous_clock import SynchronousClock
+from gosgd.gossip.runtime.job import Job
+from gosgd.gossip.simulation.network import Message, Network, all_reduce_seconds
+from gosgd.gossip.simulation.options import SimulateConfig
+from gosgd.gossip.simulation.step_times import StepTimes
+from gosgd.gossip.simulation.synchronous_clock import SynchronousClock
 
 
 def arrivals(network, *messages):

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gosgd.gossip.synchronous.split import Split, SplitState, divide, gaps, passes
+from gosgd.gossip.methods.balanced_sync.split import Split, SplitState, divide, gaps, passes
 
 SEEDS = range(10)
 

@@ -4,9 +4,9 @@ import itertools
 
 import pytest
 
-from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.member import State
-from gosgd.gossip.membership.status import IllegalTransitionError, MemberStatus, ModelIdentity, OwnStatus
+from gosgd.gossip.communication.membership import control_block
+from gosgd.gossip.communication.membership.member import State
+from gosgd.gossip.communication.membership.status import IllegalTransitionError, MemberStatus, ModelIdentity, OwnStatus
 
 MODEL = ModelIdentity(dimension=10, fingerprint=77)
 ENTER = {
@@ -30,8 +30,8 @@ LEGAL = {
 
 
 def words_in(state):
-    words = [0] * control_words.HEADER
-    words[control_words.STATE] = state
+    words = [0] * control_block.HEADER
+    words[control_block.STATE] = state
     return words
 
 

@@ -9,7 +9,7 @@ import torch
 from support.remote_objects import PATIENCE_S, until
 from torch._C._distributed_c10d import FileStore
 
-from gosgd.gossip.lifecycle.stop_barrier import StopBarrier
+from gosgd.gossip.runtime.lifecycle.stop_barrier import StopBarrier
 
 
 @pytest.fixture

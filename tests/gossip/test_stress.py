@@ -9,9 +9,9 @@ import pytest
 from support.members import Processes
 from support.remote_objects import answers, ask_all, process_state, until
 
-from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.control_words import Member, State
-from gosgd.gossip.queue.mass import TOTAL
+from gosgd.gossip.communication.membership import control_block
+from gosgd.gossip.communication.membership.control_block import Member, State
+from gosgd.gossip.communication.queue.mass import TOTAL
 
 
 @pytest.fixture
@@ -35,8 +35,8 @@ def processes():
 def received(job: Processes, rank: int) -> int:
     """Number of messages that a founder has read."""
     words = job.view.open(Member(rank, 0))
-    acknowledgements = [words[control_words.acknowledgement(job.capacity, sender)] for sender in range(job.capacity)]
-    return sum(map(control_words.sequence_of, acknowledgements))
+    acknowledgements = [words[control_block.acknowledgement(job.capacity, sender)] for sender in range(job.capacity)]
+    return sum(map(control_block.sequence_of, acknowledgements))
 
 
 def frozen_ledger(job: Processes):
@@ -102,7 +102,7 @@ def test_members_killed_at_random_instants_with_forked_children_alive(processes,
         live(rank)
         assert job.ledger(attempts=100_000).balanced
     members = list(job.members.values())
-    until(lambda: all(job.view.open(member)[control_words.STATE] == State.ACTIVE for member in job.view.members()))
+    until(lambda: all(job.view.open(member)[control_block.STATE] == State.ACTIVE for member in job.view.members()))
     (tmp_path / "enough").touch()
     assert not any(process_state(child) in ("", "Z") for child in job.children)
     answers(members)
@@ -130,7 +130,7 @@ def test_a_stopped_peer_holds_nobody_up_and_resumes(processes, tmp_path):
     def sent(to: int | None) -> list[int]:
         """Messages of each of the others to a rank, or to each other."""
         return [
-            control_words.sequence_of(words[rank][control_words.announcement(1 - rank if to is None else to)])
+            control_block.sequence_of(words[rank][control_block.announcement(1 - rank if to is None else to)])
             for rank in (0, 1)
         ]
 
@@ -146,7 +146,7 @@ def test_a_stopped_peer_holds_nobody_up_and_resumes(processes, tmp_path):
     assert to_the_stopped == sent(2)
     assert not job.view.dead(Member(2, 0)), "standing still is not being dead"
     assert job.ledger(attempts=100_000).balanced
-    read = control_words.acknowledgement(3, 0)
+    read = control_block.acknowledgement(3, 0)
     before = words[2][read]
     stopped.signal(signal.SIGCONT)
     until(lambda: words[2][read] != before)
@@ -156,5 +156,5 @@ def test_a_stopped_peer_holds_nobody_up_and_resumes(processes, tmp_path):
     assert [one["skipped_no_slot"] for one in ask_all(others, "counters")] == [0, 0]
     assert ask_all(others, "slots") == [2, 2]
     assert ask_all([*others, stopped], "torn_messages") == [0] * 3
-    assert words[2][control_words.STATE] == State.ACTIVE
+    assert words[2][control_block.STATE] == State.ACTIVE
     assert sorted(ask_all([*others, stopped], "leave")) == [False, False, True]

@@ -12,7 +12,7 @@ from gosgd.gossip.analysis.simulator import Settings, compare, simulate
 from gosgd.gossip.methods.downpour import DownpourConfig
 from gosgd.gossip.methods.easgd import EASGDConfig
 from gosgd.gossip.methods.fully_sync import FullySyncConfig
-from gosgd.gossip.methods.gosgd_options import GoSGDConfig
+from gosgd.gossip.methods.gosgd.options import GoSGDConfig
 from gosgd.gossip.methods.none import NoneConfig
 from gosgd.gossip.methods.persyn import PerSynConfig
 from gosgd.launch.tools.consensus.cases import PairwiseConfig

@@ -9,15 +9,15 @@ from support.in_process import InProcess, Meeting
 from support.remote_objects import until
 from torch import nn
 
-from gosgd.gossip.consensus.consensus_error import OnlineEstimate
-from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.control_words import FLAG, Member, State
-from gosgd.gossip.queue.copy_backends import GpuBackend, PageLocks, Streams
-from gosgd.gossip.queue.copying import WeightCopier
-from gosgd.gossip.queue.mass import TOTAL, share_out
-from gosgd.gossip.queue.mass_audit import audit
-from gosgd.gossip.queue.protocol import MessageQueue
-from gosgd.gossip.transports.cuda_driver import Driver
+from gosgd.gossip.communication.membership import control_block
+from gosgd.gossip.communication.membership.control_block import FLAG, Member, State
+from gosgd.gossip.communication.queue.copy_backends import GpuBackend, PageLocks, Streams
+from gosgd.gossip.communication.queue.copying import WeightCopier
+from gosgd.gossip.communication.queue.mass import TOTAL, share_out
+from gosgd.gossip.communication.queue.mass_audit import audit
+from gosgd.gossip.communication.transports.cuda_driver import Driver
+from gosgd.gossip.methods.gosgd.protocol import MessageQueue
+from gosgd.gossip.weights.consensus_error import OnlineEstimate
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 
 pytestmark = pytest.mark.gpu(devices=2, only="stand-in")
@@ -42,8 +42,8 @@ class Worker:
         self.slot = torch.zeros(D, pin_memory=True)
         meeting.slots(self.transport.me).append(self.slot)
         mass = share_out(2)[rank]
-        self.transport.words[control_words.INITIAL] = mass
-        self.transport.words[control_words.STATE] = State.ACTIVE
+        self.transport.words[control_block.INITIAL] = mass
+        self.transport.words[control_block.STATE] = State.ACTIVE
         self.transport.appear()
         self.queue = MessageQueue(self.transport, mass, self._write, self._merge)
 
@@ -69,11 +69,11 @@ class Worker:
 
     def announced(self):
         other = 1 - self.transport.me.rank
-        return control_words.sequence_of(self.transport.words[control_words.announcement(other)])
+        return control_block.sequence_of(self.transport.words[control_block.announcement(other)])
 
     def acknowledged(self):
         other = 1 - self.transport.me.rank
-        return control_words.sequence_of(self.transport.words[control_words.acknowledgement(2, other)] & ~FLAG)
+        return control_block.sequence_of(self.transport.words[control_block.acknowledgement(2, other)] & ~FLAG)
 
     def _write(self, slot, message_id):
         return self.messages.write(slot)

@@ -7,9 +7,9 @@ import pytest
 import torch
 from support.remote_objects import in_new_process, reaped
 
-from gosgd.gossip.transports.cuda_driver import Driver, DriverError
-from gosgd.gossip.transports.cuda_ipc import CudaIpc, ipc_of
-from gosgd.gossip.transports.remote.nixl import Agent
+from gosgd.gossip.communication.transports.cuda_driver import Driver, DriverError
+from gosgd.gossip.communication.transports.cuda_ipc import CudaIpc, ipc_of
+from gosgd.gossip.communication.transports.remote.nixl import Agent
 
 pytestmark = pytest.mark.gpu
 

@@ -11,8 +11,8 @@ from support.commands import Command
 from support.interpreters import torchrun, torchrun_inside
 from support.ports import free_port
 
-from gosgd.gossip.membership.host_members import JobMembers
-from gosgd.gossip.membership.job_directory import PREFIX, JobDirectory, root
+from gosgd.gossip.communication.membership.host_members import JobMembers
+from gosgd.gossip.communication.membership.shm_directory import PREFIX, JobDirectory, root
 
 
 class Cluster:

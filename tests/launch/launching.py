@@ -13,9 +13,9 @@ from support.commands import Command, environment, gosgd
 from support.interpreters import torchrun
 from support.remote_objects import process_state, until
 
-from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.host_members import JobMembers
-from gosgd.gossip.membership.job_directory import PREFIX, JobDirectory, root
+from gosgd.gossip.communication.membership import control_block
+from gosgd.gossip.communication.membership.host_members import JobMembers
+from gosgd.gossip.communication.membership.shm_directory import PREFIX, JobDirectory, root
 
 ROOT = Path(__file__).parent.parent.parent
 
@@ -215,7 +215,7 @@ def steps_made(rank: int, generation: int = 0) -> int:
         for path in root().glob(f"{PREFIX}*"):
             view = JobMembers(JobDirectory.open(path))
             if view.board[rank] > generation:
-                return int(view.open(control_words.Member(rank, generation))[control_words.DONE])
+                return int(view.open(control_block.Member(rank, generation))[control_block.DONE])
     return 0
 
 

@@ -11,8 +11,8 @@ from launching import OWN, PARTS, environment, kill_all, processes, until
 from support.commands import Command, gosgd
 from support.interpreters import inside
 
-from gosgd.gossip.membership.job_directory import PREFIX, JobDirectory, root
-from gosgd.gossip.membership.job_view import JobView
+from gosgd.gossip.communication.membership.job_view import JobView
+from gosgd.gossip.communication.membership.shm_directory import PREFIX, JobDirectory, root
 
 SECRET = "the secret of these hosts"
 

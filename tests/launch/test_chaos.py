@@ -18,8 +18,8 @@ from torch import nn
 
 import gosgd
 from gosgd.configs import load
-from gosgd.gossip.job import Job
-from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.runtime.job import Job
 from gosgd.launch.programs.yaml_plan import make_plan
 from gosgd.launch.supervisor.fork_server import ForkServer
 from gosgd.launch.supervisor.supervisor import Supervisor

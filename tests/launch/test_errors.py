@@ -8,12 +8,12 @@ from launching import PARTS
 from support.commands import main
 from torch.distributed import HashStore
 
-from gosgd.gossip.job import Job
-from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.store.rendezvous import Hosts
-from gosgd.gossip.transports.shared_memory import SharedMemory
-from gosgd.gossip.transports.vector_layout import VectorSpec
+from gosgd.gossip.communication.membership import control_block
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.store.rendezvous import Hosts
+from gosgd.gossip.communication.transports.shared_memory import SharedMemory
+from gosgd.gossip.communication.transports.vector_layout import VectorSpec
+from gosgd.gossip.runtime.job import Job
 from gosgd.launch.cli import recipes
 from gosgd.launch.cli.main import main as run
 from gosgd.launch.errors import last_message, say
@@ -114,7 +114,7 @@ def test_steps_that_a_restarted_worker_repeats_are_no_progress(job):
         with ProgressBar(plan, directory) as progress:
             for _ in range(2):
                 with contextlib.closing(SharedMemory(directory, 0, VectorSpec(8))) as worker:
-                    worker.words[control_words.DONE] = worker.words[control_words.STEP] = 20
+                    worker.words[control_block.DONE] = worker.words[control_block.STEP] = 20
                     worker.appear()
                 assert progress.step() == 20
     finally:

@@ -9,7 +9,7 @@ import torch
 
 from gosgd.configs import load
 from gosgd.gossip.analysis import expected_error
-from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
 from gosgd.launch.cli.main import main
 from gosgd.launch.programs import memory_check
 from gosgd.launch.programs.load_config import exchanged_weights, read

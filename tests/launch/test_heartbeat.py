@@ -6,7 +6,7 @@ import pytest
 from launching import meanwhile
 from torch.distributed import HashStore
 
-from gosgd.gossip.store.rendezvous import Hosts
+from gosgd.gossip.communication.store.rendezvous import Hosts
 from gosgd.launch.placement import heartbeat
 
 

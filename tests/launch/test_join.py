@@ -10,7 +10,7 @@ from support.lock_holder import Holder
 from support.remote_objects import in_new_process, reaped
 from support.run_files import lines, summary_of
 
-from gosgd.gossip.membership.job_directory import JobDirectory, remove_stale
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory, remove_stale
 from gosgd.launch.programs.load_config import read
 from gosgd.trainers.run_files import run_directory
 from gosgd.trainers.run_files.run_directory import RunDirectory

@@ -12,8 +12,8 @@ from support.commands import Command, gosgd
 from support.interpreters import python, torchrun, unshare_mounts
 from support.small_disk import disk
 
-from gosgd.gossip.membership.job_directory import JobDirectory, enough_for
-from gosgd.gossip.parameter_server.remote_workers import RemoteWorker
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory, enough_for
+from gosgd.gossip.communication.parameter_server.remote_workers import RemoteWorker
 
 SCRIPT = """
 import os, time
@@ -247,7 +247,7 @@ def test_a_disk_without_room_for_the_model_is_refused_before_the_first_step(job,
 
 
 def test_the_temporary_files_of_a_killed_job_are_removed_by_the_next_one(tmp_path):
-    program = "import os, sys, pathlib; from gosgd.gossip.membership.job_directory import JobDirectory\n"
+    program = "import os, sys, pathlib; from gosgd.gossip.communication.membership.shm_directory import JobDirectory\n"
     program += "JobDirectory.create(1, 1).place_tensors(pathlib.Path(sys.argv[1])); os._exit(0)"
     assert run(tmp_path, ["-c", program, str(tmp_path)], environment(), python) == (0, "")
     assert len(list(tmp_path.iterdir())) == 1

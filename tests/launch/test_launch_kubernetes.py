@@ -16,7 +16,7 @@ from kubeflow_trainer_api import models
 from launching import ROOT
 
 from gosgd import configs
-from gosgd.gossip.lifecycle.shared_memory_space import shared_memory
+from gosgd.gossip.runtime.lifecycle.shared_memory_space import shared_memory
 from gosgd.launch.cli.main import main
 from gosgd.launch.cluster.kubernetes import name_of, size
 from gosgd.launch.programs.yaml_plan import make_plan

@@ -14,8 +14,8 @@ from support.interpreters import run_in_fork
 from support.lock_holder import Holder
 from support.remote_objects import in_new_process, reaped
 
-from gosgd.gossip.job import JOB
-from gosgd.gossip.membership.job_directory import JobDirectory, remove_stale
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory, remove_stale
+from gosgd.gossip.runtime.job import JOB
 from gosgd.launch.process_setup import SUPERVISOR, clean_up_after_launcher, prctl, reap_orphans
 from gosgd.trainers.run_files.run_directory import RunDirectory
 

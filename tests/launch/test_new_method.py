@@ -15,7 +15,7 @@ from gosgd.launch.cli.main import main
 ROOT = Path(__file__).parents[2]
 METHOD = """\
 from typing import Literal
-from gosgd.gossip.methods.matrix import METHODS, MatrixExchange, MethodConfig
+from gosgd.gossip.methods.matrix.exchange import METHODS, MatrixExchange, MethodConfig
 from gosgd.gossip.communication_matrices import Average, Together
 class NeighboursConfig(MethodConfig):
     method: Literal["neighbours"] = "neighbours"

@@ -5,7 +5,7 @@ from support.commands import main
 from support.run_files import lines
 from tqdm import tqdm
 
-from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
 from gosgd.launch.programs.load_config import read
 from gosgd.launch.programs.yaml_plan import make_plan
 from gosgd.launch.supervisor import progress

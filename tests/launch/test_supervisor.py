@@ -11,7 +11,7 @@ from launching import block_batches, job_directories, meanwhile, pid_of, process
 from support.commands import main
 from support.run_files import lines, summary_of
 
-from gosgd.gossip.membership.job_directory import remove_stale
+from gosgd.gossip.communication.membership.shm_directory import remove_stale
 
 SLOW = ("train.steps=1500", "data.loader_workers=1")
 

@@ -9,7 +9,7 @@ from gosgd.launch.cli.main import main
 
 CODE = """
 import gosgd
-from gosgd.gossip.methods.matrix_options import MatrixConfig
+from gosgd.gossip.methods.matrix.options import MatrixConfig
 
 class Silent(gosgd.MatrixExchange):
     class Options(MatrixConfig):

@@ -332,7 +332,7 @@ def test_one_worker_needs_no_launcher_and_shows_a_bar_on_a_terminal(job):
 
 SLOW_TEST_SET = """
 import time
-from gosgd.gossip import job
+from gosgd.gossip.runtime import job
 from parts import Points, linear
 
 job.SILENCE_S = 8.0  # seconds that a collective operation waits, instead of 300

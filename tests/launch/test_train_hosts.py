@@ -21,10 +21,10 @@ from support.run_files import lines
 from support.train_workers import last_steps
 
 from benchmarks.common.network_namespaces import network, why_none
-from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.control_words import Member
-from gosgd.gossip.membership.published_weights import newest
-from gosgd.gossip.queue.mass_audit import audit
+from gosgd.gossip.communication.membership import control_block
+from gosgd.gossip.communication.membership.control_block import Member
+from gosgd.gossip.communication.membership.published_weights import newest
+from gosgd.gossip.communication.queue.mass_audit import audit
 
 needs_network = pytest.mark.skipif(bool(why_no_network()), reason=why_no_network())
 needs_nixl = pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())
@@ -101,7 +101,7 @@ def steps(views, rank, generation=0):
     """Local steps of a worker since its start; 0 before it."""
     member = Member(rank, generation)
     # Before it has appeared, its control words may not exist, and `open` would remember that.
-    return next((int(view.open(member)[control_words.DONE]) for view in views if view.board[rank] > generation), 0)
+    return next((int(view.open(member)[control_block.DONE]) for view in views if view.board[rank] > generation), 0)
 
 
 def weights(views, rank):
@@ -110,8 +110,8 @@ def weights(views, rank):
     view = next(view for view in views if view.board[rank])
     words = view.open(member)
     ring, last = torch.empty(0), -1
-    while last != words[control_words.PUBLISHED]:  # it was publishing others in the meantime
-        last = words[control_words.PUBLISHED]
+    while last != words[control_block.PUBLISHED]:  # it was publishing others in the meantime
+        last = words[control_block.PUBLISHED]
         ring = torch.frombuffer(bytearray(view.file(member, "published").read_bytes()), dtype=torch.float32)
     blocks = ring.view(BLOCKS + 1, -1)
     return torch.cat([blocks[newest(last, block, BLOCKS) % len(blocks)] for block in range(BLOCKS)])
@@ -121,7 +121,7 @@ def published(views):
     """Whether every worker has published all its weights."""
     members = ((view, Member(rank, 0)) for rank, view in enumerate(views))
     return all(
-        view.board[member.rank] and view.open(member)[control_words.PUBLISHED] >= BLOCKS for view, member in members
+        view.board[member.rank] and view.open(member)[control_block.PUBLISHED] >= BLOCKS for view, member in members
     )
 
 
@@ -307,7 +307,7 @@ def test_three_hosts_train_with_a_server_on_the_first_and_no_move_is_lost_or_mad
         views = until(hosts.views)
 
         def own(rank):
-            return int(views[rank].open(Member(rank, 0))[control_words.DONE]) if views[rank].board[rank] else 0
+            return int(views[rank].open(Member(rank, 0))[control_block.DONE]) if views[rank].board[rank] else 0
 
         until(lambda: all((job / f"held-{rank}").exists() for rank in range(3)))
         befalls(hosts, net, own)
@@ -346,7 +346,7 @@ def test_the_loss_of_the_stores_host_stops_new_joins_only_and_the_others_say_so(
 
 
 HIDDEN = "import sys; sys.modules['nixl'] = None"
-HASTY = "from gosgd.gossip.membership import signed_records; signed_records._INVALID_S = 0.5"
+HASTY = "from gosgd.gossip.communication.membership import signed_records; signed_records._INVALID_S = 0.5"
 
 
 @pytest.mark.slow

@@ -10,9 +10,9 @@ from safetensors.torch import save_file
 from support.run_files import lines
 from support.stored_runs import STORED, WITH_SERVER, contents, copy_of, json_of, newest_checkpoint
 
-from gosgd.gossip.analysis.trace import Recorder
-from gosgd.gossip.membership.control_words import Member
-from gosgd.gossip.parameter_server import snapshots
+from gosgd.gossip.communication.membership.control_block import Member
+from gosgd.gossip.communication.parameter_server import snapshots
+from gosgd.gossip.runtime.trace import Recorder
 from gosgd.launch.cli.main import main
 from gosgd.trainers.checkpoints.selection import Checkpoints, find_common_step
 from gosgd.utils.errors import UserError

@@ -13,7 +13,7 @@ from support.run_files import lines
 from support.stored_runs import RUNS, WITH_SERVER, copy_of, json_of, newest_checkpoint, stored_center
 
 from gosgd.gossip.analysis import replay
-from gosgd.gossip.parameter_server import snapshots
+from gosgd.gossip.communication.parameter_server import snapshots
 from gosgd.launch.cli.main import main
 from gosgd.trainers.checkpoints.file_format import peek, read
 from gosgd.trainers.checkpoints.selection import Checkpoints

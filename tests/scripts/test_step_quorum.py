@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from gosgd.gossip.membership.failure_detector import Liveness
+from gosgd.gossip.communication.membership.failure_detector import Liveness
 from gosgd.trainers.user_scripts.ranks.board import Board
 from gosgd.trainers.user_scripts.ranks.status import Status
 from gosgd.trainers.user_scripts.synchronous.step.step_group import GroupMember, StepGroup

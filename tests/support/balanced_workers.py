@@ -12,7 +12,7 @@ from torch.nn import functional
 from torch.utils.checkpoint import checkpoint
 
 import gosgd
-from gosgd.gossip.synchronous.group import Group, GroupBrokenError
+from gosgd.gossip.methods.balanced_sync.group import Group, GroupBrokenError
 
 SAMPLES = 24
 

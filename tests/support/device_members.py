@@ -14,14 +14,14 @@ from support.members import Actor, Processes
 from support.remote_objects import Handle, in_new_process, process_state
 from torch import Event, Tensor
 
-from gosgd.gossip.membership.control_words import Member
-from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.queue.copy_backends import backend_for
-from gosgd.gossip.queue.message import MessageId
-from gosgd.gossip.transports.cuda_driver import DriverError
-from gosgd.gossip.transports.cuda_ipc import CudaIpc
-from gosgd.gossip.transports.shared_memory import SharedMemory
-from gosgd.gossip.transports.vector_layout import VectorSpec
+from gosgd.gossip.communication.membership.control_block import Member
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.queue.copy_backends import backend_for
+from gosgd.gossip.communication.queue.message import MessageId
+from gosgd.gossip.communication.transports.cuda_driver import DriverError
+from gosgd.gossip.communication.transports.cuda_ipc import CudaIpc
+from gosgd.gossip.communication.transports.shared_memory import SharedMemory
+from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 
 
 class FileIpc(CudaIpc):

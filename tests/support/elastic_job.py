@@ -15,11 +15,11 @@ from torch import nn
 from torch.distributed import HashStore
 
 import gosgd
-from gosgd.gossip.job import Job
-from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.membership.member import State
-from gosgd.gossip.methods.gosgd import GoSGD
-from gosgd.gossip.store.rendezvous import Hosts
+from gosgd.gossip.communication.membership.member import State
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.store.rendezvous import Hosts
+from gosgd.gossip.methods.gosgd.exchange import GoSGD
+from gosgd.gossip.runtime.job import Job
 
 
 class _LaunchersDirectory(JobDirectory):

@@ -6,10 +6,10 @@ import time
 
 import torch
 
-from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.membership.published_weights import Publisher
-from gosgd.gossip.transports.shared_memory import SharedMemory
-from gosgd.gossip.transports.vector_layout import VectorSpec
+from gosgd.gossip.communication.membership.published_weights import Publisher
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.transports.shared_memory import SharedMemory
+from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 
 
 class FastWriter:

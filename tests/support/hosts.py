@@ -22,14 +22,14 @@ from torch.distributed import HashStore
 
 from benchmarks.common import network_namespaces
 from benchmarks.common.network_namespaces import Network
-from gosgd.gossip.membership.control_words import Member
-from gosgd.gossip.membership.host_members import JobMembers
-from gosgd.gossip.membership.job_directory import JobDirectory, root
-from gosgd.gossip.membership.member_table import MemberTable
-from gosgd.gossip.store.rendezvous import Hosts as JobHosts
-from gosgd.gossip.transports.remote.multi_host import MultiHost
-from gosgd.gossip.transports.remote.state_updates import MemberAddress
-from gosgd.gossip.transports.vector_layout import VectorSpec
+from gosgd.gossip.communication.membership.control_block import Member
+from gosgd.gossip.communication.membership.host_members import JobMembers
+from gosgd.gossip.communication.membership.member_table import MemberTable
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory, root
+from gosgd.gossip.communication.store.rendezvous import Hosts as JobHosts
+from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
+from gosgd.gossip.communication.transports.remote.state_updates import MemberAddress
+from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 
 KEY = b"of these tests"
 
@@ -210,7 +210,7 @@ class Hosts(Cluster):
                 member.ask("add_member", address)
 
     def found(self, patience: int = 50) -> list[Handle]:
-        from gosgd.gossip.queue.mass import share_out
+        from gosgd.gossip.communication.queue.mass import share_out
 
         for rank, mass in enumerate(share_out(self.founders)):
             self.members[rank] = self._start(rank, mass, False, patience)

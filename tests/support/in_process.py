@@ -11,10 +11,10 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.control_words import Member, State, Words
-from gosgd.gossip.membership.member_table import MemberTable
-from gosgd.gossip.transports.base import Transport
+from gosgd.gossip.communication.membership import control_block
+from gosgd.gossip.communication.membership.control_block import Member, State, Words
+from gosgd.gossip.communication.membership.member_table import MemberTable
+from gosgd.gossip.communication.transports.base import Transport
 
 
 class Meeting(MemberTable):
@@ -30,7 +30,7 @@ class Meeting(MemberTable):
 
     def __init__(self, capacity: int, blocks: int = 1) -> None:
         self.capacity, self._blocks = capacity, blocks
-        self._size = control_words.size(capacity * blocks) * control_words.WORD
+        self._size = control_block.size(capacity * blocks) * control_block.WORD
         self.sides = [0] * capacity
         self._board = [0] * capacity
         self._taken = [0] * capacity
@@ -112,9 +112,9 @@ class InProcess(Transport):
         self.words = meeting.open(self.me)
         for _ in range(slots):
             self.grow()
-        self.words[0] = control_words.MAGIC
-        self.words[control_words.DIMENSION] = dimension
-        self.words[control_words.STATE] = State.STARTING
+        self.words[0] = control_block.MAGIC
+        self.words[control_block.DIMENSION] = dimension
+        self.words[control_block.STATE] = State.STARTING
 
     @property
     def blocks(self) -> int:

@@ -6,8 +6,8 @@ import os
 import signal
 from pathlib import Path
 
-from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.membership.liveness_locks import LockProbe, lock
+from gosgd.gossip.communication.membership.liveness_locks import LockProbe, lock
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
 
 
 class Holder:

@@ -19,19 +19,20 @@ from support.in_process import InProcess, Meeting
 from support.remote_objects import Handle, in_a_thread, in_new_process
 from torch import Tensor
 
-from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.control_words import Member, State
-from gosgd.gossip.membership.host_members import JobMembers, make_partition
-from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.queue import joining_and_leaving
-from gosgd.gossip.queue.mass import Ledger, share_out
-from gosgd.gossip.queue.mass_audit import audit
-from gosgd.gossip.queue.message import MessageId, Peer
-from gosgd.gossip.queue.protocol import MessageQueue
-from gosgd.gossip.transports.remote.host_joining import HostJoining
-from gosgd.gossip.transports.remote.multi_host import MultiHost
-from gosgd.gossip.transports.shared_memory import SharedMemory
-from gosgd.gossip.transports.vector_layout import VectorSpec
+from gosgd.gossip.communication.membership import control_block
+from gosgd.gossip.communication.membership.control_block import Member, State
+from gosgd.gossip.communication.membership.host_members import JobMembers, make_partition
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.queue import first_weights
+from gosgd.gossip.communication.queue.mass import Ledger, share_out
+from gosgd.gossip.communication.queue.mass_audit import audit
+from gosgd.gossip.communication.queue.message import MessageId, Peer
+from gosgd.gossip.communication.transports.remote.host_joining import HostJoining
+from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
+from gosgd.gossip.communication.transports.shared_memory import SharedMemory
+from gosgd.gossip.communication.transports.vector_layout import VectorSpec
+from gosgd.gossip.methods.gosgd import leaving
+from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 
 
 class Actor:
@@ -48,8 +49,8 @@ class Actor:
     ) -> None:
         self.transport = self.enter(place, rank, dimension, slots)
         words = self.transport.words
-        words[control_words.INITIAL] = mass
-        words[control_words.STATE] = State.JOINING if joining else State.ACTIVE
+        words[control_block.INITIAL] = mass
+        words[control_block.STATE] = State.JOINING if joining else State.ACTIVE
         self.queue = MessageQueue(self.transport, mass, self._write, self._merge, patience)
         if isinstance(self.transport, MultiHost):
             self.queue.joining = HostJoining(self.transport)
@@ -87,7 +88,7 @@ class Actor:
         return self.transport.slots()
 
     def state(self) -> int:
-        return self.transport.words[control_words.STATE]
+        return self.transport.words[control_block.STATE]
 
     def read_messages(self) -> list[tuple[int, int]]:
         """(rank, step) of the sender for every merged message, in order."""
@@ -148,10 +149,10 @@ class Actor:
                 for peer in self.queue.peers
                 if peer.state() == State.JOINING or peer in self.queue.available(self.step)
             ]
-            if candidates and self.transport.words[control_words.STATE] == State.ACTIVE:
+            if candidates and self.transport.words[control_block.STATE] == State.ACTIVE:
                 self._push(generator.choice(candidates), self.queue.mass // 2)
             self.queue.poll()
-            if made % 64 == 0 or self.transport.words[control_words.STATE] == State.JOINING:
+            if made % 64 == 0 or self.transport.words[control_block.STATE] == State.JOINING:
                 self.discover()
             if until is not None and made % 16 == 0 and Path(until).exists():
                 break
@@ -170,11 +171,11 @@ class Actor:
 
     def leave_once(self) -> bool | None:
         self.step += 1
-        return joining_and_leaving.leave(self.queue, self.step)
+        return leaving.leave(self.queue, self.step)
 
     def must_begin(self) -> bool:
         """Whether this joining member has to continue the job with its own weights."""
-        return joining_and_leaving.weights_are_lost(self.queue) and joining_and_leaving.must_begin(self.queue)
+        return first_weights.weights_are_lost(self.queue) and first_weights.must_begin(self.queue)
 
     def mint(self) -> int:
         """Add mass if almost none is left; return the mass."""

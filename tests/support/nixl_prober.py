@@ -5,7 +5,7 @@ from typing import Any
 
 from torch import Tensor
 
-from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
 from gosgd.launch.tools.doctor import exchange_test
 
 

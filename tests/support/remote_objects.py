@@ -40,7 +40,7 @@ _OURS = [
     "gosgd.launch.placement.torchrun_handshake",
     "gosgd.launch.workers.script_main",
     "gosgd.launch.workers.server_main",
-    "gosgd.gossip.parameter_server.server_process",
+    "gosgd.gossip.communication.parameter_server.server_process",
     "gosgd.trainers.local_step.model_sharding",
     "support.preloaded",
 ]

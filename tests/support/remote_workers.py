@@ -16,10 +16,10 @@ from support.remote_objects import Handle, in_new_process
 from support.workers import CentralServer, Team, Worker, make_worker
 from torch.distributed import TCPStore
 
-from gosgd.gossip.job import Job
-from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.parameter_server.server_process import listen
-from gosgd.gossip.store.rendezvous import Hosts
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.parameter_server.server_process import listen
+from gosgd.gossip.communication.store.rendezvous import Hosts
+from gosgd.gossip.runtime.job import Job
 
 KEY = b"of these tests"
 

@@ -10,11 +10,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.parameter_server.client import CentralClient, LocalAddress
-from gosgd.gossip.parameter_server.server import Server
-from gosgd.gossip.transports.shared_memory import SharedMemory
-from gosgd.gossip.transports.vector_layout import VectorSpec
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.parameter_server.client import CentralClient, LocalAddress
+from gosgd.gossip.communication.parameter_server.server import Server
+from gosgd.gossip.communication.transports.shared_memory import SharedMemory
+from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 
 D = 1000
 

@@ -7,10 +7,10 @@ import torch
 import torch.distributed as dist
 
 from gosgd.configs import load
-from gosgd.gossip.devices.sharded_replicas import Shard
-from gosgd.gossip.job import Job
-from gosgd.gossip.kinds.base import Kind
-from gosgd.gossip.kinds.lockstep import Lockstep
+from gosgd.gossip.runtime.job import Job
+from gosgd.gossip.runtime.kinds.base import Kind
+from gosgd.gossip.runtime.kinds.lockstep import Lockstep
+from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.trainers import data as datasets
 from gosgd.trainers.config import Run
 from gosgd.trainers.local_step.model_sharding import sharded_model

@@ -11,11 +11,11 @@ from typing import Any
 from support.remote_objects import Handle, answers, in_new_process, reaped
 
 from gosgd.configs import load
-from gosgd.gossip.job import Job
-from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.control_words import Member
-from gosgd.gossip.membership.host_members import JobMembers
-from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.communication.membership import control_block
+from gosgd.gossip.communication.membership.control_block import Member
+from gosgd.gossip.communication.membership.host_members import JobMembers
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.runtime.job import Job
 from gosgd.trainers.config import Run
 from gosgd.trainers.local_step.train_step import LocalTrainer
 from gosgd.trainers.run_files.run_directory import RunDirectory
@@ -78,7 +78,7 @@ def train(
             for handle in handles:
                 handle.begin("work")
             view = JobMembers(job)
-            meanwhile(handles, lambda rank: int(view.open(Member(rank, 0))[control_words.DONE]))
+            meanwhile(handles, lambda rank: int(view.open(Member(rank, 0))[control_block.DONE]))
             return answers(handles)
     finally:
         job.remove()

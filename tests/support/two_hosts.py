@@ -11,12 +11,12 @@ from support.hosts import alone
 from support.remote_objects import until
 from torch import Tensor
 
-from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.store.rendezvous import Hosts
-from gosgd.gossip.transports.cuda_ipc import CudaIpc
-from gosgd.gossip.transports.remote.multi_host import MultiHost
-from gosgd.gossip.transports.vector_layout import VectorSpec
+from gosgd.gossip.communication.membership import control_block
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.store.rendezvous import Hosts
+from gosgd.gossip.communication.transports.cuda_ipc import CudaIpc
+from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
+from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 
 D = 64
 
@@ -74,21 +74,21 @@ def announce(sender: MultiHost, receiver: MultiHost, value: float, slot: int = 1
     assert word is not None
     sender.slot(sender.me, word).fill_(value)
     rank = receiver.me.rank
-    sender.words[control_words.details(rank, sequence) + control_words.SLOT] = word
-    sender.words[control_words.announcement(rank)] = control_words.pack(sequence, receiver.me.generation)
+    sender.words[control_block.details(rank, sequence) + control_block.SLOT] = word
+    sender.words[control_block.announcement(rank)] = control_block.pack(sequence, receiver.me.generation)
     return word
 
 
 def shown(sender: MultiHost, receiver: MultiHost, sequence: int = 1) -> bool:
     """Whether an announcement has arrived, with its vector."""
-    word = receiver.open(sender.me)[control_words.announcement(receiver.me.rank)]
-    return word == control_words.pack(sequence, receiver.me.generation)
+    word = receiver.open(sender.me)[control_block.announcement(receiver.me.rank)]
+    return word == control_block.pack(sequence, receiver.me.generation)
 
 
 def vector(sender: MultiHost, receiver: MultiHost, sequence: int = 1) -> Tensor:
     """Vector of an announcement that has arrived."""
     words = receiver.open(sender.me)
-    return receiver.slot(sender.me, words[control_words.details(receiver.me.rank, sequence) + control_words.SLOT])
+    return receiver.slot(sender.me, words[control_block.details(receiver.me.rank, sequence) + control_block.SLOT])
 
 
 def carry(sender: MultiHost, receiver: MultiHost, value: float, slot: int = 1) -> tuple[Tensor, int]:

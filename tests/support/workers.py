@@ -16,13 +16,13 @@ from torch import nn
 
 import gosgd
 from gosgd.gossip.analysis.replay import Replay, read
-from gosgd.gossip.membership.host_members import JobMembers
-from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.communication.membership.host_members import JobMembers
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.parameter_server.server import Server
+from gosgd.gossip.communication.queue.mass import Ledger
+from gosgd.gossip.communication.queue.mass_audit import audit
 from gosgd.gossip.methods import peer_exchange
-from gosgd.gossip.parameter_server.server import Server
-from gosgd.gossip.queue import joining_and_leaving
-from gosgd.gossip.queue.mass import Ledger
-from gosgd.gossip.queue.mass_audit import audit
+from gosgd.gossip.methods.gosgd import receiving
 
 
 def make_model(kind: str) -> nn.Module:
@@ -160,7 +160,7 @@ class Worker:
 
     def maintain(self) -> None:
         """Merge received messages without a step."""
-        joining_and_leaving.maintain(self.exchange.queue, self.exchange.steps)
+        receiving.poll(self.exchange.queue, self.exchange.steps)
 
     def published(self) -> list[tuple[int, int, np.ndarray]]:
         """(rank, step, weights) of the newest snapshot of each worker."""

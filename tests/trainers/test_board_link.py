@@ -13,9 +13,9 @@ from support.remote_objects import in_new_process, reaped, until
 from support.remote_workers import KEY, Link, hosts_of
 from torch.distributed import HashStore, TCPStore
 
-from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.store.relayed_store import RelayedStore
-from gosgd.gossip.store.rendezvous import Hosts
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.store.relayed_store import RelayedStore
+from gosgd.gossip.communication.store.rendezvous import Hosts
 from gosgd.trainers.user_scripts.ranks import board_link
 from gosgd.trainers.user_scripts.ranks.board import Board
 from gosgd.trainers.user_scripts.ranks.board_link import BoardLink

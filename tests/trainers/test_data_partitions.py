@@ -9,7 +9,7 @@ import torch
 from torch.utils.data import IterableDataset, TensorDataset
 
 from gosgd.configs import load
-from gosgd.gossip.membership.member import Member
+from gosgd.gossip.communication.membership.member import Member
 from gosgd.trainers import data as datasets
 from gosgd.trainers.config import Run
 from gosgd.trainers.data.sampling.partitions import ClassesConfig, DirichletConfig, IidConfig, divide

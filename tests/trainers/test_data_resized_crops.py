@@ -7,7 +7,7 @@ from PIL import Image
 from test_data_build import built, same, take
 
 from gosgd.configs import load
-from gosgd.gossip.devices.sharded_replicas import Shard
+from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.trainers.config import Run
 from gosgd.trainers.data.augmentation import Augment, Crops, random_box
 from gosgd.trainers.data.images.resized_crops import resized_crops

@@ -11,7 +11,7 @@ from safetensors.torch import load_file, save_file
 from support.tiny_pretrained import TEXTS, chat, make_model, write_lines
 
 from gosgd.configs import load
-from gosgd.gossip.job import Job
+from gosgd.gossip.runtime.job import Job
 from gosgd.launch.cli.main import main
 from gosgd.trainers.config import Run
 from gosgd.trainers.run_files.run_directory import RunDirectory

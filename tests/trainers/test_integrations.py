@@ -11,7 +11,7 @@ import torch
 from support.interpreters import started_by_lightning, torchrun
 from torch import nn
 
-from gosgd.gossip.membership.job_directory import root
+from gosgd.gossip.communication.membership.shm_directory import root
 from gosgd.trainers.integrations.callback_base import IndependentTraining, require
 from gosgd.utils.errors import UserError
 

@@ -17,7 +17,7 @@ from support.remote_objects import in_new_process, reaped
 from support.wandb_files import wandb_records
 
 from gosgd.configs import load
-from gosgd.gossip.job import Job
+from gosgd.gossip.runtime.job import Job
 from gosgd.trainers.config import Run
 from gosgd.trainers.run_files import loggers
 from gosgd.trainers.run_files.run_directory import RunDirectory

@@ -9,10 +9,10 @@ from support import commands
 from support.remote_objects import answers, ask_all, in_new_process, reaped
 from support.simulated_jobs import command, outcome, points, train
 
-from gosgd.gossip import job
-from gosgd.gossip.simulated_time.central_all_reduce import central_all_reduce
-from gosgd.gossip.simulated_time.options import SimulateConfig
-from gosgd.gossip.simulated_time.step_times import StepTimes
+from gosgd.gossip.runtime import job
+from gosgd.gossip.simulation.central_all_reduce import central_all_reduce
+from gosgd.gossip.simulation.options import SimulateConfig
+from gosgd.gossip.simulation.step_times import StepTimes
 from gosgd.launch.cli.main import main
 from gosgd.launch.diagnosis.patience import HANG_S, Patience
 from gosgd.launch.programs import memory_check

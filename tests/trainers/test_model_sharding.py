@@ -5,8 +5,8 @@ import contextlib
 from support.remote_objects import answers, ask_all, in_new_process, reaped
 from support.sharded_groups import SHARDS, Process
 
-from gosgd.gossip.job import JOB, SILENCE_S
-from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.runtime.job import JOB, SILENCE_S
 
 
 @contextlib.contextmanager

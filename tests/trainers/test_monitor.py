@@ -9,7 +9,7 @@ from safetensors.torch import load_file
 from support.overshooting import held_out_loss, write_job
 
 import gosgd
-from gosgd.gossip.job import Job
+from gosgd.gossip.runtime.job import Job
 from gosgd.launch.programs.load_config import read
 from gosgd.launch.programs.yaml_plan import make_plan
 from gosgd.launch.supervisor.progress import format_summary

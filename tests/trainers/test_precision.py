@@ -12,8 +12,8 @@ from support.train_workers import train
 from torch import nn
 
 from gosgd.configs import load
-from gosgd.gossip.job import Job
-from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.trainers.config import Run
 from gosgd.trainers.local_step.device_and_threads import choose_device

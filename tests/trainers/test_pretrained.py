@@ -18,7 +18,7 @@ from torch.nn import functional
 
 import gosgd
 from gosgd.configs import load
-from gosgd.gossip.job import Job
+from gosgd.gossip.runtime.job import Job
 from gosgd.launch.cli.main import main
 from gosgd.trainers import data as datasets
 from gosgd.trainers import tasks

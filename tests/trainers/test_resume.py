@@ -21,8 +21,8 @@ from torch import nn
 from torch.utils.data import Dataset
 
 from gosgd.configs import load
-from gosgd.gossip.job import Job
-from gosgd.gossip.lifecycle.stopping import Stopping
+from gosgd.gossip.runtime.job import Job
+from gosgd.gossip.runtime.lifecycle.stopping import Stopping
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.trainers.checkpoints.file_format import read, to_file
 from gosgd.trainers.checkpoints.model_state import load_local_state, local_state

@@ -10,10 +10,10 @@ import torch
 from support.in_process import InProcess, Meeting
 
 from gosgd.configs import load
-from gosgd.gossip.membership import control_words
-from gosgd.gossip.membership.control_words import Member, State
-from gosgd.gossip.queue.mass import share_out, split
-from gosgd.gossip.queue.protocol import MessageQueue
+from gosgd.gossip.communication.membership import control_block
+from gosgd.gossip.communication.membership.control_block import Member, State
+from gosgd.gossip.communication.queue.mass import share_out, split
+from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.trainers import data as datasets
 from gosgd.trainers.checkpoints.file_format import About
@@ -45,8 +45,8 @@ class TrainWorker:
         self.generator = torch.get_rng_state()
         self.transport = InProcess(meeting, rank, self.flat.dimension, torch.float32, 4)
         mass = share_out(WORKERS)[rank]
-        self.transport.words[control_words.INITIAL] = mass
-        self.transport.words[control_words.STATE] = State.ACTIVE
+        self.transport.words[control_block.INITIAL] = mass
+        self.transport.words[control_block.STATE] = State.ACTIVE
         self.queue = MessageQueue(self.transport, mass, self.write, self.merge)
         self.checkpoints = Checkpoints(folder, rank)
         self.transport.appear()

@@ -9,9 +9,9 @@ from support.run_files import lines
 from support.train_workers import train
 from torch.utils.data import TensorDataset
 
-from gosgd.gossip.job import Job
-from gosgd.gossip.lifecycle.gathering import gather
-from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.runtime.job import Job
+from gosgd.gossip.runtime.lifecycle.gathering import gather
 from gosgd.launch.cli.main import main
 from gosgd.launch.programs.load_config import read
 from gosgd.launch.programs.yaml_plan import make_plan

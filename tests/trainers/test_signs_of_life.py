@@ -10,8 +10,8 @@ import time
 import pytest
 from support.remote_objects import until
 
-from gosgd.gossip.membership.failure_detector import FailureDetector, Liveness
-from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.communication.membership.failure_detector import FailureDetector, Liveness
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
 from gosgd.trainers.user_scripts.ranks.board import BOARD_FOLDER, Board
 from gosgd.trainers.user_scripts.ranks.running_ranks import RunningRanks
 from gosgd.trainers.user_scripts.ranks.signs_of_life import RankProcess, SignsOnBoard

@@ -13,8 +13,8 @@ from support.run_files import lines
 from support.simulated_jobs import IRREGULAR, JOB, command, outcome, summary, train
 
 import gosgd
-from gosgd.gossip.simulated_time import turns
-from gosgd.gossip.simulated_time.asynchronous_clock import AsynchronousClock
+from gosgd.gossip.simulation import turns
+from gosgd.gossip.simulation.asynchronous_clock import AsynchronousClock
 from gosgd.launch.cli.main import main
 
 LINK = ["simulate.bandwidth=512B/s", "simulate.latency=100ms"]

@@ -11,7 +11,7 @@ from PIL import Image
 from torch.utils.data import ConcatDataset, DataLoader, RandomSampler, Subset, TensorDataset
 
 import gosgd
-from gosgd.gossip.job import Job
+from gosgd.gossip.runtime.job import Job
 from gosgd.launch.cli.main import main
 from gosgd.launch.placement.open_job import _record
 from gosgd.launch.programs.config_on_join import plan_with_host_settings

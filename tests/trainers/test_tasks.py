@@ -15,9 +15,9 @@ from torch.nn import functional
 from torch.utils.data import Dataset, TensorDataset
 
 from gosgd.configs import load
-from gosgd.gossip.devices import device_assignment
-from gosgd.gossip.job import Job
-from gosgd.gossip.membership.member import JobPhase
+from gosgd.gossip.communication.membership.member import JobPhase
+from gosgd.gossip.runtime.devices import device_assignment
+from gosgd.gossip.runtime.job import Job
 from gosgd.launch.cli import main
 from gosgd.trainers import data, tasks
 from gosgd.trainers.config import Run

@@ -10,9 +10,9 @@ from support.remote_objects import in_new_process, reaped
 from torch import nn
 
 from gosgd.configs import load
-from gosgd.gossip.health.divergence import Magnitude
-from gosgd.gossip.job import Job
+from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.weights.added_tensors import AddedTensors
+from gosgd.gossip.weights.divergence import Magnitude
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.trainers.checkpoints.final_model import save_model
 from gosgd.trainers.checkpoints.model_state import load_local_state, local_state

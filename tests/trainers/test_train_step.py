@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 from gosgd.configs import load
-from gosgd.gossip.devices.sharded_replicas import Shard
+from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.trainers import data
 from gosgd.trainers.config import Run
 from gosgd.trainers.data.text.text_dataset import TextConfig

@@ -16,8 +16,8 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from gosgd.configs import load
-from gosgd.gossip.health.recovery import DivergedError
-from gosgd.gossip.job import Job
+from gosgd.gossip.runtime.health.recovery import DivergedError
+from gosgd.gossip.runtime.job import Job
 from gosgd.trainers.config import Run
 from gosgd.trainers.data.base import Batches
 from gosgd.trainers.data.sampling.sample_order import Reader

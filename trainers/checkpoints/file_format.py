@@ -19,7 +19,7 @@ import torch
 from safetensors import safe_open
 from torch import Tensor
 
-from gosgd.gossip.devices.sharded_replicas import Shard
+from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.gossip.weights.state_tree import from_tree, to_tree
 from gosgd.trainers.checkpoints.tensor_file import DIGITS, LONGEST_HEADER, START, TensorFile, Writers
 from gosgd.utils.errors import UserError

@@ -19,8 +19,8 @@ import torch
 from torch import Tensor, nn
 from torch.serialization import get_unsafe_globals_in_checkpoint, safe_globals, skip_data
 
-from gosgd.gossip.devices.sharded_replicas import like, local_part
 from gosgd.gossip.weights.flat_parameters import FlatParameters
+from gosgd.gossip.weights.sharded_replicas import like, local_part
 from gosgd.trainers.checkpoints.tensor_file import DTYPE_CODES
 from gosgd.utils.errors import UserError
 

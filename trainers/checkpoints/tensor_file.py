@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 from torch._C._distributed_c10d import Store
 
-from gosgd.gossip.devices.sharded_replicas import Scattered, Shard, is_sharded, scattered
+from gosgd.gossip.weights.sharded_replicas import Scattered, Shard, is_sharded, scattered
 from gosgd.gossip.weights.tensor_pieces import as_integers, pieces
 from gosgd.utils.atomic_files import write_atomically
 from gosgd.utils.errors import UserError

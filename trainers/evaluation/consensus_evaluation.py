@@ -10,13 +10,13 @@ from typing import Any
 
 from torch import Tensor
 
-from gosgd.gossip.consensus.consensus_error import Consensus
-from gosgd.gossip.lifecycle.stopping import Stopping
-from gosgd.gossip.membership.member import State
+from gosgd.gossip.communication.membership.member import State
+from gosgd.gossip.communication.queue.mass import TOTAL
+from gosgd.gossip.communication.queue.mass_audit import audit
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.methods.collective import Collective
-from gosgd.gossip.queue.mass import TOTAL
-from gosgd.gossip.queue.mass_audit import audit
+from gosgd.gossip.runtime.lifecycle.stopping import Stopping
+from gosgd.gossip.weights.consensus_error import Consensus
 from gosgd.trainers.checkpoints.model_export import ModelExport
 from gosgd.trainers.checkpoints.model_folder import is_pretrained
 from gosgd.trainers.checkpoints.tensor_file import Writers

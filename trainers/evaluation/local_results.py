@@ -11,9 +11,9 @@ from typing import Any
 
 from torch.distributed import DistError
 
+from gosgd.gossip.communication.store.rendezvous import Hosts
+from gosgd.gossip.communication.store.time_limit import call_within
 from gosgd.gossip.methods import Exchange
-from gosgd.gossip.store.rendezvous import Hosts
-from gosgd.gossip.store.time_limit import call_within
 from gosgd.trainers.run_files.run_directory import RunDirectory, read_last_line
 from gosgd.trainers.run_files.run_summary import Coverage
 from gosgd.utils.atomic_files import to_json

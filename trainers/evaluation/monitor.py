@@ -11,7 +11,7 @@ import math
 import shutil
 from collections.abc import Iterator
 
-from gosgd.gossip.membership.member import JobPhase
+from gosgd.gossip.communication.membership.member import JobPhase
 from gosgd.gossip.methods import Exchange
 from gosgd.trainers.checkpoints.best_model import BestModel, Criterion, replace_best, stored_best
 from gosgd.trainers.checkpoints.model_export import ModelExport

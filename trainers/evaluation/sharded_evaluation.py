@@ -13,11 +13,11 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from gosgd.gossip.devices.sharded_replicas import Shard, local_part
 from gosgd.gossip.methods import Exchange
-from gosgd.gossip.methods.balanced_sync import BalancedSync
+from gosgd.gossip.methods.balanced_sync.exchange import BalancedSync
 from gosgd.gossip.methods.collective import Collective
 from gosgd.gossip.methods.fully_sync import FullySync
+from gosgd.gossip.weights.sharded_replicas import Shard, local_part
 from gosgd.trainers.checkpoints.model_state import local_state
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.data.batch import Batch

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from gosgd.gossip.membership.job_history import JobHistory
+from gosgd.gossip.communication.membership.job_history import JobHistory
 from gosgd.gossip.methods import Exchange
 
 

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from gosgd.configs import stored_objects
-from gosgd.gossip.devices.device_assignment import own_device
+from gosgd.gossip.runtime.devices.device_assignment import own_device
 from gosgd.trainers import data as datasets
 from gosgd.trainers.checkpoints.best_model import stored_best
 from gosgd.trainers.checkpoints.model_inputs import ModelInputs, inputs_of_run, stored_inputs

@@ -11,9 +11,9 @@ from pathlib import Path
 import torch
 
 from gosgd.gossip.analysis.replay import Array, Replay, State, Trace, read
-from gosgd.gossip.membership.member import Member
+from gosgd.gossip.communication.membership.member import Member
 from gosgd.gossip.methods import METHODS
-from gosgd.gossip.queue.learning_rate_scaling import LearningRateScaling
+from gosgd.gossip.weights.learning_rate_scaling import LearningRateScaling
 from gosgd.trainers import tasks
 from gosgd.trainers.checkpoints.personal_warm_start import load_initial_personal_layers
 from gosgd.trainers.config import Run

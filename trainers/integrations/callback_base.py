@@ -13,7 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from gosgd.gossip.methods import Exchange
-from gosgd.gossip.methods.gosgd_options import GoSGDConfig
+from gosgd.gossip.methods.gosgd.options import GoSGDConfig
 from gosgd.gossip.methods.replicated_exchange import ReplicatedExchange
 from gosgd.trainers.user_scripts.local_steps.strategy import current_local_steps
 from gosgd.trainers.user_scripts.local_steps.trainer_steps import uncompiled

@@ -9,8 +9,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from gosgd.gossip.methods.balanced_sync import BalancedSync, Part
-from gosgd.gossip.synchronous.membership import StoppedError
+from gosgd.gossip.methods.balanced_sync.exchange import BalancedSync, Part
+from gosgd.gossip.methods.balanced_sync.membership import StoppedError
 from gosgd.regularizers import Regularizer
 from gosgd.trainers.config import Run
 from gosgd.trainers.data.base import Batches

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 import torch
 
-from gosgd.gossip.synchronous.work_timer import timing_events
+from gosgd.gossip.methods.balanced_sync.work_timer import timing_events
 
 _log = logging.getLogger("gosgd")
 _LARGE_FRACTION = 0.25

@@ -6,9 +6,9 @@ import os
 
 import torch
 
-from gosgd.gossip.devices.device_assignment import Accelerators, find_accelerators, own_device, require_gpu
-from gosgd.gossip.devices.sharded_replicas import Shard
-from gosgd.gossip.job import Job
+from gosgd.gossip.runtime.devices.device_assignment import Accelerators, find_accelerators, own_device, require_gpu
+from gosgd.gossip.runtime.job import Job
+from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.trainers.config import Run
 from gosgd.utils.usable_processors import usable_processors
 

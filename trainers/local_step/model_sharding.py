@@ -11,9 +11,9 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.nn.modules.batchnorm import _BatchNorm
 
-from gosgd.gossip.devices.sharded_replicas import Shard, group_of_replica
-from gosgd.gossip.job import Job
-from gosgd.gossip.kinds.base import Kind
+from gosgd.gossip.runtime.job import Job
+from gosgd.gossip.runtime.kinds.base import Kind
+from gosgd.gossip.weights.sharded_replicas import Shard, group_of_replica
 from gosgd.trainers import tasks
 from gosgd.trainers.config import Run
 from gosgd.trainers.data.base import Data

@@ -18,10 +18,10 @@ from torch.nn.parameter import is_lazy
 
 from gosgd.configs.component_registry import Custom
 from gosgd.configs.user_components import import_object
-from gosgd.gossip.devices.plain_broadcast import broadcast_plain
-from gosgd.gossip.devices.sharded_replicas import Shard
-from gosgd.gossip.membership.member import Member
-from gosgd.gossip.methods.balanced_sync import BalancedSyncConfig
+from gosgd.gossip.communication.membership.member import Member
+from gosgd.gossip.methods.balanced_sync.exchange import BalancedSyncConfig
+from gosgd.gossip.runtime.devices.plain_broadcast import broadcast_plain
+from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.regularizers import Regularizer
 from gosgd.regularizers.layer_selection import in_evaluation
 from gosgd.regularizers.row_space import FactoredLinear

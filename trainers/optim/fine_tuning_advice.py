@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from gosgd.gossip.methods.matrix_options import MatrixConfig
+from gosgd.gossip.methods.matrix.options import MatrixConfig
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.rules.choco import Choco
 

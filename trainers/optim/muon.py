@@ -13,9 +13,9 @@ from torch.optim import Optimizer
 from torch.optim.adamw import adamw
 
 from gosgd.configs.schema_base import Field
-from gosgd.gossip.devices.sharded_replicas import is_sharded, like, local_part
 from gosgd.gossip.weights.hidden_matrices import hidden_matrices
 from gosgd.gossip.weights.orthogonalization import batches_of, iteration_dtype, orthogonalize
+from gosgd.gossip.weights.sharded_replicas import is_sharded, like, local_part
 from gosgd.trainers.optim.optimizers import OPTIMIZERS, AdamWConfig, Group, fusable, parameter_groups
 from gosgd.utils.errors import UserError
 

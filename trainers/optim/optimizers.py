@@ -20,7 +20,7 @@ from typing_extensions import Self
 from gosgd.configs.component_registry import Custom, Registry
 from gosgd.configs.schema_base import Config, Field
 from gosgd.configs.user_components import import_callable, signature
-from gosgd.gossip.devices.sharded_replicas import is_sharded, like
+from gosgd.gossip.weights.sharded_replicas import is_sharded, like
 from gosgd.trainers.optim.fine_tuning_rate import LearningRateOption, fine_tuning_rate
 from gosgd.trainers.optim.learning_rate_schedule import AnySchedule, ConstantConfig
 from gosgd.trainers.optim.parameter_patterns import GroupOptions, assign_groups

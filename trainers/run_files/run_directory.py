@@ -46,10 +46,10 @@ import yaml
 from gosgd.configs import stored_objects
 from gosgd.configs.loader import RESOLVED as RESOLVED
 from gosgd.configs.loader import Loaded, dump
-from gosgd.gossip.analysis import trace
-from gosgd.gossip.membership.job_directory import JobDirectory, in_use
-from gosgd.gossip.membership.liveness_locks import is_held
-from gosgd.gossip.parameter_server import snapshots
+from gosgd.gossip.communication.membership.liveness_locks import is_held
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory, in_use
+from gosgd.gossip.communication.parameter_server import snapshots
+from gosgd.gossip.runtime import trace
 from gosgd.utils import format_versions
 from gosgd.utils.atomic_files import private_folder, write_atomically
 from gosgd.utils.byte_sizes import size

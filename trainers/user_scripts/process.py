@@ -18,7 +18,7 @@ from typing import Any
 
 import torch.distributed as dist
 
-from gosgd.gossip.job import Job
+from gosgd.gossip.runtime.job import Job
 from gosgd.trainers.user_scripts.call_places import place_of
 from gosgd.trainers.user_scripts.collectives.call import CollectiveCall
 from gosgd.trainers.user_scripts.collectives.messages import PointToPoint

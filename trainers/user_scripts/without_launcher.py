@@ -7,9 +7,9 @@ from collections.abc import Iterator
 
 import torch.distributed as dist
 
-from gosgd.gossip.job import Job
-from gosgd.gossip.membership.member import State
+from gosgd.gossip.communication.membership.member import State
 from gosgd.gossip.methods import Exchange
+from gosgd.gossip.runtime.job import Job
 from gosgd.trainers.user_scripts.local_steps.strategy import LocalSteps, current_local_steps
 from gosgd.trainers.user_scripts.local_steps.trainings import Choices, Trainings
 from gosgd.trainers.user_scripts.local_steps.with_attach import AttachedTraining

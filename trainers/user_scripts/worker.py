@@ -12,10 +12,10 @@ from typing import Any
 
 from torch._C._distributed_c10d import HashStore
 
-from gosgd.gossip.devices.sharded_replicas import Shard
-from gosgd.gossip.job import Job, provide_job
-from gosgd.gossip.lifecycle.listener import follow_exchanges
-from gosgd.gossip.store.relayed_store import supervised_hosts
+from gosgd.gossip.communication.store.relayed_store import supervised_hosts
+from gosgd.gossip.runtime.job import Job, provide_job
+from gosgd.gossip.runtime.lifecycle.listener import follow_exchanges
+from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.user_scripts.config import BALANCED, ScriptRun
 from gosgd.trainers.user_scripts.files.job_marks import JobMarks

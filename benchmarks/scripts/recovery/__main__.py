@@ -25,7 +25,7 @@ from benchmarks.common import command_line, network_namespaces, report
 from benchmarks.common.joining_hosts import PORT, with_descendants
 from benchmarks.scripts import launchers
 from benchmarks.scripts.recovery import results
-from gosgd.gossip.membership.job_directory import root
+from gosgd.gossip.communication.membership.shm_directory import root
 
 SCRIPT = str(Path(__file__).with_name("kinds.py"))
 KINDS = ("loader", "own_batches", "accelerate", "trainer", "lightning")

@@ -14,9 +14,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from gosgd.gossip.membership.host_members import make_partition
-from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.membership.job_view import JobView
+from gosgd.gossip.communication.membership.host_members import make_partition
+from gosgd.gossip.communication.membership.job_view import JobView
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
 from gosgd.launch.supervisor.supervised_process import WorkerProcess
 from gosgd.launch.supervisor.supervisor import SupervisorCallback
 from gosgd.launch.tools.chaos.fault_schedule import Fault

@@ -11,15 +11,15 @@ from pydantic import Field
 
 from gosgd.configs.yaml_document import parse
 from gosgd.gossip.communication_matrices import Average, Schedule, WithPeer, messages
-from gosgd.gossip.kinds.base import Kind
 from gosgd.gossip.methods import METHODS
 from gosgd.gossip.methods.custom_code import code_without_theory, custom_class
-from gosgd.gossip.methods.gosgd_options import GoSGDConfig
-from gosgd.gossip.methods.matrix_options import MatrixConfig
+from gosgd.gossip.methods.gosgd.automatic_rate import AUTO, FIRST_RHO
+from gosgd.gossip.methods.gosgd.options import GoSGDConfig
+from gosgd.gossip.methods.matrix.options import MatrixConfig
 from gosgd.gossip.methods.method_comparison import Variant, variants
 from gosgd.gossip.methods.method_config import MethodConfig
-from gosgd.gossip.queue.automatic_rate import AUTO, FIRST_RHO
-from gosgd.gossip.rule_execution.loading import has_merge_hook, names_rule
+from gosgd.gossip.rules.execution.loading import has_merge_hook, names_rule
+from gosgd.gossip.runtime.kinds.base import Kind
 from gosgd.gossip.schedules import sources
 from gosgd.gossip.schedules.graphs import GRAPHS
 from gosgd.utils.errors import UserError, suggestion

@@ -16,8 +16,8 @@ from torch import Tensor, nn
 
 from gosgd import gossip
 from gosgd.gossip.analysis.simulator import Settings
-from gosgd.gossip.job import Job
-from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.runtime.job import Job
 from gosgd.launch.tools.consensus.cases import Case
 from gosgd.launch.tools.consensus.curve import Curve
 from gosgd.launch.tools.worker_pool import WorkerPool, sigterm_raises

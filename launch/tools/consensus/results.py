@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from gosgd.gossip.analysis.simulator import Settings
-from gosgd.gossip.queue.automatic_rate import AUTO
+from gosgd.gossip.methods.gosgd.automatic_rate import AUTO
 from gosgd.launch.output import table
 from gosgd.launch.tools.consensus.cases import Case
 from gosgd.launch.tools.consensus.convergence import has_converged

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from gosgd.gossip.analysis import expected_error
 from gosgd.gossip.analysis.simulator import Settings, compare
-from gosgd.gossip.methods.matrix_options import MatrixConfig
+from gosgd.gossip.methods.matrix.options import MatrixConfig
 from gosgd.launch.errors import DONE, say
 from gosgd.launch.output import check_plot_file, check_writable, complete_or_removed
 from gosgd.launch.process_setup import add_working_directory_to_path

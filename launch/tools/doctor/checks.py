@@ -19,9 +19,9 @@ import torch.distributed as dist
 from packaging.requirements import Requirement
 
 from gosgd import __version__
-from gosgd.gossip.membership.job_directory import PREFIX, in_use, root
-from gosgd.gossip.membership.memory_fence import load as load_fence
-from gosgd.gossip.transports.remote.nixl import rdma
+from gosgd.gossip.communication.membership.memory_fence import load as load_fence
+from gosgd.gossip.communication.membership.shm_directory import PREFIX, in_use, root
+from gosgd.gossip.communication.transports.remote.nixl import rdma
 from gosgd.launch.tools.doctor import exchange_test
 from gosgd.utils.byte_sizes import size
 from gosgd.utils.installed_packages import installed_version

@@ -13,11 +13,11 @@ import torch
 from torch import nn
 
 from gosgd import gossip
-from gosgd.gossip.job import Job
-from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.queue.mass import TOTAL
-from gosgd.gossip.queue.mass_audit import audit
-from gosgd.gossip.transports.remote.nixl import Agent, check_installed
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.queue.mass import TOTAL
+from gosgd.gossip.communication.queue.mass_audit import audit
+from gosgd.gossip.communication.transports.remote.nixl import Agent, check_installed
+from gosgd.gossip.runtime.job import Job
 from gosgd.launch.errors import RunFailedError
 from gosgd.launch.tools.worker_pool import WorkerPool
 from gosgd.utils.byte_sizes import size

@@ -6,9 +6,9 @@ import contextlib
 import socket
 import time
 
-from gosgd.gossip.membership.host_members import JobMembers
-from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.membership.job_view import JobView
+from gosgd.gossip.communication.membership.host_members import JobMembers
+from gosgd.gossip.communication.membership.job_view import JobView
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
 from gosgd.launch.diagnosis.rank_state import DiagnosisFiles
 from gosgd.launch.output import figure_format
 from gosgd.launch.placement.address import Address

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from gosgd.configs.loader import Loaded
-from gosgd.gossip.membership.member import Member
+from gosgd.gossip.communication.membership.member import Member
 from gosgd.launch.errors import say
 from gosgd.launch.programs.load_config import import_custom_components, locate_errors
 from gosgd.launch.tools.sweep.combinations import Combination, errors_of_run

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from gosgd.gossip.devices.device_assignment import find_accelerators
+from gosgd.gossip.runtime.devices.device_assignment import find_accelerators
 from gosgd.launch.programs.resources import Resources
 from gosgd.launch.supervisor.exit_message import describe_exit
 from gosgd.launch.supervisor.fork_server import ForkServer, ProcessSpec

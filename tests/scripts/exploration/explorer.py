@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from exploration.host import Killed, MemoryBoard, Process
 from exploration.scripts import Script, UnderDDP
 from exploration.worker import Worker
-from gosgd.gossip.queue.joining_and_leaving import JobOverError
+from gosgd.gossip.communication.queue.first_weights import JobOverError
 from gosgd.trainers.user_scripts.files.job_marks import Stopped
 from gosgd.trainers.user_scripts.synchronous.restart.catch_up import NoMemberLeftError
 

@@ -10,8 +10,8 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from gosgd.gossip.membership.failure_detector import Liveness
-from gosgd.gossip.synchronous.group import GroupBrokenError
+from gosgd.gossip.communication.membership.failure_detector import Liveness
+from gosgd.gossip.methods.balanced_sync.group import GroupBrokenError
 from gosgd.trainers.user_scripts import deviations
 from gosgd.trainers.user_scripts.collectives import roll_call
 from gosgd.trainers.user_scripts.collectives.call import Reduction

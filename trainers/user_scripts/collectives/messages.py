@@ -13,7 +13,7 @@ from datetime import timedelta
 import torch.distributed as dist
 from torch import Tensor
 
-from gosgd.gossip.synchronous.group import GroupBrokenError
+from gosgd.gossip.methods.balanced_sync.group import GroupBrokenError
 from gosgd.trainers.user_scripts.collectives.call import CPU, CollectiveCall
 from gosgd.trainers.user_scripts.collectives.kept_results import KeptResult
 from gosgd.trainers.user_scripts.collectives.operations import (

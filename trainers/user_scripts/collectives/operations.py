@@ -25,7 +25,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.futures import Future
 
-from gosgd.gossip.synchronous.group import GroupBrokenError, text_of
+from gosgd.gossip.methods.balanced_sync.group import GroupBrokenError, text_of
 from gosgd.trainers.diagnosis.waits import Waiting
 from gosgd.trainers.user_scripts import deviations
 from gosgd.trainers.user_scripts.collectives.call import CPU, CollectiveCall, Needs, Restore

@@ -18,7 +18,7 @@ import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import HashStore
 
-from gosgd.gossip.synchronous.group import Group, GroupBrokenError
+from gosgd.gossip.methods.balanced_sync.group import Group, GroupBrokenError
 from gosgd.trainers.user_scripts.collectives.call import CPU
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.ranks.status import END, Status

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
 from gosgd.trainers.run_files.run_directory import RunDirectory, read_object
 from gosgd.trainers.run_files.run_summary import RunSummary
 from gosgd.utils.atomic_files import to_json, write_atomically, write_text_in_job

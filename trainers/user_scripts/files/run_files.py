@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import time
 
-from gosgd.gossip.job import Job
+from gosgd.gossip.runtime.job import Job
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.user_scripts.config import ScriptRun
 from gosgd.trainers.user_scripts.deviations import Deviations

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from enum import Enum, auto
 
-from gosgd.gossip.membership.member import State
+from gosgd.gossip.communication.membership.member import State
+from gosgd.gossip.communication.queue.first_weights import JobOverError
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.methods.replicated_exchange import ReplicatedExchange
-from gosgd.gossip.queue.joining_and_leaving import JobOverError
 from gosgd.trainers.user_scripts.local_steps.meeting import ConsensusMeeting
 from gosgd.trainers.user_scripts.ranks.ranks import RESTART_S, Presence, Ranks
 from gosgd.trainers.user_scripts.ranks.status import Position, Status

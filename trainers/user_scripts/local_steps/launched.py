@@ -13,13 +13,13 @@ from typing import Any
 
 from torch import nn
 
-from gosgd.gossip.job import Job
-from gosgd.gossip.lifecycle.listener import Listener
-from gosgd.gossip.membership.job_directory import JobDirectory
-from gosgd.gossip.membership.job_view import JobView
-from gosgd.gossip.membership.member import JobPhase
+from gosgd.gossip.communication.membership.job_view import JobView
+from gosgd.gossip.communication.membership.member import JobPhase
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.store.relayed_store import supervised_hosts
 from gosgd.gossip.methods import METHODS, Exchange
-from gosgd.gossip.store.relayed_store import supervised_hosts
+from gosgd.gossip.runtime.job import Job
+from gosgd.gossip.runtime.lifecycle.listener import Listener
 from gosgd.trainers.user_scripts.files.job_marks import Stopped
 from gosgd.trainers.user_scripts.files.run_files import RunFiles
 from gosgd.trainers.user_scripts.local_steps.consensus_checkpoint import ConsensusCheckpoint

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from gosgd.gossip.methods import Exchange
-from gosgd.gossip.synchronous.group import GroupBrokenError
+from gosgd.gossip.methods.balanced_sync.group import GroupBrokenError
 from gosgd.trainers.user_scripts.collectives.call import CPU
 from gosgd.trainers.user_scripts.collectives.roll_call import Invitation, RollCalls, Team
 from gosgd.trainers.user_scripts.local_steps.weighted_mean import Contribution, weighted_mean

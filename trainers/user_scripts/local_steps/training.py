@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 from torch import nn
 from torch.optim import Optimizer
 
-from gosgd.gossip.lifecycle.listener import Listener
 from gosgd.gossip.methods import Exchange
+from gosgd.gossip.runtime.lifecycle.listener import Listener
 from gosgd.trainers.user_scripts.collectives.call import CollectiveCall
 from gosgd.trainers.user_scripts.collectives.operations import Situation
 from gosgd.trainers.user_scripts.local_steps.divisions import EqualSteps, StepsBySpeed

@@ -10,9 +10,9 @@ from typing import Any, NamedTuple
 from torch import nn
 
 from gosgd.gossip import build
-from gosgd.gossip.job import Job
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.methods.replicated_exchange import ReplicatedExchange
+from gosgd.gossip.runtime.job import Job
 from gosgd.trainers.user_scripts.config import Steps
 from gosgd.trainers.user_scripts.local_steps.loops import Loop
 from gosgd.trainers.user_scripts.local_steps.same_samples import SameSamplesCheck

@@ -9,8 +9,8 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from gosgd.gossip.weight_means import mean_by_shares, summation_dtype
 from gosgd.gossip.weights.tensor_pieces import as_integers, checksum, pieces
+from gosgd.gossip.weights.weight_means import mean_by_shares, summation_dtype
 from gosgd.trainers.user_scripts.collectives.roll_call import Team
 
 _BUCKET = 1 << 21

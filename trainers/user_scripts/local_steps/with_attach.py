@@ -8,9 +8,9 @@ from typing import Any
 
 from torch import nn
 
-from gosgd.gossip.lifecycle.listener import Listener, StoppedByPeer
-from gosgd.gossip.membership.member import State
+from gosgd.gossip.communication.membership.member import State
 from gosgd.gossip.methods import Exchange
+from gosgd.gossip.runtime.lifecycle.listener import Listener, StoppedByPeer
 from gosgd.trainers.user_scripts.collectives.call import CollectiveCall
 from gosgd.trainers.user_scripts.collectives.operations import Situation
 from gosgd.trainers.user_scripts.local_steps.divisions import EqualSteps

@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from gosgd.gossip.devices.sharded_replicas import GROUP_TIMEOUT
+from gosgd.gossip.weights.sharded_replicas import GROUP_TIMEOUT
 from gosgd.trainers.user_scripts.collectives.script_group import new_script_group
 from gosgd.trainers.user_scripts.ddp_setup import IGNORED, all_gather_integers
 from gosgd.trainers.user_scripts.process import ScriptProcess

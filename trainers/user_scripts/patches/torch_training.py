@@ -27,7 +27,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 from torch.utils.data import DataLoader, IterableDataset
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
-from gosgd.gossip.queue.learning_rate_scaling import closure_in
+from gosgd.gossip.weights.learning_rate_scaling import closure_in
 from gosgd.trainers.user_scripts.call_places import stack
 from gosgd.trainers.user_scripts.process import current_process, current_strategy, in_main_thread
 from gosgd.trainers.user_scripts.strategy import Forward, Function

@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterable, Iterator
 from enum import IntEnum
 from pathlib import Path
 
-from gosgd.gossip.membership.job_directory import no_room
+from gosgd.gossip.communication.membership.shm_directory import no_room
 from gosgd.trainers.user_scripts.ranks.journal_names import is_versioned
 from gosgd.utils.errors import DISK_FULL, UserError
 from gosgd.utils.usable_memory import free_memory

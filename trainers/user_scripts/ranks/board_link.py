@@ -24,9 +24,9 @@ from dataclasses import replace
 from multiprocessing import AuthenticationError
 from typing import Any, NamedTuple
 
-from gosgd.gossip.store.rendezvous import Hosts, listening_address
-from gosgd.gossip.store.signed_records import sign
-from gosgd.gossip.transports.remote.registrar import clone_store
+from gosgd.gossip.communication.store.rendezvous import Hosts, listening_address
+from gosgd.gossip.communication.store.signed_records import sign
+from gosgd.gossip.communication.transports.remote.registrar import clone_store
 from gosgd.trainers.user_scripts.ranks.board import Board, RecordChange, is_for
 from gosgd.trainers.user_scripts.ranks.journal_names import is_journal_data, is_versioned, journal_prefix
 from gosgd.trainers.user_scripts.ranks.record_writer import TICK_S, RecordWriter

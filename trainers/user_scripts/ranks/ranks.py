@@ -11,10 +11,10 @@ from collections.abc import Callable
 from enum import Enum, auto
 from pathlib import Path
 
-from gosgd.gossip.job import Job
-from gosgd.gossip.membership.failure_detector import Address, FailureDetector, Liveness
-from gosgd.gossip.membership.liveness_locks import try_lock, unlock
-from gosgd.gossip.store.rendezvous import listening_address
+from gosgd.gossip.communication.membership.failure_detector import Address, FailureDetector, Liveness
+from gosgd.gossip.communication.membership.liveness_locks import try_lock, unlock
+from gosgd.gossip.communication.store.rendezvous import listening_address
+from gosgd.gossip.runtime.job import Job
 from gosgd.trainers.diagnosis.waits import Wait, Waits
 from gosgd.trainers.user_scripts.ranks.board import BOARD_FOLDER, Board
 from gosgd.trainers.user_scripts.ranks.board_link import BoardLink

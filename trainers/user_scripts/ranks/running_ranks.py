@@ -12,7 +12,7 @@ import pickle
 import time
 from collections.abc import Mapping
 
-from gosgd.gossip.membership.job_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
 from gosgd.trainers.user_scripts.ranks.board import BOARD_FOLDER, Board
 from gosgd.trainers.user_scripts.ranks.signs_of_life import RankProcess, SignsOnBoard, is_stopped
 from gosgd.utils.atomic_files import write_text_in_job

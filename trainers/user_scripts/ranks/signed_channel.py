@@ -14,8 +14,8 @@ from collections.abc import Iterable
 from multiprocessing import AuthenticationError
 from typing import Any
 
-from gosgd.gossip.parameter_server.server_protocol import SocketChannel
-from gosgd.gossip.store.signed_records import sign
+from gosgd.gossip.communication.parameter_server.server_protocol import SocketChannel
+from gosgd.gossip.communication.store.signed_records import sign
 
 SILENCE_S = 5
 """Time after which a silent peer counts as lost."""

@@ -8,7 +8,7 @@ import time
 from pathlib import Path
 from typing import NamedTuple
 
-from gosgd.gossip.membership.liveness_locks import is_held
+from gosgd.gossip.communication.membership.liveness_locks import is_held
 from gosgd.trainers.user_scripts.ranks.board import Board
 from gosgd.trainers.user_scripts.ranks.status import Status
 

@@ -8,7 +8,7 @@ from typing import TypeVar, cast
 
 from torch.distributed import ProcessGroup
 
-from gosgd.gossip.devices.plain_broadcast import broadcast_plain
+from gosgd.gossip.runtime.devices.plain_broadcast import broadcast_plain
 
 Value = TypeVar("Value")
 

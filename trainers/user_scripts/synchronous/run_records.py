@@ -13,10 +13,10 @@ from typing import Any, NoReturn
 
 import torch
 
-from gosgd.gossip.job import Job
-from gosgd.gossip.membership.member import Finish, JobPhase
-from gosgd.gossip.transports.shared_memory import SharedMemory
-from gosgd.gossip.transports.vector_layout import VectorSpec
+from gosgd.gossip.communication.membership.member import Finish, JobPhase
+from gosgd.gossip.communication.transports.shared_memory import SharedMemory
+from gosgd.gossip.communication.transports.vector_layout import VectorSpec
+from gosgd.gossip.runtime.job import Job
 from gosgd.trainers.run_files.run_summary import RunSummary, empty_summary
 from gosgd.trainers.user_scripts.config import BALANCED
 from gosgd.trainers.user_scripts.files.job_marks import Stopped

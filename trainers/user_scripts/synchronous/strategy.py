@@ -16,7 +16,7 @@ from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.optim import Optimizer
 
-from gosgd.gossip.devices.out_of_memory import is_out_of_memory
+from gosgd.gossip.runtime.devices.out_of_memory import is_out_of_memory
 from gosgd.trainers.diagnosis.findings import Finding
 from gosgd.trainers.user_scripts.batch_contents import tensors_in
 from gosgd.trainers.user_scripts.call_places import RoutineUses, is_trainers_own

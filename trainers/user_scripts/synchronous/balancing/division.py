@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import NamedTuple
 
-from gosgd.gossip.synchronous.split import Split, SplitOption, SplitState
+from gosgd.gossip.methods.balanced_sync.split import Split, SplitOption, SplitState
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.synchronous.balancing.account import JobStatistics
 from gosgd.trainers.user_scripts.synchronous.balancing.lag import Lag, step_seconds

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import torch
 
-from gosgd.gossip.synchronous.work_timer import WorkTimer
+from gosgd.gossip.methods.balanced_sync.work_timer import WorkTimer
 from gosgd.trainers.user_scripts.collectives.call import CPU
 from gosgd.trainers.user_scripts.health.data_time import DataTime
 

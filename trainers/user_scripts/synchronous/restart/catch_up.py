@@ -11,7 +11,7 @@ import pickle
 from collections.abc import Callable
 from typing import NamedTuple
 
-from gosgd.gossip.queue.joining_and_leaving import JobOverError
+from gosgd.gossip.communication.queue.first_weights import JobOverError
 from gosgd.trainers.user_scripts import deviations
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.ranks.status import NEVER, START, Position, Status

@@ -17,8 +17,8 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
-from gosgd.gossip.devices.sharded_replicas import Part, Scattered
-from gosgd.gossip.job import Job
+from gosgd.gossip.runtime.job import Job
+from gosgd.gossip.weights.sharded_replicas import Part, Scattered
 from gosgd.trainers.checkpoints import file_format
 from gosgd.trainers.checkpoints.tensor_file import TensorFile
 from gosgd.trainers.run_files.run_directory import packages

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 
-from gosgd.gossip.membership.member import Finish
+from gosgd.gossip.communication.membership.member import Finish
 from gosgd.trainers.user_scripts import deviations
 from gosgd.trainers.user_scripts.collectives.roll_call import LostRankError
 from gosgd.trainers.user_scripts.health.replicas import ReplicaWatch

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from gosgd.gossip.synchronous.commits import Standing
+from gosgd.gossip.methods.balanced_sync.commits import Standing
 from gosgd.gossip.weights.state_tree import from_tree, to_tree
 from gosgd.trainers.user_scripts.ranks.board import Board, only_for
 from gosgd.trainers.user_scripts.ranks.history import History

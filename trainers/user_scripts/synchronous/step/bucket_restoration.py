@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from gosgd.gossip.devices.out_of_memory import DeviceMemory
+from gosgd.gossip.runtime.devices.out_of_memory import DeviceMemory
 from gosgd.trainers.user_scripts.collectives.call import CollectiveCall, Restore
 
 _MARGIN = 0.05

@@ -1,7 +1,7 @@
 """The group in which DDP all-reduces its gradients. Every member gets every sum exactly once, whoever dies meanwhile.
 
 The operations of a backward pass run in the background. Then the members *commit* them by the rule of
-gossip/synchronous/commits.py: each sends all others a report, and one that has all reports knows that all have the
+balanced_sync/commits.py: each sends all others a report, and one that has all reports knows that all have the
 results. After a failure a member either learns that another one has committed, or all repeat the operations together.
 A member that has committed may be busy for long, so it publishes its standing instead of bringing it to the next group.
 
@@ -25,10 +25,10 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.futures import Future
 
-from gosgd.gossip.membership.failure_detector import Liveness
-from gosgd.gossip.synchronous.commits import Action, Commits, Standing, reconcile
-from gosgd.gossip.synchronous.group import GroupBrokenError, text_of
-from gosgd.gossip.synchronous.quorum import may_succeed
+from gosgd.gossip.communication.membership.failure_detector import Liveness
+from gosgd.gossip.methods.balanced_sync.commits import Action, Commits, Standing, reconcile
+from gosgd.gossip.methods.balanced_sync.group import GroupBrokenError, text_of
+from gosgd.gossip.methods.balanced_sync.quorum import may_succeed
 from gosgd.trainers.diagnosis.waits import GRADIENTS
 from gosgd.trainers.user_scripts.collectives.call import CPU, CollectiveCall, Restore
 from gosgd.trainers.user_scripts.collectives.operations import ScriptWork

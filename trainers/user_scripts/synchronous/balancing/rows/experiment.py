@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from gosgd.gossip.devices.out_of_memory import is_out_of_memory
+from gosgd.gossip.runtime.devices.out_of_memory import is_out_of_memory
 from gosgd.trainers.user_scripts.safeguard import describe_error
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.batches import Batch, Inputs
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.computation import Computation

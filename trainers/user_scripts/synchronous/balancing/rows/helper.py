@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from gosgd.gossip.devices.out_of_memory import is_out_of_memory
+from gosgd.gossip.runtime.devices.out_of_memory import is_out_of_memory
 from gosgd.trainers.user_scripts.synchronous.balancing.ledger import MovedWork, WorkLedger
 from gosgd.trainers.user_scripts.synchronous.balancing.rows import partner as kinds
 from gosgd.trainers.user_scripts.synchronous.balancing.rows.batches import Inputs

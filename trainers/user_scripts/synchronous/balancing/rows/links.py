@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from torch import Tensor
 
-from gosgd.gossip.store.signed_records import sign
+from gosgd.gossip.communication.store.signed_records import sign
 from gosgd.trainers.user_scripts.collectives.call import CPU
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks
 from gosgd.trainers.user_scripts.ranks.signed_channel import SILENCE_S, SignedChannel

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import torch
 
-from gosgd.gossip.devices.out_of_memory import DeviceMemory
+from gosgd.gossip.runtime.devices.out_of_memory import DeviceMemory
 from gosgd.utils.usable_memory import available_memory
 
 _USED = 0.85

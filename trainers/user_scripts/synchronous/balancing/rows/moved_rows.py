@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 from torch._C._dynamo.eval_frame import set_eval_frame
 
-from gosgd.gossip.devices.out_of_memory import is_out_of_memory
+from gosgd.gossip.runtime.devices.out_of_memory import is_out_of_memory
 from gosgd.trainers.user_scripts.call_places import place_of
 from gosgd.trainers.user_scripts.journal.recorder import Unwatched
 from gosgd.trainers.user_scripts.ranks.ranks import Ranks

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from gosgd.gossip.synchronous.split import passes
+from gosgd.gossip.methods.balanced_sync.split import passes
 from gosgd.trainers.torch_settings import rng_state
 from gosgd.trainers.user_scripts import deviations
 from gosgd.trainers.user_scripts.synchronous.balancing.division import Division, MovedWorkError

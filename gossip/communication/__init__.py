@@ -1,0 +1,1 @@
+"""How workers find each other and move bytes: membership, transports, message queues and the parameter server."""

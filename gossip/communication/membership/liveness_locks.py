@@ -1,0 +1,113 @@
+"""POSIX record locks on files. The kernel releases them when their process ends, so a released lock proves a death."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import secrets
+import struct
+from pathlib import Path
+
+from gosgd.gossip.communication.membership import open_file_limit
+
+_FLOCK = "hhqqi"  # struct flock of Linux: type, whence, start, length, pid
+
+_held: dict[Path, int] = {}
+"""Descriptors of locked files. Closing another descriptor of the same file would release its lock."""
+
+
+def lock(path: Path) -> None:
+    """Create a file and lock it until `unlock` or the end of this process.
+
+    Forked children (DataLoader workers) do not inherit a record lock, unlike an open-file-description lock, so a
+    released lock proves that this very process has ended. The file is locked before it gets its name, so that no
+    other process finds it unlocked.
+
+    Raises:
+        FileExistsError: the file exists.
+    """
+    draft = path.with_name(f".{secrets.token_hex(8)}")
+    with open_file_limit.explained():
+        descriptor = os.open(draft, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+    try:
+        fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        os.link(draft, path)
+    except BaseException:
+        os.close(descriptor)
+        raise
+    finally:
+        draft.unlink(missing_ok=True)
+    _held[path] = descriptor
+
+
+def unlock(path: Path) -> None:
+    """Release a lock from `lock` or `try_lock`."""
+    descriptor = _held.pop(path, None)
+    if descriptor is not None:
+        os.close(descriptor)
+
+
+def try_lock(path: Path) -> bool:
+    """Lock a file, created if necessary; returns False if a process holds the lock, even this one."""
+    if path in _held:
+        return False
+    descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    try:
+        fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError:
+        os.close(descriptor)
+        return False
+    _held[path] = descriptor
+    return True
+
+
+def keep(folder: Path) -> None:
+    """Protect a folder from systemd-tmpfiles, until `unlock` or the end of this process.
+
+    It removes files from /tmp that are older than some days, but leaves out folders with a BSD lock.
+    """
+    if folder not in _held:
+        with contextlib.suppress(OSError):  # a file system without these locks
+            _held[folder] = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+            fcntl.flock(_held[folder], fcntl.LOCK_SH)
+
+
+def renamed(path: Path, to: Path) -> None:
+    """Record the new path of a file that this process has locked."""
+    _held[to] = _held.pop(path)
+
+
+def unlock_all(folder: Path) -> None:
+    """Release all locks on files of a folder."""
+    for path in [path for path in _held if path.parent == folder]:
+        unlock(path)
+
+
+class LockProbe:
+    """Tells whether a process holds the lock on a file; keeps the file open between calls."""
+
+    def __init__(self, path: Path) -> None:
+        self._own = path in _held
+        with open_file_limit.explained():
+            self._descriptor = -1 if self._own else os.open(path, os.O_RDWR | os.O_CLOEXEC)
+
+    def held(self) -> bool:
+        """Whether the process that locked the file is alive."""
+        if self._own:
+            return True
+        request = struct.pack(_FLOCK, fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
+        answer = fcntl.fcntl(self._descriptor, fcntl.F_GETLK, request)
+        return bool(struct.unpack(_FLOCK, answer)[0] != fcntl.F_UNLCK)
+
+    def close(self) -> None:
+        """Close the file."""
+        if not self._own:
+            os.close(self._descriptor)
+
+
+def is_held(file: Path) -> bool:
+    """Whether a process holds the lock on a file; False if the file does not exist."""
+    with contextlib.suppress(FileNotFoundError), contextlib.closing(LockProbe(file)) as probe:
+        return probe.held()
+    return False

@@ -1,0 +1,464 @@
+"""Thread that exchanges control words and weight vectors with the members of other hosts.
+
+The training thread reads and writes words and slots in memory, as between members of one host, and never waits for the
+network. This thread sends changed words to the other hosts and reads announced vectors. An announcement becomes visible
+to the training thread when its vector has arrived.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import random
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from functools import cache
+from operator import itemgetter
+
+import numpy as np
+
+from gosgd.gossip.communication.membership import control_block
+from gosgd.gossip.communication.membership.control_block import Lanes, Words
+from gosgd.gossip.communication.membership.member import FinalModel, Member, State
+from gosgd.gossip.communication.membership.status import MemberStatus
+from gosgd.gossip.communication.transports.remote.connection import Connection
+from gosgd.gossip.communication.transports.remote.local_host import LocalHost
+from gosgd.gossip.communication.transports.remote.nixl import LinkError
+from gosgd.gossip.communication.transports.remote.remote_member import RemoteMember
+from gosgd.gossip.communication.transports.remote.state_updates import (
+    Codec,
+    HistoryUpdate,
+    MemberAddress,
+    NoteUpdate,
+    StateUpdate,
+    words_for,
+)
+from gosgd.gossip.communication.transports.remote.weight_fetcher import WeightFetcher
+
+_log = logging.getLogger("gosgd")
+
+ABSENCE_S = 15.0
+"""Members that leave do not wait for one that has been silent for this time."""
+SILENCE_S = 5.0
+"""A member that has been silent for this time is out of reach."""
+_FIRST_ANSWER_S = 15.0
+"""A worker reports a member that has not answered for this time since its start."""
+_RECONNECT_S, _RECONNECT_FRACTION = 15.0, 0.25
+"""A silent connection is replaced after this time or after this fraction of the silence, whichever is longer: a member
+that is stopped for a day costs a hundred sockets, not ten thousand."""
+_UPDATE_S, _TRAINING_UPDATE_S = 1.0, 0.25
+"""Time between two updates to a member while no important word changes."""
+_UPDATE_COST_S = 0.002
+"""Lower limit of that time per member of a large job."""
+_BUSY_S, _IDLE_S, _IDLE_FRACTION = 0.002, 0.01, 1 / 8
+"""Pause between two rounds: the shortest, the longest, and the fraction of the time since the last message."""
+_BYTES_PER_ROUND = 32 << 10
+"""Bytes that may arrive between two rounds. Every round interrupts the training thread, so a slow link gets fewer."""
+_IMPORTANT = (
+    control_block.STATE,
+    control_block.FINISHED,
+    control_block.PUBLISHED,
+    control_block.FINAL_MODEL,
+    control_block.SPONSOR,
+)
+"""Words whose changes are sent at once, like announcements and acknowledgements."""
+_ERROR_S = 1.0
+_DEATHS_S = 0.25
+_HISTORY_S = 1.0
+"""Time after which the history of the job is saved again, and sent to one more member."""
+_FINAL_S = 1.0
+_AUDITORS = 8
+"""Members that receive all last control words of a member that ends; the lowest of those that stay audits the mass."""
+_LAST = 1 << 63
+
+
+def pause_between_rounds(quiet_s: float, throughput: float | None) -> float:
+    """Return how long the thread sleeps after a round.
+
+    Args:
+        quiet_s: time since the last message, or 0 while a vector is being read.
+        throughput: bytes per second of recent reads, if there were any.
+    """
+    shortest = _BUSY_S if throughput is None else max(_BUSY_S, _BYTES_PER_ROUND / throughput)
+    return min(_IDLE_S, max(shortest, quiet_s * _IDLE_FRACTION))
+
+
+@cache
+def _read_important(rank: int, lanes: Lanes) -> Callable[[Words], tuple[int, ...]]:
+    """Reads the words whose changes are sent to a rank at once. Cached: every round does this for each member."""
+    own = [lanes.of(rank, block) for block in range(lanes.blocks)]
+    indices = [*_IMPORTANT, *map(control_block.announcement, own)]
+    indices += [control_block.acknowledgement(lanes.total, lane) for lane in own]
+    read: Callable[[Words], tuple[int, ...]] = itemgetter(*indices)
+    return read
+
+
+class NetworkThread(threading.Thread):
+    """Exchanges state and weights with the members of other hosts.
+
+    Args:
+        codec: of the job's messages.
+        fetcher: reads announced vectors; its agent is used only by this thread once it runs.
+        address: returns the present address of this member.
+        host: the members of this host, and the history of the job.
+        after_messages: is called with the time in every round, when the messages of the others have been applied.
+
+    Attributes:
+        members: of other hosts; of those that have ended, only the newest ones of each rank.
+        generations: per rank, one more than the generation of the newest member that has sent its state.
+        note: of this member; the training thread replaces it.
+    """
+
+    def __init__(
+        self,
+        codec: Codec,
+        fetcher: WeightFetcher,
+        address: Callable[[], MemberAddress],
+        host: LocalHost,
+        after_messages: Callable[[float], None],
+    ) -> None:
+        super().__init__(name="gosgd-network", daemon=True)
+        self._codec = codec
+        self._fetcher = fetcher
+        self._current_address = address
+        self._host = host
+        self._after_messages = after_messages
+        self._history = host.history
+        self._me = fetcher.me
+        self._agent = fetcher.agent
+        self._words = fetcher.words
+        self._lanes = fetcher.lanes
+        self.members: dict[Member, RemoteMember] = {}
+        self.generations = [0] * self._lanes.capacity
+        self.note = NoteUpdate(self._me, 0, "")
+        self._new_addresses: list[MemberAddress] = []
+        self._stopping = threading.Event()
+        self._warned = False
+        self._address: MemberAddress | None = None
+        self._serial = 0
+        self._reported: dict[Member, Words] = {}
+        self._replaced: dict[Member, tuple[Connection, float]] = {}
+        self._active_at = 0.0
+        self._checked_at = 0.0
+        self._shared_at = 0.0
+
+    # ---- called by other threads
+
+    def add_member(self, address: MemberAddress) -> None:
+        """Add a member of another host."""
+        self._new_addresses.append(address)
+
+    def stop(self) -> None:
+        """Send this member's last control words to the others, and end."""
+        self._stopping.set()
+        self.join(10.0)
+
+    # ---- the thread
+
+    def run(self) -> None:
+        """Exchange messages until `stop`."""
+        self._agent.bind_thread()
+        pause, reported = 0.0, ""
+        while not self._stopping.wait(pause):
+            try:
+                busy = self._exchange(time.monotonic())
+            except Exception as error:
+                pause = _ERROR_S
+                if repr(error) != reported:
+                    reported = repr(error)
+                    _log.exception("worker %d: exchange with other hosts failed; retrying", self._me.rank)
+            else:
+                quiet = 0.0 if busy else time.monotonic() - self._active_at
+                pause = pause_between_rounds(quiet, self._fetcher.throughput)
+        try:
+            self._send_final_state()
+            self._host.save_history()
+        except Exception:
+            _log.exception("worker %d: its last state did not reach the other hosts", self._me.rank)
+        for remote in self.members.values():
+            remote.connection.close()  # NIXL may crash if the handle of a read is left to the garbage collector
+        self._agent.close()
+
+    def _exchange(self, now: float) -> bool:
+        """One round with every member; returns whether a vector is being read."""
+        while self._new_addresses:
+            self._add_or_update(self._new_addresses.pop())
+        self._receive(now)
+        self._after_messages(now)
+        if now - self._checked_at > _DEATHS_S:
+            self._checked_at = now
+            self._report_deaths()
+            self._drop_ended(now)
+        if now - self._shared_at > _HISTORY_S:
+            self._shared_at = now
+            self._share_history()
+        address = self._current_address()
+        if self._address is None or replace(address, edition=self._address.edition) != self._address:
+            self._address = replace(address, edition=self._address.edition + 1 if self._address else 1)
+        busy = False
+        for remote in list(self.members.values()):
+            if remote.ended:
+                remote.connection.close_when_idle(now)
+                continue
+            try:
+                if self._connected(remote, now):
+                    self._update(remote, now)
+                if remote.reachable:
+                    remote.unread = remote.unread and remote.may_read(self._me, self._words, self._lanes)
+                    busy |= self._fetcher.fetch(remote) or remote.unread
+                    busy |= bool(address.final) and remote.status.final_model == FinalModel.WANTED
+            except LinkError as error:
+                self._disconnect(remote, now, str(error))
+        return busy
+
+    def _connected(self, remote: RemoteMember, now: float) -> bool:
+        """Connect if necessary, and notice that a member is silent.
+
+        Raises:
+            LinkError: the connection has failed or has been silent for too long.
+        """
+        connection = remote.connection
+        if not connection.usable:
+            remote.answer = True
+            return remote.address is not None and connection.open(remote.address.metadata, now)
+        silent = now - max(remote.heard_at, connection.changed_at)
+        limit = max(SILENCE_S, 4 * _UPDATE_COST_S * len(self.members))
+        if silent > limit:
+            self._mark_unreachable(remote, f"silent for {silent:.0f} s")
+        patience = _RECONNECT_S if remote.heard_at > connection.changed_at else limit
+        if silent > max(patience, _RECONNECT_FRACTION * (now - remote.heard_at)) and not connection.reading:
+            raise LinkError(f"silent for {silent:.0f} s")
+        return True
+
+    def _mark_unreachable(self, remote: RemoteMember, reason: str) -> None:
+        if remote.reachable:
+            _log.warning("worker %d: worker %d is unreachable: %s", self._me.rank, remote.member.rank, reason)
+        elif not (remote.serial or self._warned) and self._ignores_this_member(remote):
+            self._warned = True
+            _log.warning(
+                "worker %d: worker %d has started on another host, but does not answer: %s; set UCX_NET_DEVICES to a"
+                " network interface that connects both hosts, and open the ports of UCX_TCP_PORT_RANGE in the"
+                " firewall",
+                self._me.rank,
+                remote.member.rank,
+                reason,
+            )
+        remote.reachable = False
+
+    def _ignores_this_member(self, remote: RemoteMember) -> bool:
+        """Return whether a member that has never answered should have. One of a lost host makes no more steps."""
+        steps = self._history.steps_of(remote.member)
+        if remote.steps_at_first is None:
+            remote.steps_at_first = steps
+        alive = steps is None or steps != remote.steps_at_first
+        return alive and time.monotonic() - remote.heard_at > _FIRST_ANSWER_S
+
+    def _disconnect(self, remote: RemoteMember, now: float, reason: str) -> None:
+        self._mark_unreachable(remote, reason)
+        remote.connection.fail(now, silent_s=now - remote.heard_at)
+
+    # ---- members that have ended
+
+    def _drop_ended(self, now: float) -> None:
+        """Stop connecting to members that have ended, and drop those to which nothing refers any more."""
+        for member, remote in [*self.members.items()]:
+            replaced = self.generations[member.rank] > member.generation + 1
+            # While it can be reached, its last acknowledgements may still arrive.
+            if not remote.ended and self._history.has_ended(member) and (replaced or not remote.reachable):
+                remote.ended = True
+                remote.connection.fail(now)
+            if remote.ended and (remote.forgotten or not remote.serial) and not remote.connection.name:
+                del self.members[member]
+        for member, (connection, opened_at) in [*self._replaced.items()]:
+            if now - opened_at > SILENCE_S:
+                connection.close()
+                del self._replaced[member]
+
+    def _tell_replaced(self, address: MemberAddress, now: float) -> None:
+        """Send the history to a member that has returned too late, so that it ends and its host can join again."""
+        remote = self.members.get(address.member)
+        if address.member in self._replaced or (remote is not None and remote.connection.name):
+            return  # it sends its address again, until it has an answer
+        connection = Connection(self._agent)
+        self._replaced[address.member] = connection, now
+        with contextlib.suppress(LinkError):
+            connection.open(address.metadata, now)
+            connection.send(self._history_message())
+
+    # ---- the history of the job
+
+    def _history_message(self) -> bytes:
+        return self._codec.encode_history(HistoryUpdate(self._me, self._history.to_record()))
+
+    def _share_history(self) -> None:
+        """Save the history, and send it to one member. Every member also gets it when a connection is made."""
+        self._host.save_history()
+        if reached := self._reached():
+            self._try_to_send(random.choice(reached), self._history_message())
+
+    # ---- messages from others
+
+    def _receive(self, now: float) -> None:
+        for message in self._agent.messages():
+            self._active_at = now
+            try:
+                content = self._codec.decode(message)
+            except ValueError as error:
+                _log.debug("worker %d: a message is ignored: %s", self._me.rank, error)
+                continue
+            remote = None
+            if isinstance(content, StateUpdate):
+                remote = self._apply(content, now)
+            elif isinstance(content, HistoryUpdate):
+                if not self._history.has_ended(content.sender):  # a replaced member's last steps are in no weights
+                    self._history.merge(content.record)
+            elif isinstance(content, NoteUpdate):
+                remote = self.members.get(content.member)
+                if remote is not None and content.edition > remote.note_edition:
+                    remote.note, remote.note_edition = content.text, content.edition
+            elif self._history.has_ended(content.member):
+                self._tell_replaced(content, now)
+            else:
+                remote = self._add_or_update(content)
+            if remote is not None:
+                remote.heard_at = now
+                remote.connection.retry_soon()
+
+    def _add_or_update(self, address: MemberAddress) -> RemoteMember | None:
+        if address.member.rank == self._me.rank or self._history.has_ended(address.member):
+            return None
+        remote = self.members.get(address.member)
+        if remote is None:
+            remote = self.members[address.member] = RemoteMember(address.member, Connection(self._agent), address)
+            self._host.save_address(address)
+        if remote.address is not None and address.edition > remote.address.edition:
+            changed = address.metadata != remote.address.metadata
+            remote.address = address
+            if changed and remote.connection.usable:
+                try:
+                    self._agent.connect(address.metadata)  # updates the registered memory
+                except LinkError as error:
+                    self._disconnect(remote, time.monotonic(), str(error))
+        return remote
+
+    def _apply(self, update: StateUpdate, now: float) -> RemoteMember | None:
+        remote = self.members.get(update.member)
+        if update.member == self._me or not (update.ended or (remote is not None and not remote.ended)):
+            return None
+        if remote is None:
+            remote = RemoteMember(update.member, Connection(self._agent), ended=True)
+        if not remote.apply(update, self._me, self._lanes):
+            return None
+        self.members[update.member] = remote
+        self._history.record(update.member, remote.status, update.ended)
+        rank, generation = update.member
+        self.generations[rank] = max(self.generations[rank], generation + 1)
+        remote.answer |= remote.acknowledgements_known  # a leaving member waits for the confirmation
+        if remote.ended:
+            self._try_to_send(remote, self._codec.encode_update(self._state_for(remote)))
+            remote.connection.fail(now)
+        elif remote.connection.usable and not remote.reachable:
+            remote.reachable = remote.answer = True
+            _log.info("worker %d: worker %d is reachable", self._me.rank, rank)
+        return remote
+
+    # ---- messages to others
+
+    def _update(self, remote: RemoteMember, now: float) -> None:
+        """Send this member's state if an important word has changed, or if the last update was some time ago.
+
+        Raises:
+            LinkError: the connection has failed.
+        """
+        assert self._address is not None
+        words = self._words
+        current = (*_read_important(remote.member.rank, self._lanes)(words), self._address.edition)
+        remote.unread |= current != remote.last_sent
+        pause = max(_UPDATE_S, _UPDATE_COST_S * len(self.members))
+        if remote.reachable and MemberStatus(words).state in (State.JOINING, State.ACTIVE, State.LEAVING):
+            pause = max(_TRAINING_UPDATE_S, pause / 4)
+        note = self.note
+        has_news = remote.answer or note.edition != remote.note_sent
+        if has_news or current != remote.last_sent or now > remote.updated_at + pause:
+            if not remote.reachable or current[-1:] != remote.last_sent[-1:]:
+                remote.connection.send(self._codec.encode_address(self._address))
+                for member, last in self._reported.items():
+                    self._send(remote, self._last_state(remote, member, last, complete=False))
+                remote.connection.send(self._history_message())
+            if note.edition and (has_news or not remote.reachable):
+                remote.connection.send(self._codec.encode_note(note))
+                remote.note_sent = note.edition
+            remote.last_sent, remote.answer, remote.updated_at = current, False, now
+            self._send(remote, self._state_for(remote))
+
+    def _state_for(self, remote: RemoteMember) -> StateUpdate:
+        self._serial += 1
+        words = words_for(remote.member.rank, self._words, self._lanes)
+        # A member that has left the queue stays for the final model, whose summary needs its part of the ledger.
+        gone = words[control_block.STATE] == State.GONE
+        holds = words[control_block.FINAL_MODEL] == FinalModel.HELD
+        complete = holds or (gone and remote in self._auditors())
+        if complete:
+            words = self._all_words(self._words) | words
+        return StateUpdate(self._me, self._serial, remote.serial, False, complete, words)
+
+    def _all_words(self, words: Words) -> dict[int, int]:
+        """Return the words that are not 0. Most lanes of a job with many free ranks have never been used."""
+        assert isinstance(words, memoryview)
+        return {int(index): words[index] for index in np.flatnonzero(np.frombuffer(words, dtype=np.uint64))}
+
+    def _auditors(self) -> list[RemoteMember]:
+        return sorted(self._reached(), key=lambda one: one.member)[:_AUDITORS]
+
+    def _last_state(self, remote: RemoteMember, member: Member, words: Words, complete: bool) -> StateUpdate:
+        chosen = words_for(remote.member.rank, words, self._lanes)
+        if complete:
+            chosen = self._all_words(words) | chosen
+        return StateUpdate(member, _LAST, 0, True, complete, chosen)
+
+    def _send(self, remote: RemoteMember, update: StateUpdate) -> None:
+        remote.connection.send(self._codec.encode_update(update))
+
+    def _try_to_send(self, remote: RemoteMember, message: bytes) -> None:
+        try:
+            if remote.connection.usable:
+                remote.connection.send(message)
+        except LinkError as error:
+            self._disconnect(remote, time.monotonic(), str(error))
+
+    def _reached(self) -> list[RemoteMember]:
+        """Members that can receive a message; those that have ended stay `reachable`."""
+        return [remote for remote in [*self.members.values()] if remote.reachable and not remote.ended]
+
+    def _report(self, member: Member, words: Words) -> None:
+        """Send the last state of a member of this host to all others; some of them receive all of its words."""
+        auditors = self._auditors()
+        for remote in self._reached():
+            update = self._last_state(remote, member, words, complete=remote in auditors)
+            self._try_to_send(remote, self._codec.encode_update(update))
+
+    def _report_deaths(self) -> None:
+        ended = self._host.ended()
+        for member, words in ended.items():
+            if member not in self._reported:
+                self._report(member, words)
+        self._reported = ended
+
+    def _send_final_state(self) -> None:
+        """Send this member's last state, and wait briefly for the confirmations."""
+        expected = {}
+        for remote in self._reached():
+            if self.note.edition != remote.note_sent:
+                self._try_to_send(remote, self._codec.encode_note(self.note))
+            update = self._state_for(remote)
+            self._try_to_send(remote, self._codec.encode_update(update))
+            expected[remote] = update.serial
+        self._report(self._me, self._words)
+        deadline = time.monotonic() + _FINAL_S
+        while time.monotonic() < deadline and any(
+            remote.reachable and remote.confirmed < serial for remote, serial in expected.items()
+        ):
+            self._receive(time.monotonic())
+            time.sleep(_BUSY_S)

@@ -1,1 +1,0 @@
-"""Parts of `async_diloco`: the base, compressed packets, their delivery, and the period."""

@@ -1,0 +1,132 @@
+"""Connects the base on its device with the protocol, which knows only bytes in host memory."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from functools import partial
+
+import torch
+from torch import Event
+
+from gosgd.gossip.communication.queue import copying
+from gosgd.gossip.communication.queue.channels import Bytes
+from gosgd.gossip.communication.queue.completion_queue import CompletionQueue
+from gosgd.gossip.communication.transports.base import Transport
+from gosgd.gossip.methods.async_diloco.base_weights import BaseWeights
+from gosgd.gossip.methods.async_diloco.delivery import Delivery, Sizes
+from gosgd.gossip.methods.async_diloco.growth_watch import GrowthWatch
+from gosgd.gossip.methods.async_diloco.outer_step import OuterRule
+from gosgd.gossip.methods.async_diloco.packets import Header
+from gosgd.gossip.weights.divergence import Magnitude
+from gosgd.gossip.weights.flat_parameters import FlatParameters
+from gosgd.gossip.weights.tensor_pieces import checksum
+
+_log = logging.getLogger("gosgd")
+_SMALLEST_LOG, _MOST_PACKETS = 64 << 20, 1024
+"""Packets are kept up to the size of the base. Small models keep more: this many bytes, or packets of each block."""
+
+
+class SharedBase:
+    """The base of one worker, which follows the packets of all. Only `begin` and `finish` wait for a GPU.
+
+    Args:
+        approve: returns whether a packet whose scales have this magnitude may be sent.
+
+    Attributes:
+        backend: has the events of the device.
+    """
+
+    def __init__(
+        self, flat: FlatParameters, weights: BaseWeights, transport: Transport, approve: Callable[[Magnitude], bool]
+    ) -> None:
+        self._flat = flat
+        self._approve = approve
+        self.backend = copying.backend_for(flat.vector)  # type: ignore[attr-defined]
+        self._completions = CompletionQueue()
+        self.weights = weights
+        self.blocks = range(len(weights.blocks))
+        self.delivery = Delivery(transport, self, self._sizes(transport))
+        self._growth = [GrowthWatch() for _ in self.blocks]
+        self._has_warned = False
+
+    def _sizes(self, transport: Transport) -> Sizes:
+        base, count, slot_bytes = self.weights.vector, len(self.blocks), transport.spec.slot_bytes
+        packet_bytes = min(block.packet_bytes(1, base.dtype) for block in self.weights.blocks)
+        return Sizes(
+            blocks=count,
+            slot_bytes=slot_bytes,
+            timed_bytes=min(packet_bytes, slot_bytes),
+            log_bytes=max(base.nbytes // count, min(_SMALLEST_LOG // count, _MOST_PACKETS * packet_bytes)),
+            requests=1 + transport.blocks * slot_bytes * count // base.nbytes,  # enough to fill all lanes
+        )
+
+    def _changed(self, block: int) -> None:
+        for part in self.weights.blocks[block]:
+            if part.start < part.stop:
+                self._flat.write_back(part)
+
+    # ---- calls of the method
+
+    def begin(self) -> None:
+        """Make the weights of this worker the base."""
+        for block in self.blocks:
+            self.weights.take_weights(block)
+        self.delivery.begin(int(checksum(self.weights.vector)))
+
+    def send(self, block: int, header: Header, rule: OuterRule) -> None:
+        """Make a packet from the progress of a block. On a GPU it is added and sent once it is in host memory."""
+        packet = self.weights.make_packet(block, header, rule)
+        self._changed(block)
+        self._completions.add(self.backend.record(), partial(self._send_if_good, block, packet))
+
+    def _send_if_good(self, block: int, packet: torch.Tensor) -> None:
+        magnitude = Magnitude(self.weights.scales(block, packet).float(), None)
+        if not self._approve(magnitude):
+            self.weights.forget_unsent(block)
+            return
+        if self.delivery.complete:
+            self.delivery.send(block, packet.numpy())
+        if self._growth[block].grows(magnitude.read()) and not self._has_warned:
+            self._has_warned = True
+            _log.warning(
+                "worker %d: its updates and their compression error grow exponentially, so training is probably"
+                " unstable; lower outer_lr, outer_momentum or the learning rate",
+                self.delivery.channels.transport.me.rank,
+            )
+
+    def keep_progress(self, block: int) -> None:
+        """Move a block of the base to the weights without a packet, because this worker is alone."""
+        self.weights.take_weights(block)
+        self.delivery.count_without_packet(block)
+
+    def exchange(self, now: float) -> None:
+        """Add the packets that have arrived or are complete, and send what the peers lack."""
+        self._completions.run_completed()
+        self.delivery.exchange(now)
+
+    def finish(self) -> None:
+        """Wait until the device has completed all packets, and add them."""
+        self._completions.finish()
+
+    def reset_weights(self) -> None:
+        """Give the worker the weights of the base."""
+        for block in self.blocks:
+            self.weights.reset_weights(block)
+        self._flat.write_back()
+
+    # ---- calls of the protocol
+
+    def add(self, block: int, packet: Bytes) -> None:
+        """Add a packet to the base and to the weights."""
+        self.weights.add(block, torch.frombuffer(packet, dtype=torch.uint8))
+        self._changed(block)
+
+    def copy(self, block: int) -> tuple[Bytes, Event | None]:
+        """Return a copy of a block of the base, and the event after which it is complete."""
+        return self.weights.copy_block(block).numpy(), self.backend.record()
+
+    def load(self, block: int, data: Bytes) -> None:
+        """Set a block of the base and of the weights to the copy of another worker."""
+        self.weights.load_block(block, torch.frombuffer(data, dtype=torch.uint8))
+        self._changed(block)

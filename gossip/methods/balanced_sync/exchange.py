@@ -1,0 +1,514 @@
+"""Fully synchronous SGD with every batch divided by speed, on workers that may die, freeze and join.
+
+Every row of K is (0, n_1/N, ..., n_M/N), where worker m computes n_m of the N samples of a step. So the update is that
+of one process with the whole batch, up to rounding.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Annotated, Any, ClassVar, Literal, NamedTuple
+
+import torch
+from pydantic import Field
+from torch import Tensor
+
+from gosgd.gossip.communication.membership.member import Finish, JobPhase, State
+from gosgd.gossip.communication.transports.base import Transport
+from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
+from gosgd.gossip.communication.transports.shared_memory import SharedMemory
+from gosgd.gossip.communication_matrices import CENTER, Average, Schedule, Together, all_workers
+from gosgd.gossip.methods.balanced_sync.gradient_sum import GradientSum, Report
+from gosgd.gossip.methods.balanced_sync.group import Group, GroupBrokenError
+from gosgd.gossip.methods.balanced_sync.membership import Membership, StoppedError
+from gosgd.gossip.methods.balanced_sync.split import Split, gaps, passes
+from gosgd.gossip.methods.balanced_sync.training_state import Stateful, TrainingState
+from gosgd.gossip.methods.balanced_sync.work_timer import WorkTimer
+from gosgd.gossip.methods.base import METHODS, Exchange, log
+from gosgd.gossip.methods.method_config import MethodConfig
+from gosgd.gossip.runtime.devices.out_of_memory import is_out_of_memory
+from gosgd.gossip.runtime.kinds.balanced import Balanced
+from gosgd.gossip.weights.added_tensors import CHANGED, KEPT, OUTSIDE, UNFROZEN
+from gosgd.gossip.weights.consensus_error import Consensus
+from gosgd.gossip.weights.tensor_pieces import checksum, pieces
+from gosgd.utils.errors import UserError
+
+_COMPARED_EVERY = 100
+"""Steps between two comparisons of the workers' weights. Different GPUs may round the same update differently."""
+_FINGERPRINT = 0x62616C616E636564
+"""Keeps workers of other methods with the same model out of the job."""
+
+
+class BalancedSyncConfig(MethodConfig):
+    """Options of `balanced_sync`.
+
+    Attributes:
+        split: load balancing of the global batch. `auto`: by measured speed; `equal`: an even split; or one ratio per
+            worker, such as [5, 2, 1] (additional workers get the mean).
+        batch_size: global batch size. null: `data.batch_size` x `train.grad_accum_steps` x the initial number of
+            workers; a resumed run keeps this value.
+        silence_s: seconds (at least three steps) before training continues without an unresponsive or unreachable
+            worker. The worker rejoins when it recovers.
+        timeout_s: seconds before training continues without a worker that responds but does not finish its step.
+    """
+
+    method: Literal["balanced_sync"] = "balanced_sync"
+    split: Literal["auto", "equal"] | list[Annotated[float, Field(ge=0, allow_inf_nan=False)]] = "auto"
+    batch_size: int | None = Field(default=None, ge=1)
+    silence_s: float = Field(default=5.0, ge=1)
+    timeout_s: float = Field(default=300.0, ge=1)
+    averages_gradients: ClassVar[bool] = True
+    records_traces: ClassVar[bool] = False
+    publishes: ClassVar[bool] = False
+
+    def exchanges(self, workers: int) -> Schedule:
+        """All workers and w~ take the mean of the workers after every step, weighted by their parts."""
+        ratio = None if isinstance(self.split, str) or len(self.split) != workers else tuple(self.split)
+        return [Together("every step", Average(all_workers(workers), CENTER, ratio), always=True)]
+
+    def assumption(self) -> str:
+        """Return that the speeds are unknown before the training."""
+        return (
+            "assumes equally fast workers; otherwise each worker's column is weighted by its speed"
+            if self.split == "auto"
+            else ""
+        )
+
+    def copies(self, dimension: int) -> float:
+        """Return 1: the sum of the gradients, beside the local one."""
+        return 1.0
+
+    def check(self, workers: int) -> None:
+        """Check the ratio, and refuse a trace."""
+        if self.trace != "off":
+            raise UserError(
+                f"got trace={self.trace} with balanced_sync, expected off: it is equivalent to single-process"
+                " training, which needs no replay"
+            )
+        if not isinstance(self.split, str) and (len(self.split) != workers or not any(self.split)):
+            raise UserError(
+                f"got split {self.split}, expected auto, equal, or one number for each of"
+                f" the {workers} workers, not all 0"
+            )
+
+
+class Part(NamedTuple):
+    """A micro-batch: the samples for one forward and backward pass.
+
+    Attributes:
+        step: number of updates so far. It selects the batch.
+        samples: the slice of the global batch to compute.
+        fraction: size of this slice relative to the global batch. Multiply a mean loss by it.
+    """
+
+    step: int
+    samples: slice
+    fraction: float
+
+
+@METHODS.register(BalancedSyncConfig)
+class BalancedSync(Exchange):
+    """Synchronous data parallelism, as in DDP, with load balancing, fault tolerance and elastic membership.
+
+    With `compute_gradient`, each global batch is split by worker speed, and a worker failure loses no samples. In any
+    other training loop each worker loads its own batch, and the backward pass averages the gradients of the surviving
+    workers.
+    """
+
+    Options = BalancedSyncConfig
+    options: BalancedSyncConfig
+    kind = Balanced(averages_published=False)
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        device = self.flat.vector.device
+        self._membership = Membership(self.job, self.transport, device, self.options.silence_s, self.options.timeout_s)
+        self._state = TrainingState(self.flat, [self._model, *self._other_modules], self._added.tensors.optimizers)
+        self._split = Split(self.options.split)
+        self._sum = GradientSum(self._membership, self._state, self._split, self._on_gradient, self._on_state)
+        self._timer = WorkTimer(device)
+        self._added.harmless = {CHANGED, KEPT, OUTSIDE, UNFROZEN}  # all workers compute them from the same gradients
+        self._sums_by_itself = True  # whether a backward pass ends with a sum
+        self._sum_is_queued = False
+        self._has_local_gradient = False
+        self._largest_pass: int | None = None
+        self._is_timed = False  # the first step of a process loads and compiles
+        self._weights_differ = False
+        self._idle: set[int] = set()
+        self.status.set_part(0)
+
+    def _open_transport(self) -> Transport:
+        """Open a transport without messages. It carries only the states and the notes of the members."""
+        job, spec = self.job, self._vector_spec()
+        spec = replace(spec, fingerprint=spec.fingerprint ^ _FINGERPRINT, blocks=1, slot_bytes=8)
+        if job.hosts is None:
+            return SharedMemory(job.directory, job.rank, spec)
+        return MultiHost(job.directory, job.rank, spec, job.hosts)
+
+    def _initial_mass(self) -> int:
+        return 0
+
+    def share(self, *objects: Stateful) -> None:
+        """Register objects, such as a scheduler or a `GradScaler`, whose state is sent to joining workers.
+
+        All workers must name the same objects in the same order, before their first step. Weights, buffers and the
+        optimizers of `attach` are always received.
+        """
+        self._state.objects += objects
+
+    def record(self, folder: Path, updates: bool, job_step: Callable[[], int] | None = None) -> None:
+        """Refuse a trace."""
+        raise UserError(
+            "balanced_sync cannot record a trace: the method is equivalent to single-process training, so there is no"
+            " weight exchange to replay"
+        )
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the step of the job."""
+        return {"job_step": self.steps}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Check a state from `state_dict`. The step count is an argument of `start`."""
+        self._check_state(state, "job_step")
+
+    # ---- start
+
+    def start(self, steps: int = 0, interrupted: Callable[[], bool] = lambda: False) -> bool:
+        """Join the job, and take the state of the worker that is furthest. Return whether `steps` has changed by that.
+
+        If `interrupted` ends the wait, this worker has no weights, and `close` lets it leave at once.
+        """
+        self._interrupted = interrupted
+        if self.status.started:
+            return False
+        self._resume(steps)
+        self._start_hook.remove()
+        self._sum.follow_parameters()
+        self.status.become_joining()
+        self._membership.appear(has_state=self.steps > 0 or self._membership.joining.may_begin_with_own_weights())
+        try:
+            self._sum.start(f"{self.me.rank}.{self.me.generation}", self.steps, lambda: self._interrupted())
+        except StoppedError:
+            return False
+        self.status.begin_again()
+        self.status.set_job_phase(JobPhase.BEGUN)
+        self._weights_ready()
+        return self.steps != steps
+
+    def _on_state(self, steps: int) -> None:
+        if steps and not self._added.tensors.optimizers:
+            raise UserError(
+                "this worker has no optimizer into which to load the other workers' optimizer state; call"
+                " gosgd.attach(model, optimizer), or exchange.watch(optimizer) before the first step"
+            )
+        if self.status.state == State.ACTIVE:
+            log.warning(
+                "worker %d: dropped out at step %d and rejoins at step %d; the other workers continued without it",
+                self.me.rank,
+                self.steps,
+                steps,
+            )
+        self.continue_at(steps)
+        self._timer.reset()
+
+    # ---- a loop that lets the exchange divide its batches
+
+    def compute_gradient(
+        self,
+        backward: Callable[[Part], object],
+        samples: int | Callable[[int], int],
+        *,
+        largest_pass: int | None = None,
+        smallest_pass: int = 1,
+        totals: Sequence[Tensor] = (),
+    ) -> None:
+        """Compute the gradient of the global batch together with the other workers, and store it in `.grad`.
+
+            def backward(part):
+                inputs, targets = batch_of(part.step)  # the same on all workers
+                loss = criterion(model(inputs[part.samples]), targets[part.samples])
+                (loss * part.fraction).backward()
+
+            exchange.compute_gradient(backward, samples=256)
+            optimizer.step()
+
+        A worker that was left behind takes the state of the others in this call, so `steps` may have grown after it.
+
+        Args:
+            backward: runs a forward and a backward pass. It may be called any number of times, or not at all. If it
+                runs out of memory, all of this worker's samples are computed again in smaller micro-batches.
+            samples: the global batch size, or a function of the step that returns it.
+            largest_pass: maximum micro-batch size.
+            smallest_pass: minimum micro-batch size, such as 2 with batch normalization; the same on all workers.
+            totals: tensors that `backward` adds to. They are set to 0 first, and end as the sum of all workers.
+
+        Raises:
+            StoppedError: `interrupted` of `start` has returned True while this worker waited for others.
+        """
+        self._prepare_sum()
+        total = self._sum
+        total.follow_parameters()
+        total.totals = totals
+        self._state.note_buffers()
+        total.drop_gradient()
+        self._timer.reset()
+        batch = 0
+
+        def compute(group: Group) -> None:
+            nonlocal batch
+            batch = samples(self.steps) if callable(samples) else samples
+            if not total.held:
+                self._timer.reset()
+            missing = self._own_parts(gaps(batch, total.covered), group, smallest_pass)
+            self._make_passes(backward, missing, batch, largest_pass, smallest_pass)
+
+        def report() -> Report:
+            measured = self._timer.seconds()
+            seconds = self.job.clock.compute_seconds(total.samples, measured if self._is_timed else 0.0)
+            return Report(seconds=seconds, batch=batch, checksum=self._checksum(), began=self.job.clock.step_began())
+
+        try:
+            with self.no_sync():
+                total.run(compute, report)
+        except BaseException as error:
+            self._membership.give_up_group(repr(error))  # a part of the buckets may have been sent
+            self._has_local_gradient = False
+            total.drop_gradient()  # so that the state can be saved
+            raise
+        finally:
+            total.totals = ()
+        self._after_sum()
+        if total.has_fresh_outcome:
+            self._follow_speeds(smallest_pass)
+
+    def skip_measurement(self) -> None:
+        """Keep the time of the present step from counting for this worker's speed. Call it in `backward`."""
+        self._is_timed = False
+
+    def _own_parts(self, missing: Sequence[range], group: Group, smallest: int) -> list[range]:
+        ranks = [member.rank for member in self._membership.members]
+        own = []
+        for gap in missing:
+            parts = self._split.parts(len(gap), ranks, smallest)
+            own.append(gap[sum(parts[: group.rank]) :][: parts[group.rank]])
+        return own
+
+    def _make_passes(
+        self, backward: Callable[[Part], object], parts: list[range], batch: int, largest: int | None, smallest: int
+    ) -> None:
+        total = self._sum
+        while True:
+            limit = min(filter(None, (largest, self._largest_pass)), default=None)
+            todo = [one for part in parts for one in passes(part, limit, smallest)]
+            repeated = [*total.held, *parts]
+            self._timer.start()
+            try:
+                for index, one in enumerate(todo):
+                    if index == len(todo) - 1:
+                        total.overlap_next_pass()
+                    backward(Part(self.steps, slice(one.start, one.stop), len(one) / batch))
+                    total.held.append(one)
+                    total.samples += len(one)
+            except RuntimeError as error:
+                if not is_out_of_memory(error) or len(one) < 2 * smallest:
+                    raise
+                self._largest_pass = -(-len(one) // 2)
+            else:
+                self._timer.stop()
+                return
+            # The buckets that have been sent were complete. All other gradients contain a part of the failed pass.
+            log.warning(
+                "worker %d: out of memory with %d samples; retrying with smaller micro-batches", self.me.rank, len(one)
+            )
+            total.buckets.send_when_ready(None)
+            total.drop_gradient()
+            self._timer.reset()
+            parts = repeated
+
+    def _follow_speeds(self, smallest: int) -> None:
+        reports = self._sum.outcome.reports
+        ranks = [member.rank for member in self._membership.members]
+        samples, seconds = [int(one.samples) for one in reports], [one.seconds for one in reports]
+        own_samples = samples[ranks.index(self.me.rank)]
+        self.status.set_part(own_samples)
+        self._is_timed |= own_samples > 0
+        self._split.observe(ranks, samples, seconds, smallest)
+        if self.job.clock.simulated:
+            self._simulate_step(max(one.began for one in reports), dict(zip(ranks, seconds, strict=True)))
+            seconds = [self._timer.seconds()]  # failure detection stays on the wall clock
+        self._membership.set_step_time(max(seconds), self.options.silence_s)
+        idle = self._split.idle(sum(samples), ranks, smallest)
+        if idle != self._idle and self.evaluates():
+            for rank in sorted(idle - self._idle):
+                self._show(f"worker {rank} gets no samples, because it would only slow the others down")
+            for rank in sorted((self._idle - idle) & {*ranks}):
+                self._show(f"worker {rank} gets samples again")
+        self._idle = idle
+
+    def _simulate_step(self, began: float, seconds: dict[int, float]) -> None:
+        """Report the computation, the sums of the gradients and the buffers, and the commit."""
+        clock = self.job.clock
+        clock.divide_step(began, seconds)
+        clock.all_reduce_gradients(self._sum.buckets.parameters)
+        clock.all_reduce(self.flat.vector[self.flat.parameter_size :].nbytes)
+        clock.all_gather()
+
+    # ---- a loop in which each worker has its own batches
+
+    @contextlib.contextmanager
+    def no_sync(self) -> Iterator[None]:
+        """Context manager that accumulates gradients locally without an all-reduce, like DDP's `no_sync`."""
+        before, self._sums_by_itself = self._sums_by_itself, False
+        try:
+            yield
+        finally:
+            self._sums_by_itself = before
+
+    def _on_gradient(self) -> None:
+        self._has_local_gradient = True
+        if self._sums_by_itself and not self._sum_is_queued:
+            self._sum_is_queued = True
+            self._sum.overlap_next_pass()
+            torch.autograd.Variable._execution_engine.queue_callback(self._average_gradients)
+
+    def _average_gradients(self) -> None:
+        """Replace the gradients by their mean over the workers, at the end of a backward pass."""
+        self._sum_is_queued = False
+        self._sum.samples = 1
+        self._prepare_sum()
+        self._sum.run(lambda group: None, lambda: Report(checksum=self._checksum()))
+        self._after_sum()
+
+    # ---- both kinds of loop
+
+    def _prepare_sum(self) -> None:
+        if self._closed:
+            raise UserError("a gradient was computed after close(); build a new exchange to continue training")
+        if not self.status.started:
+            self.start()
+        if self.status.state == State.JOINING:
+            raise StoppedError(f"worker {self.me.rank} was stopped before it received the model weights")
+
+    def _checksum(self) -> float:
+        if self.steps % _COMPARED_EVERY != _COMPARED_EVERY - 1:
+            return 0.0
+        return float(checksum(self.flat.vector[: self.flat.parameter_size]) % (1 << 52))
+
+    def _after_sum(self) -> None:
+        self._has_local_gradient = False
+        reports = self._sum.outcome.reports
+        self._weights_differ = self._sum.has_fresh_outcome and len({one.checksum for one in reports}) > 1
+
+    def step(self) -> None:
+        """Count the step. The gradients were summed before the optimizer used them.
+
+        Raises:
+            UserError: the last backward pass was inside `no_sync`.
+        """
+        if self._has_local_gradient:
+            raise UserError(
+                "optimizer.step() was called with unsynchronized gradients; run the last backward pass outside"
+                " no_sync()"
+            )
+        self.count_step()
+        self._sum.commits.count_step(self.steps)
+        if self._weights_differ:
+            self._equalize_weights()
+        self._state.note_buffers()
+
+    def _equalize_weights(self) -> None:
+        """Give all workers the weights of the first one, so that differences in rounding do not add up."""
+        self._weights_differ = False
+        log.info(
+            "worker %d: the weights of the workers differ at step %d, and are being resynchronized",
+            self.me.rank,
+            self.steps,
+        )
+        group = self._membership.group
+        assert group is not None
+        try:
+            for piece in pieces(self.flat.vector[: self.flat.parameter_size]):
+                received = piece.clone()  # a failed operation leaves any values
+                group.broadcast(received, source=0)
+                piece.copy_(received)
+        except GroupBrokenError as error:
+            self._membership.give_up_group(str(error))
+        self.flat.write_back()
+
+    def stats(self) -> dict[str, float | None]:
+        """Return this worker's part, speed, sent bytes and time in waits, and the numbers of workers and groups."""
+        return {
+            "part": self.status.part,
+            "speed": self._split.samples_per_second(self.me.rank),
+            "sent_bytes": self._sum.sent_bytes,
+            "waited_s": self._sum.waited_s,
+            "workers": len(self._membership.members),
+            "groups": self._sum.groups,
+        }
+
+    # ---- progress and consensus: every worker has the model of the job
+
+    @property
+    def exchanges_further_tensors(self) -> bool:
+        """True: every tensor with a gradient is kept equal, also if it is unfrozen later."""
+        return True
+
+    @property
+    def job_step(self) -> int:
+        """The number of updates."""
+        return self.steps
+
+    def total_steps(self, earlier: bool = False) -> int:
+        """Return the updates, times the workers with which the job began. Without `earlier`, those of this job."""
+        before = 0 if earlier else max(status.earlier_steps for status in [self.status, *self.transport.all_statuses()])
+        return max(0, self.steps * self.job.workers - before)
+
+    def publish(self) -> None:
+        """Do nothing: no worker needs the weights of another one."""
+
+    def all_published(self, job_step: int) -> bool:
+        """Return True."""
+        return True
+
+    def consensus(self) -> Consensus | None:
+        """Return a copy of this worker's weights, which all workers of its group have."""
+        return Consensus(self.flat.vector.clone(), 0.0, [self.steps] * len(self._membership.members))
+
+    def gather(self, value: Any) -> list[Any] | None:
+        """Return a JSON value of every worker. All workers must call this after the same step.
+
+        Returns:
+            None if the process group has failed or changed since that step, so that others may be past this call.
+        """
+        group = self._membership.group
+        if group is None or not self._sum.has_fresh_outcome:
+            return None
+        try:
+            return group.gather(value)
+        except GroupBrokenError as error:
+            self._membership.give_up_group(str(error))
+            return None
+
+    def evaluates(self) -> bool:
+        """Return whether this worker is the first of its group, or in an elastic job the first of its host."""
+        return self.me == next(filter(self.transport.evaluated_here, self._membership.members), None)
+
+    # ---- end
+
+    def leave(self, timeout_s: float = 60.0, stay: bool = True) -> bool:
+        """Leave the job. A worker that has no weights, or has not started and must not stay, leaves at once."""
+        if self.status.state == State.JOINING or not (self.status.started or stay):
+            self.abandon()
+            return False
+        return super().leave(timeout_s, stay)
+
+    def _leave(self, timeout_s: float) -> bool:
+        return self._membership.leave(self.steps, self.status.finish == Finish.ALL_STEPS_DONE, timeout_s)
+
+    def _close_transport(self) -> None:
+        self._sum.buckets.close()
+        self._membership.close()
+        super()._close_transport()

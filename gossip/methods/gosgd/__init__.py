@@ -1,0 +1,31 @@
+"""GoSGD: workers push their weights with a part of their mass, normally half, to peers (thesis alg. 3 and 4).
+
+Each of the M workers has weights w and a mass lambda, and never waits for another one:
+
+    lambda = 1 / M                                            communication.queue.mass:share_out
+    repeat:                                                   .vector_gossip:VectorGossip.step
+        w = w - lr * gradient(w)                              (the training loop, before it calls `step`)
+        with probability rho:                                 .push_policy:RandomPushes.after_step
+            choose a peer r                                   .peer_selection:chooser
+            lambda = lambda / 2                               .push_policy:PushPolicy.push
+            send (w, lambda) to r                             .protocol:MessageQueue.push
+        for each received (w', lambda'):                      .receiving:poll
+            a = lambda' / (lambda + lambda')                  communication.queue.mass:merge_weight
+            w = (1 - a) * w + a * w'                          communication.queue.copying:WeightCopier.merge
+            lambda = lambda + lambda'                         .protocol:MessageQueue._accept
+    send (w, lambda) to a peer, unless this is the last one   .leaving:leave
+
+The right column names the code for each line, in this package (with a leading dot) or in `gosgd.gossip`. Messages
+conserve sum lambda w, so the last worker ends with the mass-weighted mean of all models. That is the thesis's rule,
+`peers="uniform"`. gosgd adds:
+
+    pushes in proportion to lambda, with the default peers    .push_policy:ProportionalPushes
+    a factor on lr for the mass that misses updates           .compensation:Compensation
+    large models in blocks, each with its own lambda          .push_policy:PushPolicy.push_next
+    an update rule in place of the weighted mean              rules.execution.runner:RuleRunner.merge
+
+A message from s to r is K = I + a (e_r e_s^T - e_r e_r^T) with a = lambda_s / (lambda_s + 2 lambda_r) and the masses
+before the push. Equation (2.11) of the thesis differs, but does not conserve sum lambda w.
+"""
+
+from gosgd.gossip.methods.gosgd.exchange import GoSGD as GoSGD

@@ -1,0 +1,221 @@
+"""Options of `gosgd`, with its communication matrices and simulations."""
+
+from __future__ import annotations
+
+import math
+from typing import Annotated, Any, ClassVar, Literal
+
+import torch
+from pydantic import AfterValidator, Field
+
+from gosgd.gossip.analysis.simulator import Settings, Simulation
+from gosgd.gossip.communication.membership.member import MAX_BLOCKS
+from gosgd.gossip.communication.transports.vector_layout import VectorSpec
+from gosgd.gossip.communication_matrices import Merge, Schedule, WithPeer
+from gosgd.gossip.methods.gosgd.automatic_rate import AUTO, FIRST_RHO
+from gosgd.gossip.methods.gosgd.consensus_simulation import AdaptiveGossipSimulation, GossipSimulation
+from gosgd.gossip.methods.gosgd.peer_selection import ADAPTIVE, UNIFORM, Chooser, check_peers, chooser
+from gosgd.gossip.methods.method_config import MethodConfig
+from gosgd.gossip.rules import UpdateRule
+from gosgd.gossip.rules.execution.loading import NO_TRACE_OF_RULES, create_rule
+from gosgd.utils.errors import UserError
+
+WIRES = {"float32": None, "float16": torch.float16, "bfloat16": torch.bfloat16, "int8": torch.int8}
+_MOST_RHO = 64.0
+_LARGE = 32_000_000
+"""Elements from which `rho: auto` sends fewer messages rather than use more memory than one copy of the weights."""
+_LARGE_RECEIVE_BUFFERS = 3
+"""Of the eight blocks in that copy, those that hold messages from other hosts."""
+
+
+class GoSGDConfig(MethodConfig):
+    """Options of `gosgd`.
+
+    Attributes:
+        rho: communication rate: the average number of messages per local step. Above 1, a worker pushes to several
+            distinct peers per step. `auto` tunes the rate from the measured step time, message cost and network
+            throughput.
+        peers: gossip topology: `exponential` (1, 2, 4, ... ranks ahead, in turn), `ring` (the next worker),
+            `hierarchical` (mostly on this host), or a user-defined function `package.module:name`. With these, workers
+            push in proportion to their mass (push-sum weight), so that slow workers do not accumulate it. `uniform` is
+            the rule of the thesis: after each local step, with probability rho, to a random worker. `adaptive` chooses
+            the times and receivers that lower the consensus error most.
+        slots: number of preallocated message buffers per worker, each holding one block of weights. At least rho x
+            blocks are allocated, and two per block if rho is 1 or more. With `auto`, the buffers of a model with 32M
+            parameters or more total one copy of the weights.
+        blocks: number of blocks that the weights are sent in, one after each step; 0 chooses 1 for small models and up
+            to 8 for large ones. More blocks use less memory.
+        patience: stop sending to a peer that has left a message unread for this many steps.
+        start_timeout_s: seconds to wait for the other workers to start.
+        wire_dtype: message quantization. `float32` is lossless; `int8` uses unbiased stochastic rounding and about a
+            quarter of the bytes; `float16` limits values to 65,504. Messages to joining and from leaving workers are
+            never quantized, and merging uses the model's precision.
+        max_bandwidth: bandwidth limit per worker, in bytes per second. Messages above it are skipped, except those to
+            joining workers and at the end of training.
+        leave_host: with `hierarchical` peers, the probability that a message goes to another host. With more messages
+            per step than there are other workers on this host, more of them go to other hosts.
+        memory: where workers on GPUs store messages: `auto`, in GPU memory if a test between the workers of one host
+            succeeds, else in host memory; `device`, in GPU memory, also between hosts if their network can read it; or
+            `host`.
+        compensate: scale the learning rate so that the consensus model learns as fast as with DDP despite message
+            delays; delayed messages also get less weight. `false` is the original GoSGD algorithm.
+        adopt: whether to also exchange tensors that training changes outside the model's trainable parameters: other
+            parameters of the optimizer, its copies of the weights, and layers that are unfrozen later.
+        rule: an update rule with `merge` or `gradient`, as `module:Class` or as `{name: module:Class, ...}` with its
+            options; in Python also a class or an instance. It implies one block.
+    """
+
+    method: Literal["gosgd"] = "gosgd"
+    rho: Annotated[float, Field(ge=0, le=_MOST_RHO)] | Literal["auto"] = 0.1
+    peers: Annotated[str | Chooser, AfterValidator(check_peers)] = "exponential"
+    slots: int = Field(default=4, ge=1, le=64)
+    blocks: int = Field(default=0, ge=0, le=MAX_BLOCKS)
+    patience: int = Field(default=50, ge=1)
+    start_timeout_s: float = Field(default=120.0, gt=0)
+    wire_dtype: Literal["float32", "float16", "bfloat16", "int8"] = "float32"
+    max_bandwidth: float | None = Field(default=None, gt=0)
+    leave_host: float = Field(default=0.1, ge=0, le=1)
+    memory: Literal["auto", "device", "host"] = "auto"
+    compensate: bool = True
+    adopt: bool = True
+    rule: Any = None
+    not_inherited: ClassVar[tuple[str, ...]] = ("rule",)  # a rule of `matrix` has other hooks
+
+    @classmethod
+    def long_form(cls, key: str, value: Any) -> Any:
+        return {"name": value} if key == "rule" and isinstance(value, str) else value
+
+    @property
+    def has_rule(self) -> bool:
+        """Whether there is an update rule."""
+        return self.rule is not None and not self._is_custom_option("rule")
+
+    def update_rule(self) -> UpdateRule | None:
+        """Create the update rule, if there is one."""
+        return create_rule(self.rule, "gosgd") if self.has_rule else None
+
+    def check_sharding(self) -> None:
+        """Raise a `UserError` if the options do not work with a sharded model."""
+        if self.has_rule:
+            raise UserError(
+                "got an update rule with a sharded model, expected only one of them, because a rule needs all weights;"
+                " use train.replicate instead of train.shard"
+            )
+
+    @property
+    def first_rho(self) -> float:
+        """The rate with which a job begins, and for which its figures are computed."""
+        return FIRST_RHO if self.rho == "auto" else self.rho
+
+    def saves_memory(self, dimension: int) -> bool:
+        """Return whether messages are skipped instead of adding slots for them, for weights of D elements."""
+        return self.rho == "auto" and dimension >= _LARGE
+
+    def check(self, workers: int) -> None:
+        """Check the function for `peers`, the update rule, and that a trace can be replayed."""
+        if self.update_rule() is not None:
+            if self.trace != "off":
+                raise UserError(NO_TRACE_OF_RULES)
+            if self.blocks > 1:
+                raise UserError(
+                    f"got blocks={self.blocks} with an update rule, which needs all weights; expected 0 or 1"
+                )
+        if self.trace != "off" and self.wire_dtype != "float32":
+            raise UserError(
+                f"got wire_dtype={self.wire_dtype} with trace={self.trace}, expected float32: quantized messages"
+                " cannot be replayed"
+            )
+        if self.peers != ADAPTIVE:
+            chooser(self.peers)
+        elif self.first_rho > 1:
+            raise UserError(f"got rho={self.first_rho:g} with peers=adaptive, expected at most 1")
+
+    def check_simulated_time(self) -> None:
+        if self.rho == AUTO:
+            raise UserError(
+                "exchange.rho=auto cannot run in simulated time, because it measures wall-clock time; set a number,"
+                " such as exchange.rho=0.1"
+            )
+
+    def blocks_of(self, dimension: int) -> int:
+        """Return the number of blocks that weights of D elements are exchanged in."""
+        return self.chosen_blocks() or super().blocks_of(dimension)
+
+    def chosen_blocks(self) -> int:
+        """Return the option `blocks`, or 1 with an update rule."""
+        return 1 if self.has_rule else self.blocks
+
+    def message_memory(self) -> str:
+        """Return the option `memory`."""
+        return self.memory
+
+    def message_slots(self, dimension: int) -> int:
+        """Return `slots`, or more if a worker copies more blocks than that after each step.
+
+        From rho = 1 on it copies all blocks after each step, while some receivers have not read the last copies yet.
+        """
+        blocks = self.blocks_of(dimension)
+        if self.saves_memory(dimension):
+            return max(self.slots, blocks)
+        if self.first_rho >= 1:
+            return max(self.slots, 2 * blocks)
+        return max(self.slots, math.ceil(self.first_rho * blocks))
+
+    def slots_between_hosts(self, dimension: int) -> int:
+        """Return the slots of a worker in a job on several hosts, where `receive_buffers` need memory too."""
+        slots = self.message_slots(dimension)
+        return max(self.slots, slots - _LARGE_RECEIVE_BUFFERS) if self.saves_memory(dimension) else slots
+
+    def receive_buffers(self, dimension: int, workers: int) -> int:
+        """Return the number of messages that other hosts send in one step, and at least `slots`."""
+        if self.saves_memory(dimension):
+            return _LARGE_RECEIVE_BUFFERS
+        return max(self.slots, min(math.ceil(self.first_rho), workers - 1) * self.blocks_of(dimension))
+
+    def copies(self, dimension: int) -> float:
+        """Return the number of copies of the weights in the slots of a worker."""
+        return self.message_slots(dimension) / self.blocks_of(dimension)
+
+    def highest_rate(self, workers: int) -> float:
+        """Return the most exchanges of a worker per step, which is one with every other worker."""
+        return 1.0 if self.peers == ADAPTIVE else min(float(workers - 1), _MOST_RHO)
+
+    def message_bytes(self, dimension: int, dtype: torch.dtype, buffers: int = 0) -> int:
+        """Return the bytes of a message with weights of D elements, of which the last `buffers` are buffers."""
+        wire_dtype, blocks = WIRES[self.wire_dtype], self.blocks_of(dimension)
+        return VectorSpec(dimension, dtype, wire_dtype=wire_dtype, blocks=blocks, buffers=buffers).message_bytes()
+
+    def exchanges(self, workers: int) -> Schedule:
+        """Return a push and its merge at equal masses. The weight is a = 1/3, or less with several messages."""
+        rate = min(self.first_rho, workers - 1)
+        parts = max(1, math.ceil(rate)) + 2
+        event = f"a message from worker 1 to worker 2 at equal masses, a = 1/{parts}"
+        rule = WithPeer(event, lambda sender, receiver: Merge(receiver, sender, 1 / parts), rate, exact=False)
+        return [rule] if workers > 1 else []
+
+    def simulation(self, settings: Settings) -> Simulation:
+        """Return a simulation that includes the masses of workers and messages."""
+        if self.peers == ADAPTIVE:
+            return AdaptiveGossipSimulation(self.first_rho, settings)
+        return GossipSimulation(self.first_rho, settings, chooser(self.peers), proportional=self.peers != UNIFORM)
+
+    evaluates_other_hosts: ClassVar[bool] = True
+    earlier_values: ClassVar = {"compensate": False}
+    variants: ClassVar[dict[str, Any]] = {
+        "": {"peers": "exponential"},
+        "uniform": {"peers": UNIFORM},
+        "adaptive": {"peers": ADAPTIVE},
+    }
+
+    @classmethod
+    def at_rate(cls, rate: float) -> dict[str, Any]:
+        return {"rho": rate}
+
+    @classmethod
+    def automatic(cls) -> dict[str, Any]:
+        return {"rho": AUTO}
+
+    def assumption(self) -> str:
+        if self.rho != AUTO:
+            return ""
+        return f"rho auto: the rate is tuned during training; these results assume the initial rate, {FIRST_RHO:g}"

@@ -1,0 +1,55 @@
+"""GoSGD's receive path: merges the messages that have arrived, and sends initial weights to joining workers."""
+
+from __future__ import annotations
+
+import time
+
+from gosgd.gossip.communication.membership.member import State
+from gosgd.gossip.communication.membership.status import any_joining
+from gosgd.gossip.communication.queue.mass import split
+from gosgd.gossip.communication.queue.message import Peer
+from gosgd.gossip.methods.gosgd.protocol import MessageQueue
+
+_PASS_ON_S = 3.0
+_ACTIVE = int(State.ACTIVE)  # compared after every step; a look-up in an Enum takes longer than reading the state
+
+
+def poll(queue: MessageQueue, step: int) -> None:
+    """Discover new workers, merge messages, bootstrap joining workers and remove dead ones, after every step."""
+    queue.discover()
+    queue.poll()
+    if queue.status.state == _ACTIVE:
+        queue.mint()
+        if any_joining(queue.peer_statuses):
+            bootstrap(queue, step)
+    queue.check_members(time.monotonic())
+
+
+def bootstrap(queue: MessageQueue, step: int) -> None:
+    """Send weights to joining workers that have no message yet. They do nothing until all blocks have arrived."""
+    for peer in queue.peers:
+        if _wants_weights(queue, peer):
+            blocks = range(len(queue.masses))
+            for block in [*blocks[peer.next_block :], *blocks[: peer.next_block]]:
+                _, shares = split(queue.masses[block])
+                if not queue.has_unread(peer, block) and queue.push(peer, shares, step, block):
+                    peer.next_block = block + 1
+
+
+def _wants_weights(queue: MessageQueue, peer: Peer) -> bool:
+    joining = peer.state() == State.JOINING and peer in queue.reachable()
+    return joining and queue.joining.may_send_first_weights(peer.member)
+
+
+def pass_weights_on(queue: MessageQueue, step: int) -> None:
+    """Send the weights that have just arrived from another host to the joining workers of this one, before a step.
+
+    Unlike the other functions this one waits, because the slots may hold only a part of the blocks.
+    """
+    transport = queue.transport
+    deadline = time.monotonic() + _PASS_ON_S
+    while time.monotonic() < deadline and any(
+        transport.same_host(transport.me, peer.member) and _wants_weights(queue, peer) for peer in queue.peers
+    ):
+        poll(queue, step)
+        time.sleep(0.001)

@@ -1,0 +1,109 @@
+"""Gossip with an update rule: when its hooks run, and where its state comes from."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from torch import Event, Tensor
+from torch.optim import Optimizer
+
+from gosgd.gossip.communication.membership.member import State
+from gosgd.gossip.communication.queue.message import MessageId
+from gosgd.gossip.methods.gosgd.vector_gossip import VectorGossip
+from gosgd.gossip.rules.execution.loading import NO_TRACE_OF_RULES
+from gosgd.gossip.rules.execution.runner import RuleRunner
+from gosgd.utils.errors import UserError
+
+
+class RuleGossip(VectorGossip):
+    """Adds the option `rule`. The rule only changes the weights, so the mass is accounted for as without it."""
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self.rule_runner: RuleRunner | None = None
+        if (rule := self.options.update_rule()) is not None:
+            self.rule_runner = RuleRunner(rule, self.flat, self.job, None, lambda line: self._show(line))
+        self._saved_rule: dict[str, Any] | None = None
+        self._recoveries_at_init: int | None = None
+
+    def overlap(self, optimizer: Optimizer) -> None:
+        """Also let the rule change the gradients of this optimizer."""
+        super().overlap(optimizer)
+        if self.rule_runner is not None:
+            self.rule_runner.attach(optimizer, self._change_gradient)
+
+    def record(self, folder: Path, updates: bool, job_step: Callable[[], int] | None = None) -> None:
+        """Record this worker's messages for `gosgd replay`, which is impossible with an update rule."""
+        if self.rule_runner is not None:
+            raise UserError(NO_TRACE_OF_RULES)
+        super().record(folder, updates, job_step)
+
+    def start(self, steps: int = 0, interrupted: Callable[[], bool] = lambda: False) -> bool:
+        """Join the job, and initialize the rule with the first weights; see `PeerExchange.start`."""
+        received = super().start(steps, interrupted)
+        if self.rule_runner is not None:
+            self._prepare_rule()
+        return received
+
+    def _prepare_rule(self) -> RuleRunner:
+        """Return the runner, with a state. Like that of the optimizer, it is reset after the weights have diverged."""
+        runner = self.rule_runner
+        assert runner is not None
+        if self._recoveries_at_init != self.recoveries:
+            self._recoveries_at_init = self.recoveries
+            runner.start(self.steps, None)
+            saved, self._saved_rule = self._saved_rule, None
+            if saved is not None and runner.can_restore(saved, None):
+                runner.restore(saved)
+            elif self.steps and runner.overrides("init"):
+                self._show(
+                    f"warning: worker {self.me.rank} initializes the rule's state at step {self.steps}, because it has"
+                    " taken a peer's weights, or has no saved state for this rule and number of workers"
+                )
+        runner.begin_step(self.steps)
+        return runner
+
+    def _change_gradient(self) -> None:
+        if self.steps == 0 and not self.status.started:
+            self.start()
+        self._prepare_rule().change_gradient(None)
+
+    def count_step(self) -> None:
+        """Count a local step, whose update must have used the rule's gradient; see `Exchange.count_step`."""
+        if self.rule_runner is not None:
+            self.rule_runner.end_step(self.steps)
+        super().count_step()
+
+    def _merge_weights(self, slot: Tensor, weight: float, staleness: int, message_id: MessageId) -> Event | None:
+        if self.rule_runner is None or not self.rule_runner.overrides("merge") or not self._is_gossip(message_id):
+            return super()._merge_weights(slot, weight, staleness, message_id)
+        load = partial(self._copier.merge, slot, weight, self.steps, overwrite=True)
+        return self._prepare_rule().merge(load, message_id.sender.rank, staleness, weight)
+
+    def _is_gossip(self, message_id: MessageId) -> bool:
+        """Return False for first weights, for the hand-over of a leaving worker, and for a returned message."""
+        sender = message_id.sender
+        both_stay = self.status.state == State.ACTIVE and self.view.status(sender).state < State.LEAVING
+        return both_stay and sender != self.me
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the job's progress, the state of the random generator, and that of the update rule."""
+        state = super().state_dict()
+        if self.rule_runner is not None:
+            state["rule"] = self._prepare_rule().state_dict() if self.status.started else self._saved_rule
+        return state
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore the result of `state_dict`. Call it before `start`."""
+        super().load_state_dict(state)
+        if self.rule_runner is not None:
+            self._saved_rule, self._recoveries_at_init = state.get("rule"), None
+
+    def release(self, last: bool) -> None:
+        """Do the second half of `close`, and remove the rule's hooks."""
+        if self.rule_runner is not None:
+            self.rule_runner.close()
+        super().release(last)

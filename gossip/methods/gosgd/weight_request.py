@@ -1,0 +1,54 @@
+"""Replacement of a gossip worker's weights by those of a peer: the worker joins the job again, and keeps its mass."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from torch import Tensor
+
+from gosgd.gossip.communication.membership.member import State
+from gosgd.gossip.communication.queue import first_weights
+from gosgd.gossip.methods.gosgd import receiving
+from gosgd.gossip.methods.gosgd.protocol import MessageQueue
+from gosgd.gossip.runtime.health.recovery import Replacement
+from gosgd.gossip.weights.flat_parameters import FlatParameters
+
+_ALL_LOST_S = 1.0
+"""Time for which all peers must be without weights. One of them may just be receiving some."""
+
+
+class WeightRequest:
+    """Asks the peers for weights and waits for them."""
+
+    def __init__(self, queue: MessageQueue, flat: FlatParameters) -> None:
+        self._queue = queue
+        self._flat = flat
+        self._received: Tensor | None = None
+
+    def wait(self, step: int, patience_s: float, interrupted: Callable[[], bool]) -> Replacement:
+        """Wait until all blocks of the weights have arrived, or no peer has any. A later call continues the wait."""
+        queue = self._queue
+        if not queue.status.steps_made:  # the peers would take it for a new worker, which has had its message
+            return Replacement.IMPOSSIBLE
+        if queue.status.state == State.ACTIVE:
+            queue.finish()
+            queue.status.join_again()
+        elif self._received is not None:  # the steps since the last call were computed with bad weights
+            self._flat.load(self._received)
+            self._received = None
+        clock = queue.transport.clock
+        began = clock.polling_time()
+        others_had_weights = began
+        while True:
+            receiving.poll(queue, step)
+            if queue.status.state == State.ACTIVE:
+                return Replacement.DONE
+            now = clock.polling_time()
+            if not first_weights.weights_are_lost(queue):
+                others_had_weights = now
+            elif not queue.peers or now - others_had_weights > _ALL_LOST_S:
+                return Replacement.IMPOSSIBLE
+            if interrupted() or others_had_weights - began > patience_s:
+                self._received = self._flat.vector.to("cpu", copy=True)
+                return Replacement.PENDING
+            clock.idle(0.001)

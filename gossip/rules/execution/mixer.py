@@ -1,0 +1,117 @@
+"""The function `mix` that a rule receives."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import NoReturn
+
+import torch
+from torch import Tensor
+
+from gosgd.gossip.communication_matrices import Mix
+from gosgd.gossip.rules.execution.call_check import CallCheck
+from gosgd.gossip.rules.execution.loading import NO_MIX
+from gosgd.gossip.schedules.neighbour_exchange import NeighbourExchange
+from gosgd.gossip.weights.weight_means import summation_dtype
+from gosgd.utils.errors import ConfigError
+
+
+@dataclass(frozen=True)
+class Mixer:
+    """Implements `MixFunction` for one call of a hook.
+
+    Attributes:
+        where: the hook and the step, for messages.
+        calls: None if this is the only worker.
+    """
+
+    where: str
+    move: Mix
+    rank: int
+    neighbours: NeighbourExchange
+    calls: CallCheck | None
+
+    def __call__(self, *tensors: Tensor, decode: Callable[..., Tensor] | None = None) -> Tensor:
+        call = f"mix({', '.join(map(describe_tensor, tensors))}{', decode' if decode else ''}) in {self.where}"
+        _check_tensors(call, tensors)
+        if decode is None and (len(tensors) > 1 or not tensors[0].is_floating_point()):
+            raise ConfigError(
+                f"rule: got {call}, expected one floating-point tensor, or decode= to compute one from the arguments"
+                " of mix"
+            )
+        self._compare(call)
+        if decode is not None:
+            return self._mix_decoded(tensors, decode)
+        mixed = tensors[0].detach().clone(memory_format=torch.contiguous_format)
+        self.neighbours.mix(self.move, {self.rank + 1: mixed.view(-1)})
+        return mixed
+
+    def gather(self, tensor: Tensor) -> dict[int, Tensor]:
+        call = f"mix.gather({describe_tensor(tensor)}) in {self.where}"
+        _check_tensors(call, [tensor])
+        self._compare(call)
+        gathered = {self.rank: tensor.clone()}
+        for row, received in self.neighbours.gather(self.move, _pack([tensor])):
+            (gathered[row - 1],) = _unpack(received, [tensor])
+        return dict(sorted(gathered.items()))
+
+    def _compare(self, call: str) -> None:
+        if self.calls is not None:
+            row = self.rank + 1
+            readers, sources = self.move.messages
+            self.calls.announce(call, [int(peer) - 1 for peer in (*sources[readers == row], *readers[sources == row])])
+            self.calls.wait()
+
+    def _mix_decoded(self, tensors: Sequence[Tensor], decode: Callable[..., Tensor]) -> Tensor:
+        shares = self.move.matrix[self.rank + 1].tolist()
+        message = _pack(tensors)
+        own = decode(*_unpack(message, tensors))
+        if not isinstance(own, Tensor) or not own.is_floating_point():
+            raise ConfigError(
+                f"rule: got {describe_tensor(own)} from decode in {self.where}, expected a floating-point tensor"
+            )
+        dtype = own.dtype
+        total: Tensor = own.to(summation_dtype(dtype)) * shares[self.rank + 1]
+        del own  # it has the size of the weights
+        for source, received in self.neighbours.gather(self.move, message):
+            total.add_(decode(*_unpack(received, tensors)), alpha=shares[source])
+        return total.to(dtype)
+
+
+class NoMixer:
+    """The argument `mix` with GoSGD."""
+
+    def __call__(self, *tensors: Tensor, **options: object) -> NoReturn:
+        raise ConfigError(f"rule: {NO_MIX}")
+
+    gather = __call__
+
+
+def _check_tensors(call: str, tensors: Sequence[Tensor]) -> None:
+    if not all(isinstance(tensor, Tensor) and tensor.layout == torch.strided for tensor in tensors):
+        raise ConfigError(f"rule: got {call}, expected dense tensors; send a number as torch.tensor(number)")
+    if not any(tensor.numel() for tensor in tensors):
+        raise ConfigError(f"rule: got {call}, expected at least one element in the tensors passed to mix")
+
+
+def describe_tensor(value: object) -> str:
+    """Return a text such as `float32[10]`, or the type of anything but a tensor."""
+    if not isinstance(value, Tensor):
+        return type(value).__name__
+    return f"{str(value.dtype).removeprefix('torch.')}{list(value.shape)}"
+
+
+def _pack(tensors: Sequence[Tensor]) -> Tensor:
+    """Join the bytes of tensors, so that each neighbour gets one message."""
+    dense = [tensors[0].new_empty(tensor.shape, dtype=tensor.dtype).copy_(tensor) for tensor in tensors]
+    return torch.cat([tensor.view(-1).view(torch.uint8) for tensor in dense])
+
+
+def _unpack(message: Tensor, like: Sequence[Tensor]) -> list[Tensor]:
+    """Invert `_pack`. The results are copies, because a view needs aligned memory and `decode` may change them."""
+    parts = torch.split(message, [tensor.nbytes for tensor in like])
+    return [
+        part.to(tensor.device, copy=True).view(tensor.dtype).view(tensor.shape)
+        for part, tensor in zip(parts, like, strict=True)
+    ]

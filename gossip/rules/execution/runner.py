@@ -1,0 +1,275 @@
+"""Calls the hooks of an update rule for one worker, and keeps the rule's state."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+import torch
+import torch.distributed as dist
+from torch import Event, Tensor
+from torch.optim import Optimizer
+
+from gosgd.gossip.communication_matrices import Mix
+from gosgd.gossip.rules.base import Message, State, UpdateRule
+from gosgd.gossip.rules.execution.call_check import CallCheck
+from gosgd.gossip.rules.execution.loading import accepts, check_matrix, overrides
+from gosgd.gossip.rules.execution.mixer import Mixer, NoMixer, describe_tensor
+from gosgd.gossip.rules.execution.parameter_vectors import ParameterVectors
+from gosgd.gossip.rules.execution.update_hook import UpdateHook
+from gosgd.gossip.runtime.job import Job
+from gosgd.gossip.schedules.neighbour_exchange import NeighbourExchange
+from gosgd.gossip.weights.flat_parameters import FlatParameters
+from gosgd.gossip.weights.state_tree import from_tree, to_tree
+from gosgd.utils.errors import ConfigError, UserError
+
+
+class RuleRunner:
+    """The update rule of one worker.
+
+    Args:
+        neighbours: None for GoSGD.
+        show: prints a line for the user.
+
+    Attributes:
+        hooks_updates: whether `attach` installs an `UpdateHook`.
+        after_gradient: is called when the rule has replaced the gradients.
+    """
+
+    def __init__(
+        self,
+        rule: UpdateRule,
+        flat: FlatParameters,
+        job: Job,
+        neighbours: NeighbourExchange | None,
+        show: Callable[[str], None],
+    ) -> None:
+        self._rule = rule
+        rule.rank, rule.workers, rule.shapes = job.rank, job.workers, dict(flat.parameter_shapes)
+        self._name = type(rule).__name__
+        self._flat = flat
+        self._vectors = ParameterVectors(flat)
+        self._neighbours = neighbours
+        self._show = show
+        self._identity = Mix(range(job.workers + 1), np.eye(job.workers + 1))
+        self._gradient_takes_mix = accepts(rule, "gradient", 4)
+        self.hooks_updates = neighbours is not None or self.overrides("gradient")
+        self.after_gradient: Callable[[], None] = lambda: None
+        self._optimizers: list[Optimizer] = []
+        self._hooks: list[UpdateHook] = []
+        self._calls: CallCheck | None = None
+        self._state: State = {}
+        self._attributes: dict[str, object] = {}
+        self._first_move: Mix | None = None
+        self._gradient_step: int | None = None
+
+    def overrides(self, hook: str) -> bool:
+        """Return whether the rule has its own version of a hook. The default ones need no copies of the weights."""
+        return overrides(self._rule, hook)
+
+    def attach(self, optimizer: Optimizer, before_update: Callable[[], None]) -> None:
+        """Call `before_update` in every step of an optimizer.
+
+        Raises:
+            UserError: the rule changes gradients, and this is not the one optimizer of the exchanged parameters.
+        """
+        if optimizer in self._optimizers:
+            return
+        trains_model = any(self._flat.exchanges(one) for group in optimizer.param_groups for one in group["params"])
+        if self.overrides("gradient") and (self._hooks or not trains_model):
+            got = "a second optimizer" if self._hooks else "an optimizer of other tensors"
+            raise UserError(
+                f"rule {self._name}: got {got}, expected one optimizer of the model's parameters, because `gradient`"
+                " takes all their gradients at once; use parameter groups"
+            )
+        self._optimizers.append(optimizer)
+        if self.hooks_updates:
+            self._hooks.append(UpdateHook(optimizer, before_update))
+
+    @torch.no_grad()
+    def start(self, step: int, group: dist.ProcessGroup | None) -> None:
+        """Create the initial state. `group` is for `CallCheck`, and None for a single worker."""
+        self._calls = None if group is None else CallCheck(self._name, group)
+        for hook in self._hooks:
+            hook.take_over_scaling()
+        self.begin_step(step)
+        with self._without_autocast():
+            self._state = self._rule.init(self._vectors.weights()) if self.overrides("init") else {}
+        if not isinstance(self._state, dict):
+            raise ConfigError(f"rule {self._name}: got {describe_tensor(self._state)} from init, expected a dict")
+        self._split_state()  # fails now instead of at the first checkpoint
+        self._attributes = self._attribute_versions()
+
+    def _without_autocast(self) -> torch.autocast:
+        """Hooks may run inside a script's autocast block, where a matmul would round the rule's state."""
+        return torch.autocast(self._flat.vector.device.type, enabled=False)
+
+    # ---- steps
+
+    def begin_step(self, step: int) -> None:
+        """Set the rule's `step` and `lr`."""
+        self._rule.step = step
+        if self._optimizers and (lr := self._optimizers[0].param_groups[0].get("lr")) is not None:
+            self._rule.lr = float(lr)
+
+    def check_matrix(self, move: Mix) -> None:
+        """Raise a `UserError` if the rule has no meaning with the matrix of a round."""
+        self._first_move = self._first_move or move
+        check_matrix(self._rule, move, self._first_move)
+
+    @torch.no_grad()
+    def change_gradient(self, move: Mix | None) -> None:
+        """Replace the gradients by those of the rule. `move` is None if the schedule leaves this round out."""
+        if self._gradient_step == self._rule.step:
+            raise ConfigError(
+                f"rule {self._name}: got a second gradient in step {self._rule.step}, expected one; call"
+                " exchange.step() after each update, and do not use an optimizer that evaluates its closure several"
+                " times, such as LBFGS"
+            )
+        self._gradient_step = self._rule.step
+        vectors = self._vectors
+        mix = [self._mixer("gradient", move or self._identity)] if self._gradient_takes_mix else []
+        vectors.set_gradient(self._call("gradient", vectors.gradient(), vectors.weights(), self._state, *mix))
+        self.after_gradient()
+
+    def end_step(self, step: int) -> None:
+        """Check that the update has used the rule's gradient."""
+        self._rule.step = step
+        if self.overrides("gradient") and self._gradient_step != step:
+            raise ConfigError(
+                f"rule {self._name}: step {step} ended without a call of `gradient`, which runs as part of"
+                " optimizer.step(); use gosgd.attach(model, optimizer), or call exchange.overlap(optimizer) once"
+            )
+
+    @torch.no_grad()
+    def exchange(self, move: Mix) -> None:
+        """Replace the weights by those of the rule, and mix the buffers."""
+        assert self._neighbours is not None
+        mixed_as_usual = self._flat.vector
+        if self.overrides("exchange"):
+            mix = self._mixer("exchange", move)
+            self._vectors.set_weights(self._call("exchange", self._vectors.weights(), self._state, mix))
+            mixed_as_usual = mixed_as_usual[self._flat.parameter_size :]
+        if self._calls is not None and len(mixed_as_usual):
+            self._calls.wait()
+        self._neighbours.mix(move, {self._rule.rank + 1: mixed_as_usual})
+
+    @torch.no_grad()
+    def merge(self, load: Callable[[], Event | None], sender: int, staleness: int, share: float) -> Event | None:
+        """Merge a GoSGD message with the rule, and its buffers as usual.
+
+        Args:
+            load: decodes the message into the model, whatever its quantization. Its result is returned.
+        """
+        buffers = self._flat.vector[self._flat.parameter_size :]
+        weights, own_buffers = self._vectors.weights(), buffers.clone()
+        event = load()
+        buffers.copy_(own_buffers.lerp_(buffers, share))
+        self._flat.write_back()
+        message = Message(self._vectors.weights(), sender, staleness, share)
+        self._vectors.set_weights(self._call("merge", weights, message, self._state))
+        return event
+
+    def _where(self, hook: str) -> str:
+        return f"`{hook}` of step {self._rule.step}"
+
+    def _mixer(self, hook: str, move: Mix) -> Mixer | NoMixer:
+        if self._neighbours is None:
+            return NoMixer()
+        return Mixer(self._where(hook), move, self._rule.rank, self._neighbours, self._calls)
+
+    def _call(self, hook: str, *arguments: object) -> Tensor:
+        where = self._where(hook)
+        with self._without_autocast():
+            result = getattr(self._rule, hook)(*arguments)
+        if not isinstance(result, Tensor) or result.shape != (self._vectors.size,):
+            raise ConfigError(
+                f"rule {self._name}: got {describe_tensor(result)} from {where}, expected it to return a tensor of"
+                f" shape [{self._vectors.size}]"
+            )
+        if self._calls is not None:
+            self._calls.announce(f"the end of {where}")
+        return result
+
+    # ---- end
+
+    def announce_end(self) -> None:
+        """Give an error to the workers that call `mix` after the last step of this one."""
+        if self._calls is not None:
+            self._calls.announce("the end of the training")
+
+    def wait_for_end(self) -> None:
+        """Finish the comparisons with the other workers."""
+        if self._calls is not None:
+            self._calls.wait()
+            self._calls = None
+
+    def close(self) -> None:
+        """Leave the optimizers as they were."""
+        while self._hooks:
+            self._hooks.pop().remove()
+
+    # ---- checkpoints
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return a copy of the state in host memory, with what it belongs to."""
+        self._warn_about_attributes()
+        tree, tensors = self._split_state()
+        constant = self._first_move if self._rule.needs_constant_matrix else None
+        return {
+            "owner": self._owner,
+            "state": from_tree(tree, {name: tensor.to("cpu", copy=True) for name, tensor in tensors.items()}),
+            "on_host": [name for name, tensor in tensors.items() if tensor.device != self._flat.vector.device],
+            "matrix": None if constant is None else torch.tensor(constant.matrix, device="cpu"),
+        }
+
+    def can_restore(self, saved: dict[str, Any] | None, move: Mix | None) -> bool:
+        """Return whether `saved` is from this rule and worker, and suits the topology's matrix if that is known."""
+        if saved is None or saved["owner"] != self._owner:
+            return False
+        return move is None or saved["matrix"] is None or np.array_equal(saved["matrix"].cpu().numpy(), move.matrix)
+
+    def restore(self, saved: dict[str, Any]) -> None:
+        """Continue with the result of `state_dict`."""
+        self._state = saved["state"]
+        tree, tensors = self._split_state()
+        for name, tensor in tensors.items():
+            tensors[name] = tensor.to("cpu" if name in saved["on_host"] else self._flat.vector.device, copy=True)
+        self._state = from_tree(tree, tensors)
+        if saved["matrix"] is not None:
+            self._first_move = dataclasses.replace(self._identity, matrix=saved["matrix"].cpu().numpy().copy())
+
+    @property
+    def _owner(self) -> list[object]:
+        return [self._name, self._rule.rank, self._rule.workers]
+
+    def _split_state(self) -> tuple[Any, dict[str, Any]]:
+        try:
+            return to_tree(self._state)
+        except UserError as error:
+            raise ConfigError(f"rule {self._name}: the state cannot be checkpointed: {error}") from None
+
+    def _attribute_versions(self) -> dict[str, object]:
+        return {name: _version(value) for name, value in vars(self._rule).items() if name not in ("step", "lr")}
+
+    def _warn_about_attributes(self) -> None:
+        changed = [name for name, now in self._attribute_versions().items() if self._attributes.get(name) != now]
+        if changed and self._attributes and self._rule.rank == 0:
+            self._attributes = {}
+            self._show(
+                f"warning: rule {self._name} changes self.{changed[0]}, which is not checkpointed, so a restart or"
+                " resume resets it; keep it in `state`"
+            )
+
+
+def _version(value: object) -> object:
+    """Return something that differs after an attribute has been changed, without copying tensors."""
+    if isinstance(value, Tensor):
+        return id(value), value._version
+    if isinstance(value, torch.Generator):
+        return value.get_state().tolist()
+    if isinstance(value, dict | list | tuple):
+        return [_version(item) for item in (value.values() if isinstance(value, dict) else value)]
+    return repr(value)

@@ -1,0 +1,78 @@
+"""A hook that sees the final, unscaled gradients of every optimizer step, also with a closure or a `GradScaler`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from torch.optim import Optimizer
+
+from gosgd.gossip.weights.learning_rate_scaling import Arguments, closure_in
+from gosgd.gossip.weights.optimizer_hooks import after_step, before_step
+
+_HANDLES_SCALING = "_step_supports_amp_scaling"
+
+
+class UpdateHook:
+    """Calls `before_update` in each step of an optimizer.
+
+    After an overflow, a `GradScaler` leaves out the step on one worker while its neighbours wait in `mix`. So the
+    optimizer declares that it handles loss scaling, and this hook does that: it removes the gradients of such a step.
+    """
+
+    def __init__(self, optimizer: Optimizer, before_update: Callable[[], None]) -> None:
+        self.optimizer = optimizer
+        self._before_update = before_update
+        self._in_step = False
+        self._handled_scaling = getattr(optimizer, _HANDLES_SCALING, False)
+        self._handles = [before_step(optimizer, self._before_step), after_step(optimizer, self._after_step)]
+        self.take_over_scaling()
+
+    def take_over_scaling(self) -> None:
+        """Let a `GradScaler` call every step. Restoring the optimizer from a checkpoint may undo this."""
+        setattr(self.optimizer, _HANDLES_SCALING, True)
+
+    def remove(self) -> None:
+        """Leave the optimizer as it was."""
+        setattr(self.optimizer, _HANDLES_SCALING, self._handled_scaling)
+        for handle in self._handles:
+            handle.remove()
+
+    def _before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments | None:
+        if self._in_step:  # the hooks run twice if the step of a subclass calls that of its base
+            return None
+        self._in_step = True
+        closure = closure_in(args, kwargs)
+        if closure is None:
+            self._prepare_gradients()
+            return None
+
+        def closure_with_hook() -> Any:
+            loss = closure()
+            self._prepare_gradients()
+            return loss
+
+        if len(args) > 1:
+            return (args[0], closure_with_hook, *args[2:]), kwargs
+        return args, kwargs | {"closure": closure_with_hook}
+
+    def _after_step(self, *_: Any) -> None:
+        self._in_step = False
+
+    def _prepare_gradients(self) -> None:
+        optimizer: Any = self.optimizer  # the scaler adds two attributes for the duration of the step
+        found_inf, scale = getattr(optimizer, "found_inf", None), getattr(optimizer, "grad_scale", None)
+        if found_inf is None:
+            self._before_update()
+            return
+        optimizer.found_inf = optimizer.grad_scale = None
+        if found_inf:
+            optimizer.zero_grad(set_to_none=True)
+            self._before_update()
+            optimizer.zero_grad(set_to_none=True)
+            return
+        if scale is not None:  # otherwise the loop has unscaled the gradients to clip them
+            for parameter in (one for group in optimizer.param_groups for one in group["params"]):
+                if parameter.grad is not None:
+                    parameter.grad.div_(scale)
+        self._before_update()

@@ -1,0 +1,72 @@
+"""Regular search for tensors that training changes although they are not in the exchanged vector."""
+
+from __future__ import annotations
+
+import logging
+
+from torch import Tensor
+
+from gosgd.gossip.runtime.job import Job
+from gosgd.gossip.weights.added_tensors import AddedTensor, AddedTensors
+
+_log = logging.getLogger("gosgd")
+_SEARCHED_EVERY = 20
+_COMPARED_EVERY = 100
+"""Steps between two searches, and between two that compare frozen values. Both also follow steps 1, 2, 4, 8 and 16."""
+
+
+class AddedTensorSearch:
+    """Warns about such tensors, for methods that cannot exchange them. `AddedTensorGroups` exchanges them instead.
+
+    Attributes:
+        exchanges_them: whether the tensors are exchanged.
+        harmless: reasons for which tensors stay equal on all workers without an exchange.
+    """
+
+    exchanges_them = False
+
+    def __init__(self, job: Job, tensors: AddedTensors) -> None:
+        self._job = job
+        self._reported: set[str] = set()
+        self.tensors = tensors
+        self.harmless: set[str] = set()
+
+    def values_by_name(self) -> dict[str, Tensor]:
+        """Return the exchanged tensors, for a checkpoint."""
+        return {}
+
+    def load_by_name(self, values: dict[str, Tensor]) -> None:
+        """Restore `values_by_name` of any worker, also in tensors that this worker's script has not unfrozen yet."""
+        present = {added.name: added.find() for added in self.tensors.search(compare_values=False)}
+        for name, tensor in (present | self.values_by_name()).items():
+            if tensor is not None and name in values:
+                tensor.data.copy_(values[name])
+
+    def after_step(self, steps_made: int) -> None:
+        """Search if it is due."""
+        early = steps_made in (1, 2, 4, 8, 16)
+        if early or steps_made % _SEARCHED_EVERY == 0:
+            self.update(compare_values=early or steps_made % _COMPARED_EVERY == 0)
+
+    def update(self, compare_values: bool) -> None:
+        """Search now, unless this worker is the only one that the job can have."""
+        if self._job.directory.capacity > 1:
+            self._handle({added.name: added for added in self.tensors.search(compare_values)})
+
+    def _handle(self, present: dict[str, AddedTensor]) -> None:
+        for added in present.values():
+            if added.reason:
+                self._warn(added)
+
+    def _warn(self, added: AddedTensor) -> None:
+        if added.reason not in self._reported and added.reason not in self.harmless:
+            self._reported.add(added.reason)
+            _log.warning(
+                "worker %d: the tensor %r %s. It is not exchanged, so each worker keeps its own copy. Such a tensor is"
+                " exchanged only if the job uses the method gosgd on one host, with one process per worker and"
+                " exchange.trace off, and if the tensor is on the same device as the weights and has a dtype of 16"
+                " bits or more",
+                self._job.rank,
+                added.name,
+                added.reason,
+            )

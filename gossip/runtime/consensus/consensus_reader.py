@@ -1,0 +1,164 @@
+"""A worker's access to the consensus during training: it publishes its weights, and borrows the mean of all."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from typing import ClassVar, Protocol
+
+from torch import Tensor
+
+from gosgd.gossip.communication.membership.job_view import JobView
+from gosgd.gossip.communication.membership.member import State
+from gosgd.gossip.communication.membership.published_weights import Published
+from gosgd.gossip.communication.membership.status import OwnStatus
+from gosgd.gossip.runtime.consensus.publishing import Publishing
+from gosgd.gossip.runtime.consensus.recent_consensus import PublicationSchedule, RecentConsensus
+from gosgd.gossip.runtime.health.weight_guard import WeightGuard
+from gosgd.gossip.runtime.job import Job
+from gosgd.gossip.runtime.kinds.base import Kind
+from gosgd.gossip.runtime.lifecycle.listener import Listener
+from gosgd.gossip.weights.flat_parameters import FlatParameters
+from gosgd.utils.errors import UserError
+
+
+class ConsensusSource(Protocol):
+    """The part of `Exchange` that a reader uses."""
+
+    kind: ClassVar[Kind]
+    job: Job
+    flat: FlatParameters
+    status: OwnStatus
+    view: JobView
+    publishing: Publishing
+    listener: Listener
+    steps: int
+    holds_consensus: bool
+
+    @property
+    def job_step(self) -> int: ...
+
+    def start(self) -> bool: ...
+
+    def check_weights(self) -> bool: ...
+
+    def central(self) -> Tensor | None: ...
+
+    def published(self, block: int = 0) -> list[Published]: ...
+
+
+class ConsensusReader:
+    """Publishes the weights of one worker, and lends its model those of the consensus.
+
+    Attributes:
+        schedule: decides when the worker publishes without being asked to.
+        masses: mass of every block, by which published weights count. It is empty for methods without mass.
+        in_model: whether the model has the consensus weights now.
+        averaged: whether these differ from the worker's own.
+    """
+
+    def __init__(self, exchange: ConsensusSource, guard: WeightGuard) -> None:
+        self._exchange = exchange
+        self._guard = guard
+        job = exchange.job
+        self._reads_published = exchange.kind.averages_published and (exchange.kind.pushes or job.hosts is None)
+        self._recent = RecentConsensus(job, exchange.view, exchange.publishing)
+        self._ranks: list[int] = []
+        self.schedule = PublicationSchedule(job, exchange.flat.vector, self._reads_published)
+        self.masses: Sequence[int] = ()
+        self.in_model = False
+        self.averaged = False
+
+    # ---- publishing
+
+    def publish(self) -> None:
+        """Publish the weights, unless the worker has none yet, or has those of others in its model."""
+        exchange = self._exchange
+        if exchange.status.state != State.JOINING and not self.in_model and self._guard.check(exchange.steps):
+            exchange.publishing.publish(exchange.steps, exchange.job_step, self.masses)
+
+    def publish_if_due(self) -> None:
+        """Publish the weights if the schedule says so."""
+        self.schedule.after_step(lambda: self._exchange.job_step, self.publish)
+
+    def all_published(self, job_step: int) -> bool:
+        """Return whether all workers that train and are reachable have published since this step of the job."""
+        exchange = self._exchange
+        if not exchange.kind.rejoins and exchange.view.awaited_founders():
+            return False  # workers without exchange do not wait for each other at the start
+        if exchange.kind.pushes and exchange.job.hosts is not None:
+            exchange.published()  # requests the weights of other hosts
+        complete = exchange.view.all_published(job_step)
+        if complete:
+            self.confirm(job_step)
+        return complete
+
+    def confirm(self, job_step: int) -> None:
+        """Let the next consensus use the weights of this step at any age, because the script has waited for them."""
+        self._recent.confirm(job_step)
+
+    # ---- reading
+
+    @contextlib.contextmanager
+    def weights(self, has_left: bool) -> Iterator[list[int]]:
+        """Give the model the consensus weights inside a block; see `Exchange.consensus_weights`."""
+        if self.in_model:
+            yield self._ranks
+            return
+        if not has_left and self._exchange.listener.has_lent_consensus():
+            self.averaged = False
+            yield [member.rank for member in self._exchange.view.contributors()]
+            return
+        flat = self._exchange.flat
+        vector, self._ranks = self._final() if has_left else self._compute()
+        self.averaged = vector is not None
+        self.in_model = True
+        try:
+            with flat.replaced(flat.vector.clone() if vector is None else vector):
+                yield self._ranks
+        finally:
+            self.in_model = False
+
+    def refuse_in_block(self, call: str) -> None:
+        """Raise a `UserError` for a call that would spread or lose the consensus weights in the model."""
+        if self.in_model:
+            raise UserError(
+                f"{call} is not possible inside `with exchange.consensus_weights()`; move it after the block"
+            )
+
+    def _final(self) -> tuple[None, list[int]]:
+        if not self._exchange.holds_consensus:
+            raise UserError(
+                "consensus_weights() was called after close(); use the model of the worker on which"
+                " `exchange.holds_consensus` is true, which now has the consensus weights"
+            )
+        return None, [self._exchange.job.rank]
+
+    def _compute(self) -> tuple[Tensor | None, list[int]]:
+        """Return a copy of the consensus, or None if it is this worker's model, and the ranks that it averages."""
+        exchange = self._exchange
+        if not exchange.status.started:
+            exchange.start()
+        exchange.flat.check()
+        if not exchange.check_weights() or exchange.status.state == State.JOINING:
+            raise UserError(
+                "consensus_weights() was called on a worker that has not received weights since it joined or diverged;"
+                " call it later, after more training steps"
+            )
+        central = exchange.central()
+        if central is not None:
+            return central.clone(), []
+        if exchange.kind.servers:
+            raise UserError(
+                "consensus_weights() was called while the parameter server cannot be reached; call it later"
+            )
+        if not exchange.kind.averages_published or exchange.job.directory.capacity == 1:
+            return None, list(range(exchange.job.workers))
+        if not self._reads_published:
+            raise UserError(
+                f"consensus_weights() is not available for {type(exchange).__name__} on several hosts; use the method"
+                " gosgd, or let all workers call publish() together, and then call consensus() on worker 0"
+            )
+        self.schedule.request()
+        self.publish()
+        return self._recent.compute(exchange.job_step)

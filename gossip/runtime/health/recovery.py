@@ -1,0 +1,137 @@
+"""Recovery of a worker whose weights have diverged, and the error that ends a job in which it is impossible."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections import deque
+from collections.abc import Callable
+from enum import Enum, auto
+from weakref import WeakSet
+
+import torch
+from torch.optim import SGD, Optimizer
+
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.runtime.job import Job
+from gosgd.gossip.weights.divergence import Divergence, DivergenceWatch
+from gosgd.utils.atomic_files import write_atomically
+
+_log = logging.getLogger("gosgd")
+
+MOST_RECOVERIES = 3
+WITHIN_STEPS = 1000
+"""A worker recovers at most `MOST_RECOVERIES` times within this many of its steps."""
+_REPORT = "diverged"
+"""File in the job directory with the text of the error, which tells a launcher that a restart is of no use."""
+
+
+class DivergedError(ArithmeticError):
+    """Training has diverged: a worker's weights are not finite, and it cannot recover from a peer."""
+
+
+class Replacement(Enum):
+    """Result of an attempt to replace diverged weights by good ones."""
+
+    DONE = auto()
+    PENDING = auto()
+    """Good weights have not arrived yet. The attempt is repeated after the next step."""
+    IMPOSSIBLE = auto()
+
+
+def reported_divergence(directory: JobDirectory) -> str | None:
+    """Return the text of the `DivergedError` of a worker on this host, or None if there was none."""
+    try:
+        return (directory.path / _REPORT).read_text()
+    except OSError:
+        return None
+
+
+class Recovery:
+    """Reacts to diverged weights of one worker.
+
+    Args:
+        replace: tries to give the worker the weights of a peer or a server; None if the method has no such weights.
+
+    Attributes:
+        optimizers: whose state is reset in a recovery, because it contains the bad gradients.
+        count: recoveries so far.
+    """
+
+    def __init__(self, job: Job, watch: DivergenceWatch, replace: Callable[[], Replacement] | None) -> None:
+        self._job = job
+        self._watch = watch
+        self._replace = replace
+        self._divergence: Divergence | None = None
+        self._description = ""
+        self._steps: deque[int] = deque(maxlen=MOST_RECOVERIES)
+        self.optimizers: WeakSet[Optimizer] = WeakSet()
+        self.count = 0
+
+    @property
+    def pending(self) -> bool:
+        """Whether the worker still waits for good weights."""
+        return self._divergence is not None
+
+    def run(self, step: int) -> bool:
+        """Examine the weights, replace them if they have diverged, and return whether they are good now.
+
+        Raises:
+            DivergedError: they are not finite and cannot be replaced, or have been replaced too often.
+        """
+        if self._divergence is None:
+            self._divergence = self._watch.examine()
+            if self._divergence is None:
+                return True
+            self._report(self._divergence, step)
+        result = Replacement.IMPOSSIBLE if self._replace is None else self._replace()
+        if result is Replacement.PENDING:
+            return False
+        finite = self._divergence.finite
+        self._divergence = None
+        if result is Replacement.DONE:
+            self._resume(step)
+        elif self._replace is None and not finite:
+            raise self._error("this exchange method cannot replace the weights of a worker")
+        elif not finite:
+            raise self._error("no other worker has finite weights")
+        self._watch.accept()  # large weights are no mistake if all workers have them
+        return True
+
+    def _report(self, divergence: Divergence, step: int) -> None:
+        self._description = f"worker {self._job.rank}: {divergence.text} at step {step}"
+        _log.warning("%s", self._description)
+        if len(self._steps) == MOST_RECOVERIES and step - self._steps[0] <= WITHIN_STEPS:
+            self._divergence = None
+            raise self._error(f"it has already recovered {MOST_RECOVERIES} times since step {self._steps[0]}")
+
+    def _resume(self, step: int) -> None:
+        for optimizer in self.optimizers:
+            reset_state(optimizer)
+        self._steps.append(step)
+        self.count += 1
+        _log.warning(
+            "worker %d: recovered with the weights of the other workers and a reset optimizer state", self._job.rank
+        )
+
+    def _error(self, reason: str) -> DivergedError:
+        text = (
+            f"training has diverged: {self._description}, and {reason}; lower the learning rate, clip the gradients,"
+            " or check the data"
+        )
+        with contextlib.suppress(OSError):
+            write_atomically(self._job.directory.of_all_shards().path / _REPORT, lambda path: path.write_text(text))
+        return DivergedError(text)
+
+
+def reset_state(optimizer: Optimizer) -> None:
+    """Give an optimizer the state that it has before its first step, and remove its gradients."""
+    optimizer.zero_grad()
+    if not isinstance(optimizer, SGD):
+        optimizer.state.clear()
+        return
+    # A fused SGD would leave new buffers uninitialized if loss scaling skips the next step.
+    with torch.no_grad():
+        for state in optimizer.state.values():
+            if state.get("momentum_buffer") is not None:
+                state["momentum_buffer"].zero_()

@@ -1,0 +1,37 @@
+"""The flags of `Exchange`, such as `rejoins`, with which methods for releases up to 0.3.0 state their kind."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Mapping
+
+from gosgd.gossip.runtime.kinds.base import Kind, Rejoining
+from gosgd.gossip.runtime.kinds.lockstep import Lockstep
+from gosgd.gossip.runtime.kinds.peers import Pushing
+from gosgd.gossip.runtime.kinds.with_server import WithServer
+
+_KINDS = {"collective": Lockstep, "has_server": WithServer, "gossips": Pushing, "rejoins": Rejoining}
+"""The first flag that is set decides."""
+_TRAITS = ("has_mass", "shards", "averages_published")
+
+
+def flags_of(kind: Kind) -> dict[str, bool]:
+    """Return the flags that describe a kind."""
+    return {
+        "collective": isinstance(kind, Lockstep),
+        "has_server": kind.servers > 0,
+        "gossips": kind.pushes,
+        "rejoins": kind.rejoins,
+        **{name: getattr(kind, name) for name in _TRAITS},
+    }
+
+
+def with_flags(kind: Kind, flags: Mapping[str, bool]) -> Kind:
+    """Return the kind of a class that inherits `kind`, and has changed some of its flags."""
+    inherited = flags_of(kind)
+    if any(flags[name] != inherited[name] for name in _KINDS):
+        kind = next((found for name, found in _KINDS.items() if flags[name]), Kind)()
+    kind = copy.copy(kind)
+    for name in _TRAITS:
+        setattr(kind, name, flags[name])
+    return kind

@@ -1,0 +1,139 @@
+"""The kind of `fully_sync`, `persyn` and others: workers in one process group, which can only continue together."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Protocol
+
+import torch
+from torch import Tensor
+
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.runtime.job import Job
+from gosgd.gossip.runtime.kinds.base import Checkpoint, CheckpointStore, Failure, Kind, Participant, Reaction
+from gosgd.gossip.runtime.lifecycle.stop_barrier import StopBarrier
+from gosgd.gossip.runtime.lifecycle.stopping import Stopping, StoppingTogether
+from gosgd.utils.errors import UserError
+
+
+class CollectiveParticipant(Participant, Protocol):
+    """The part of `Collective` that this kind uses."""
+
+    def broadcast(self, numbers: Sequence[int]) -> list[int]: ...
+
+    def sum(self, numbers: Sequence[int]) -> list[int]: ...
+
+
+class Lockstep(Kind):
+    """Workers that make every step together. They resume, evaluate and stop at the same step, and restart together.
+
+    Args:
+        equal_weights: whether the method needs equal weights on all workers when it begins.
+        replicates: whether it communicates only in `Collective.group`, although it does not support sharded models.
+    """
+
+    steps_together = True
+    rendezvous = "c10d"
+    network = "process group"
+    own_checkpoints_only = False
+    _exchange: CollectiveParticipant
+
+    def __init__(
+        self, method: str = "", *, equal_weights: bool = False, replicates: bool = False, **traits: bool
+    ) -> None:
+        super().__init__(method, **traits)
+        self._equal_weights = equal_weights
+        self._replicates = replicates
+
+    def _bind(self, exchange: Participant) -> None:
+        super()._bind(exchange)
+        self.resume_together = exchange.job.workers
+
+    # ---- for the launcher
+
+    def supports_replication(self) -> bool:
+        """Return whether the method can use a part of all ranks, as it does for shards."""
+        return self.shards or self._replicates
+
+    def why_none_can_join(self) -> str | None:
+        """Refuse further workers."""
+        return "it is synchronous and needs a fixed set of workers"
+
+    def check_unequal_speeds(self) -> None:
+        """Refuse unequal numbers of steps."""
+        raise UserError(
+            f"--slow: got --methods {self.method}, expected methods that do not wait for slow workers, such as gosgd"
+        )
+
+    def join_group_of_shards(self, job: Job, device: torch.device) -> None:
+        """Create the default process group with all processes of the job."""
+        job.process_group(device)
+
+    def react(self, failure: Failure) -> Reaction:
+        """Restart all workers, unless the training is over."""
+        return Reaction.FINISH if failure.has_final_model else Reaction.RESTART_ALL
+
+    def continue_without_founder(self, directory: JobDirectory, rank: int) -> bool:
+        """Return False: the others would wait for it forever."""
+        return False
+
+    def ends_with_final_model(self, complete: bool) -> bool:
+        """Return `complete`. After a stop the workers only save their checkpoints."""
+        return complete
+
+    # ---- for a worker
+
+    def find_checkpoint(self, store: CheckpointStore[Checkpoint], resume: bool) -> Checkpoint | None:
+        """Read the checkpoint that rank 0 selects for this worker. The value of `resume` on rank 0 applies."""
+        exchange = self._exchange
+        workers = exchange.job.workers
+        rank = exchange.job.rank
+        damaged: set[tuple[int, int]] = set()
+        while True:
+            common = store.newest_common(damaged) if resume and rank == 0 else None
+            choice = [-1] * (1 + workers) if common is None else [common[0], *common[1]]
+            step, *sources = self._shard.agree(*exchange.broadcast(choice))
+            if step < 0:
+                return None
+            found = store.read(step, sources[rank])
+            if found is not None and self._equal_weights and not store.has_same_method(found):
+                found = store.read(step, sources[0])
+            failed = exchange.sum([found is None and other == rank for other in range(workers)])
+            if not any(failed):
+                return found
+            damaged |= {(step, source) for source, failure in zip(sources, failed, strict=True) if failure}
+
+    def takes_state_of(self, worker: int) -> bool:
+        """Return True: a worker without a checkpoint of its own continues as a copy of another one."""
+        return True
+
+    def first_step(self, own_step: int | None, job_step: int) -> int:
+        """Return the step of rank 0. The checkpoints of unequal gossip workers contain different ones."""
+        return self._exchange.broadcast([job_step])[0]
+
+    def evaluation_is_due(self, evaluates: bool, evaluate: Callable[[], None], stopping: Stopping) -> None:
+        """Evaluate now, or wait for the worker that does. It broadcasts 1 while it works, and 0 at the end."""
+        evaluate()
+        while self._exchange.broadcast([0])[0]:
+            stopping.requested()  # passes a signal on to the worker that evaluates
+
+    def evaluation_begins(self) -> None:
+        """Wait until all workers have published their weights."""
+        self._exchange.broadcast([1])
+
+    def between_test_batches(self, own_weights: Tensor) -> None:
+        """Send the waiting workers a message, so that the process group does not time out."""
+        self._exchange.broadcast([1])
+
+    def stopping(self, interrupted: Callable[[], bool], grace_s: float) -> Stopping:
+        """Return the object that stops all workers before the same step."""
+        job = self._exchange.job
+        if job.workers == 1:
+            return super().stopping(interrupted, grace_s)
+        process = job.rank * self._shard.count + self._shard.index
+        barrier = StopBarrier(job.store("stop"), process, job.workers * self._shard.count, grace_s / 2)
+        return StoppingTogether(self._shard, interrupted, barrier)
+
+    def can_leave(self, complete: bool) -> bool:
+        """Return `complete`. After a stop the workers may be at different steps, so no average is possible."""
+        return complete

@@ -1,0 +1,50 @@
+"""The kind of `downpour` and asynchronous `easgd`: workers and the server of their central variable."""
+
+from __future__ import annotations
+
+import threading
+
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory, root
+from gosgd.gossip.communication.parameter_server.server import Server
+from gosgd.gossip.communication.parameter_server.server_protocol import check_socket_path
+from gosgd.gossip.runtime.kinds.base import Failure, JobCannotContinueError, Reaction, Rejoining
+
+
+class WithServer(Rejoining):
+    """Workers that exchange with a server, each at its own pace."""
+
+    servers = 1
+    network = "sockets"
+    restarts_server = True
+    """Whether a failed server is restarted. Otherwise the job ends with it."""
+
+    def check_host(self) -> None:
+        """Check that the path of the server's socket is short enough."""
+        check_socket_path(root())
+
+    def why_none_can_join(self) -> str | None:
+        """Refuse further workers."""
+        return "its parameter server stops with the launcher that started it"
+
+    def members_on_first_host(self, here: int, workers: int) -> int:
+        """Return `workers`: the server represents those of other hosts, and has a buffer for each."""
+        return workers
+
+    def serve_in_this_process(self, directory: JobDirectory) -> None:
+        """Run the server in a thread, which ends when all workers have left."""
+        threading.Thread(target=Server(directory).run, name="gosgd-server", daemon=True).start()
+
+    def react(self, failure: Failure) -> Reaction:
+        """Restart the processes. The workers wait while the server is restarted."""
+        if failure.has_final_model:
+            return Reaction.FINISH
+        if failure.of_server and not self.restarts_server:
+            raise JobCannotContinueError(
+                f"a {self.method} job stops when its parameter server fails (exchange.server_loss); continue with"
+                " --resume auto"
+            )
+        return Reaction.RESTART
+
+    def can_spare_a_worker(self) -> bool:
+        """Return False: the server would wait for the worker."""
+        return False

@@ -1,0 +1,54 @@
+"""Gathers one small value from each founder before the training, with any method and on any number of hosts."""
+
+from __future__ import annotations
+
+import json
+import time
+from typing import Any
+
+from gosgd.gossip.communication.store.rendezvous import PATIENCE_S
+from gosgd.gossip.runtime.job import Job
+from gosgd.utils.atomic_files import write_text_in_job
+
+_POLL_S = 0.02
+
+
+def gather(job: Job, name: str, value: Any, timeout_s: float = PATIENCE_S) -> list[Any]:
+    """Return the values of all founders by rank, with None for those that were given up or have not come in time.
+
+    The first result on a host is kept. So a worker that is restarted or added gets the same one, and does not wait.
+
+    Args:
+        value: of this worker; anything but None that JSON can hold.
+    """
+    name = f"gathered-{name}"
+    result = job.directory.path / f"{name}.json"
+    if not result.exists():
+        _put(job, f"{name}-{job.rank}", value)
+        deadline = time.monotonic() + timeout_s
+        values = [_wait_for(job, rank, f"{name}-{rank}", deadline) for rank in range(job.workers)]
+        write_text_in_job(result, json.dumps(values), replace=False)
+    return list(json.loads(result.read_text()))
+
+
+def _put(job: Job, key: str, value: Any) -> None:
+    if job.hosts is None:
+        write_text_in_job(job.directory.path / key, json.dumps(value))
+    else:
+        job.hosts.put(key, value)
+
+
+def _get(job: Job, key: str) -> Any:
+    if job.hosts is not None:
+        return job.hosts.get(key, PATIENCE_S) if job.hosts.has(key) else None
+    path = job.directory.path / key
+    return json.loads(path.read_text()) if path.exists() else None
+
+
+def _wait_for(job: Job, rank: int, key: str, deadline: float) -> Any:
+    while True:
+        is_last_attempt = job.directory.given_up(rank) or time.monotonic() > deadline
+        value = _get(job, key)
+        if value is not None or is_last_attempt:
+            return value
+        time.sleep(_POLL_S)

@@ -1,0 +1,128 @@
+"""Simulated time for asynchronous methods, whose result depends on the order of events.
+
+Workers compute their gradients in parallel. Everything else happens in a worker's *turn*: it merges and sends messages,
+reads the progress of the job, evaluates and saves. Turns follow each other in the order of simulated time, so the
+operating system has no influence on the result.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Hashable, Sequence
+
+from gosgd.gossip.communication.membership.job_view import JobView
+from gosgd.gossip.communication.membership.member import Member
+from gosgd.gossip.runtime.job import Job
+from gosgd.gossip.simulation.event_queue import EventQueue
+from gosgd.gossip.simulation.network import Message
+from gosgd.gossip.simulation.options import SimulateConfig
+from gosgd.gossip.simulation.simulated_clock import SimulatedClock
+from gosgd.gossip.simulation.turns import Turns
+
+
+class AsynchronousClock(SimulatedClock):
+    """Between `start` and `close` the worker has the turn, except from `begin_step` until `wait_for_turn`."""
+
+    def __init__(
+        self, options: SimulateConfig, job: Job, seed: int, micro_batches: int = 1, processes: int = 1
+    ) -> None:
+        super().__init__(options, job, seed, micro_batches, processes)
+        self._server = self._cluster.server
+        self._broadcast_bytes = 0  # new weights that the worker's other processes need for the next step
+        self._turns: Turns | None = None
+        self._queue: EventQueue | None = None  # only during this worker's turn
+        self._now = 0.0
+        self._polling_time = 0.0
+
+    def start(self, me: Member, view: JobView, times: Sequence[float]) -> None:
+        self._me = me.rank, me.generation
+        network = self._cluster.network()
+        self._turns = Turns(self._job.directory, view, self._me, EventQueue(self._job.workers, network))
+        self._trains = True
+        queue = self._own_turn()
+        if me.generation == 0 and not queue.skipped:  # after a resume, all continue from the newest checkpoint's time
+            queue.network.advance(max(times))
+        queue.wait_until(self._me, queue.network.now)
+        self._pass_turn()
+        self._own_turn()
+
+    def now(self) -> float:
+        return self._now
+
+    def times(self) -> list[float]:
+        return [self._now]
+
+    # ---- turns
+
+    def _own_turn(self) -> EventQueue:
+        """Wait for the turn, unless this worker has it."""
+        assert self._turns is not None
+        if self._queue is None:
+            self._queue = queue = self._turns.wait()
+            self._now = queue.network.now
+            for start, end in queue.sent.pop(self._job.rank, ()):
+                self._record("send", start, end)
+            for (rank, _), step in queue.skipped.items():
+                self.absences.setdefault(rank, step)
+        return self._queue
+
+    def _pass_turn(self) -> None:
+        assert self._turns is not None and self._queue is not None
+        self._turns.pass_on(self._queue)
+        self._queue = None
+
+    def begin_step(self, step: int) -> None:
+        self._step = step
+        start = self._now + self._cluster.broadcast_seconds(self._broadcast_bytes)
+        self._broadcast_bytes = 0
+        end = start + self._step_seconds(self._job.rank, step)
+        self._record("compute", start, end)
+        self._own_turn().wait_until(self._me, end)
+        self._pass_turn()
+
+    def wait_for_turn(self) -> None:
+        self._own_turn()
+
+    def idle(self, seconds: float) -> None:
+        self._polling_time += seconds
+        if self._queue is None or self._queue.all_idle:
+            time.sleep(seconds)  # the loop may be waiting for a process that takes no turns
+        if self._queue is not None:
+            self._queue.wait_for_others(self._me)
+            self._pass_turn()
+            self._own_turn()
+
+    def polling_time(self) -> float:
+        return self._polling_time
+
+    def close(self) -> None:
+        self.finish()
+        if self._queue is not None:
+            self._pass_turn()
+        if self._turns is not None:
+            self._turns.close()
+            self._turns = None
+
+    # ---- messages
+
+    def send(self, message: Hashable, receiver: int, nbytes: int) -> None:
+        if self._queue is not None:
+            nbytes = self.simulated_bytes(nbytes)
+            self._broadcast_bytes += nbytes  # on average, a worker merges as much as it sends
+            self._queue.network.send([Message(message, self._job.rank, receiver, nbytes, self._now)])
+
+    def in_flight(self, message: Hashable) -> bool:
+        return self._queue is not None and message in self._queue.network.in_flight
+
+    def send_to_server(self, nbytes: int) -> None:
+        self._wait_for_message(self._job.rank, self._server, nbytes)
+
+    def receive_from_server(self, nbytes: int) -> None:
+        self._broadcast_bytes += self.simulated_bytes(nbytes)
+        self._wait_for_message(self._server, self._job.rank, nbytes)
+
+    def _wait_for_message(self, sender: int, receiver: int, nbytes: int) -> None:
+        if self._trains and (nbytes or self._cluster.latency_s):
+            self._own_turn().wait_for_message(self._me, sender, receiver, self.simulated_bytes(nbytes))
+            self._pass_turn()
+            self._own_turn()

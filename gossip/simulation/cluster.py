@@ -1,0 +1,75 @@
+"""The nodes of a simulated cluster, and the duration of collective operations on them."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+
+from gosgd.gossip.simulation.network import Network, all_reduce_seconds
+from gosgd.gossip.simulation.options import SimulateConfig, rate_of
+from gosgd.utils.errors import UserError
+
+
+class SimulatedCluster:
+    """Consecutive workers share a node. The last node may have fewer.
+
+    Attributes:
+        processes: GPUs of each worker.
+        server: the rank of a parameter server. It has a node of its own, with the bandwidth of the first one.
+        bytes_per_s: bandwidth of each node, including the server's.
+
+    Raises:
+        UserError: the options do not suit the number of workers.
+    """
+
+    def __init__(self, options: SimulateConfig, workers: int, processes: int = 1) -> None:
+        self.workers = workers
+        self.processes = processes
+        self.workers_per_node = min(workers, options.workers_per_node)
+        self.nodes = math.ceil(workers / self.workers_per_node)
+        self.server = self.nodes * self.workers_per_node
+        self.latency_s = options.latency_s
+        self._intra_node_bytes_per_s = rate_of(options.intra_node_bandwidth)
+        if processes > 1 and workers > 1 and self.nodes == 1 and options.bandwidth is not None:
+            raise UserError(
+                f"got simulate.workers_per_node={options.workers_per_node}, which puts all {workers} workers of"
+                f" {processes} GPUs each on one node, where simulate.bandwidth has no effect; it counts workers, not"
+                " GPUs, so set it to 1 for one replicated worker per node"
+            )
+        bandwidths = options.bandwidth if isinstance(options.bandwidth, list) else [options.bandwidth] * self.nodes
+        if len(bandwidths) != self.nodes:
+            raise UserError(
+                f"simulate.bandwidth: got {len(bandwidths)} values, expected one for each of the {self.nodes} nodes;"
+                " change the list, --workers or simulate.workers_per_node"
+            )
+        self.bytes_per_s = [rate_of(bandwidth) for bandwidth in [*bandwidths, bandwidths[0]]]
+
+    def node_of(self, rank: int) -> int:
+        """Return the node of a worker or of the server."""
+        return rank // self.workers_per_node
+
+    def network(self) -> Network:
+        """Return the links for point-to-point messages, with nothing in flight."""
+        return Network(
+            len(self.bytes_per_s), self.bytes_per_s, self.latency_s, self.workers_per_node, self._intra_node_bytes_per_s
+        )
+
+    def all_reduce_seconds(self, nbytes: int, ranks: Collection[int], all_processes: bool) -> float:
+        """Return the time of an all-reduce among the first processes of some workers, or among all their processes.
+
+        As in NCCL, the ring visits the GPUs of a node in a row, so it crosses each node's link once per direction. The
+        slowest link sets its speed.
+        """
+        gpus = len(ranks) * (self.processes if all_processes else 1)
+        if gpus == 1:
+            return 0.0
+        nodes = set(map(self.node_of, ranks))
+        links = [self.bytes_per_s[node] for node in nodes] if len(nodes) > 1 else []
+        if gpus > len(nodes):
+            links.append(self._intra_node_bytes_per_s)
+        inter_node_share = (len(nodes) - 1) / (gpus - 1)
+        return all_reduce_seconds(nbytes, gpus, min(links), self.latency_s * inter_node_share)
+
+    def broadcast_seconds(self, nbytes: int) -> float:
+        """Return the time in which the first process of a worker passes new weights on to the others."""
+        return nbytes / self._intra_node_bytes_per_s if self.processes > 1 else 0.0

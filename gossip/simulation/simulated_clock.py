@@ -1,0 +1,107 @@
+"""What the simulated clocks of synchronous and asynchronous methods have in common."""
+
+from __future__ import annotations
+
+import itertools
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Sequence
+from typing import Literal
+
+from torch import Tensor
+
+from gosgd.gossip.communication.clock import Clock
+from gosgd.gossip.communication.membership.job_view import JobView
+from gosgd.gossip.communication.membership.member import Member
+from gosgd.gossip.runtime.job import Job
+from gosgd.gossip.simulation.cluster import SimulatedCluster
+from gosgd.gossip.simulation.options import SimulateConfig
+from gosgd.gossip.simulation.step_times import StepTimes
+from gosgd.gossip.weights.bucket_assignment import assign_buckets, ideal_bucket_sizes
+
+TIMELINE_STEPS = 200
+Activity = Literal["compute", "send"]
+_BACKWARD = 2 / 3
+"""Share of the backward pass in the time of a micro-batch. It has twice the operations of the forward pass."""
+
+
+class SimulatedClock(Clock, ABC):
+    """The simulated time of one worker. It stands still before `start`.
+
+    Args:
+        micro_batches: the micro-batches of a step. Only the last one overlaps with the gradient all-reduce.
+        processes: of each worker, which average their gradients with DDP.
+
+    Attributes:
+        timeline: the start and end times of what the worker did in its first steps. Otherwise it was waiting.
+        absences: the ranks without which the others have continued, with the step at which that first happened.
+    """
+
+    simulated = True
+
+    def __init__(
+        self, options: SimulateConfig, job: Job, seed: int, micro_batches: int = 1, processes: int = 1
+    ) -> None:
+        self._job = job
+        self._step_times = StepTimes(options, job.workers, seed, processes)
+        self._cluster = SimulatedCluster(options, job.workers, processes)
+        self._overlapping = _BACKWARD / micro_batches
+        self._model_bytes = options.model_bytes
+        self._scale = 1.0
+        self._vector_bytes = 0
+        self._buckets_in_worker: list[tuple[float, float]] = []  # as `_buckets`, with seconds in place of bytes
+        self._step = 0
+        self._trains = False
+        self.timeline: dict[Activity, list[tuple[float, float]]] = {"compute": [], "send": []}
+        self.absences: dict[int, int] = {}
+
+    def set_model(self, parameters: Sequence[Tensor], vector_bytes: int, averages_gradients: bool) -> None:
+        """Describe the exchanged weights before the start.
+
+        Args:
+            averages_gradients: whether DDP spans the whole job, instead of the processes of each worker.
+        """
+        self._vector_bytes = vector_bytes
+        self._scale = (self._model_bytes or vector_bytes) / vector_bytes
+        if self._cluster.processes > 1 and not averages_gradients:
+            self._buckets_in_worker = [
+                (self._cluster.all_reduce_seconds(nbytes, [0], all_processes=True), remaining)
+                for nbytes, remaining in self._buckets(reversed(parameters))
+            ]
+
+    @abstractmethod
+    def start(self, me: Member, view: JobView, times: Sequence[float]) -> None:
+        """Start the clock when the worker has its initial weights. `times` are those of a checkpoint, or [0]."""
+
+    def finish(self) -> None:
+        self._trains = False
+
+    def same_node(self, rank: int, other: int) -> bool:
+        # Without nodes, `peers: hierarchical` keeps the random choices that it had before nodes could be simulated.
+        return self._cluster.workers_per_node == 1 or self._cluster.node_of(rank) == self._cluster.node_of(other)
+
+    def simulated_bytes(self, nbytes: int) -> int:
+        return round(nbytes * self._scale)
+
+    def _buckets(self, parameters: Iterable[Tensor]) -> list[tuple[int, float]]:
+        """Return the bytes of each of DDP's buckets, and the share of the backward pass that remains when it is full.
+
+        The backward pass is assumed to produce gradient bytes at a constant rate.
+        """
+        trained = [parameter for parameter in parameters if parameter.requires_grad]
+        sizes = [sum(parameter.nbytes for parameter in bucket) for bucket in assign_buckets(trained)]
+        if self._model_bytes is not None:
+            sizes = ideal_bucket_sizes(self.simulated_bytes(sum(sizes)))
+        total = sum(sizes)
+        return [(size, 1 - done / total) for size, done in zip(sizes, itertools.accumulate(sizes), strict=True)]
+
+    def _step_seconds(self, rank: int, step: int) -> float:
+        """Return the time of a worker's local step, including the gradient all-reduce among its processes."""
+        computation = self._step_times.of(rank, step)
+        reduced = 0.0
+        for seconds, remaining in self._buckets_in_worker:
+            reduced = max(reduced, computation * (1 - self._overlapping * remaining)) + seconds
+        return max(computation, reduced)
+
+    def _record(self, activity: Activity, start: float, end: float) -> None:
+        if self._step < TIMELINE_STEPS:
+            self.timeline[activity].append((float(start), float(end)))

@@ -1,0 +1,90 @@
+"""The simulated duration of each local step. It depends only on the seed, the rank and the number of the step."""
+
+from __future__ import annotations
+
+import math
+from functools import lru_cache
+from numbers import Real
+
+import numpy as np
+from numpy.typing import NDArray
+
+from gosgd.configs.user_components import check_call, import_callable
+from gosgd.gossip.simulation.options import SimulateConfig
+from gosgd.utils.errors import ConfigError, UserError, describe
+
+_DRAWN_TOGETHER = 256
+_STREAM = int.from_bytes(b"jitter", "big")
+"""Keeps the jitter independent of other random numbers that derive from the seed."""
+
+
+@lru_cache(maxsize=1)
+def _normal_noise(seed: int, block: int, workers: int, processes: int) -> NDArray[np.float64]:
+    """Return the noise of consecutive steps, shape [workers, _DRAWN_TOGETHER]."""
+    noise = np.random.default_rng([seed, _STREAM, block]).standard_normal((workers, processes, _DRAWN_TOGETHER))
+    return np.asarray(noise.max(1))
+
+
+class StepTimes:
+    """Gives all methods the same stragglers for one seed, and has no state that a checkpoint would need.
+
+    Args:
+        processes: of each worker. Each has its own jitter, and the worker waits for the slowest.
+
+    Raises:
+        UserError: a list does not have one time per worker, or a function cannot be imported.
+    """
+
+    def __init__(self, options: SimulateConfig, workers: int, seed: int, processes: int = 1) -> None:
+        self._given = given = options.step_time
+        self._sigma = options.jitter
+        self._workers = workers
+        self._processes = processes
+        self._seed = seed
+        if isinstance(given, list) and len(given) != workers:
+            raise UserError(
+                f"simulate.step_time: got {len(given)} times, expected one for each of the {workers} workers; change"
+                " the list or --workers"
+            )
+        if isinstance(given, str):
+            self._function = import_callable("simulate.step_time", given, "a function of (rank, step)")
+            check_call("simulate.step_time", given, self._function, 0, 0)
+
+    def of(self, rank: int, step: int) -> float:
+        """Return the seconds of a worker's local step, counted from 0."""
+        if isinstance(self._given, str):
+            seconds = self._call(rank, step)
+        else:
+            seconds = self._given[rank] if isinstance(self._given, list) else self._given
+        if not self._sigma:
+            return seconds
+        block, index = divmod(step, _DRAWN_TOGETHER)
+        noise = _normal_noise(self._seed, block, self._workers, self._processes)[rank, index]
+        return seconds * math.exp(self._sigma * noise - self._sigma**2 / 2)
+
+    def of_all(self, step: int) -> NDArray[np.float64]:
+        """Return `of` for all ranks, shape [workers]."""
+        if isinstance(self._given, str):
+            return np.array([self.of(rank, step) for rank in range(self._workers)])
+        seconds = np.full(self._workers, self._given, np.float64)
+        if self._sigma:
+            block, index = divmod(step, _DRAWN_TOGETHER)
+            noise = _normal_noise(self._seed, block, self._workers, self._processes)[:, index]
+            exponents = self._sigma * noise - self._sigma**2 / 2
+            seconds *= np.fromiter(map(math.exp, exponents.tolist()), np.float64)  # numpy.exp rounds differently
+        return seconds
+
+    def _call(self, rank: int, step: int) -> float:
+        seconds = self._function(rank, step)
+        call = f"{self._given}({rank}, {step})"
+        if not isinstance(seconds, Real) or not 0 < float(seconds) < math.inf:
+            raise ConfigError(
+                f"simulate.step_time: got {describe(seconds)} from {call}, expected a positive number of seconds"
+            )
+        # Synchronous workers each compute the times of all ranks, and would disagree about a random function.
+        if (again := self._function(rank, step)) != seconds:
+            raise ConfigError(
+                f"simulate.step_time: got {seconds} and then {again} from {call}, expected the same value; use"
+                " simulate.jitter, or draw from numpy.random.default_rng([rank, step])"
+            )
+        return float(seconds)

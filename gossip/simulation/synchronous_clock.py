@@ -1,0 +1,163 @@
+"""Simulated time for synchronous methods. Their result does not depend on timing, so the time is only computed."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
+
+import numpy as np
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from gosgd.gossip.communication.membership.job_view import JobView
+from gosgd.gossip.communication.membership.member import Member
+from gosgd.gossip.runtime.job import Job
+from gosgd.gossip.simulation.network import Message
+from gosgd.gossip.simulation.options import SimulateConfig
+from gosgd.gossip.simulation.simulated_clock import TIMELINE_STEPS, SimulatedClock
+
+
+class SynchronousClock(SimulatedClock):
+    """Every worker keeps the times of all workers.
+
+    Args:
+        device: the device of the tensors that the default process group exchanges.
+        batch_size: the samples of a micro-batch.
+    """
+
+    def __init__(
+        self,
+        options: SimulateConfig,
+        job: Job,
+        seed: int,
+        device: torch.device,
+        batch_size: int,
+        micro_batches: int,
+        processes: int = 1,
+    ) -> None:
+        super().__init__(options, job, seed, micro_batches, processes)
+        self._device = device
+        self._samples = batch_size * micro_batches
+        self._in_background = False
+        self._times = np.zeros(job.workers)
+        self._durations = np.zeros(job.workers)  # of the current step
+        self._began = 0.0
+        self._members: Collection[int] = range(job.workers)
+
+    def start(self, me: Member, view: JobView, times: Sequence[float]) -> None:
+        self._times[:] = times if len(times) == len(self._times) else max(times)
+        self._trains = True
+
+    def now(self) -> float:
+        return float(self._times[self._job.rank])
+
+    def times(self) -> list[float]:
+        return list(map(float, self._times))
+
+    def begin_step(self, step: int) -> None:
+        self._step = step
+        self._began = self.now()
+        if self._buckets_in_worker:
+            self._durations = np.array([self._step_seconds(rank, step) for rank in range(self._job.workers)])
+        else:
+            self._durations = self._step_times.of_all(step)
+        self._times += self._durations
+        self._record("compute", self._began, self.now())
+
+    # ---- collective operations
+
+    def all_reduce(self, nbytes: int) -> None:
+        if self._trains and nbytes:
+            self._times[:] = self._all_reduce_from(self._times.max(), self.simulated_bytes(nbytes), all_processes=False)
+            self._broadcast_in_workers(nbytes)
+
+    def all_reduce_gradients(self, parameters: Iterable[Tensor]) -> None:
+        end = 0.0
+        for nbytes, remaining in self._buckets(parameters):
+            ready = self._times - self._overlapping * self._durations * remaining
+            end = self._all_reduce_from(max(end, ready.max()), nbytes, all_processes=True)
+        self._times[:] = end
+
+    def _all_reduce_from(self, start: float, nbytes: int, all_processes: bool) -> float:
+        end = start + self._cluster.all_reduce_seconds(nbytes, self._members, all_processes)
+        if len(self._members) > 1:
+            self._record("send", start, end)
+        return end
+
+    def _broadcast_in_workers(self, nbytes: int) -> None:
+        if not self._in_background:
+            self._times += self._cluster.broadcast_seconds(self.simulated_bytes(nbytes))
+
+    def all_gather(self) -> None:
+        if self._trains and len(self._members) > 1:
+            self._times[:] = self._times.max() + (self._cluster.latency_s if self._cluster.nodes > 1 else 0.0)
+
+    # ---- topologies
+
+    def exchange(
+        self, senders: Sequence[int], receivers: Sequence[int], nbytes: int, group: dist.ProcessGroup | None = None
+    ) -> None:
+        if not self._trains or not len(senders):
+            return
+        # The cost grows with the square of the number of messages, so one worker computes for all.
+        if self._job.rank == 0:
+            spans = self._simulate_round(senders, receivers, self.simulated_bytes(nbytes))
+        else:
+            spans = np.empty((len(senders), 2))
+        spans = self._from_rank_0(spans, group)
+        for ranks in (senders, receivers):
+            np.maximum.at(self._times, ranks, spans[:, 1])
+        for start, end in spans[np.equal(senders, self._job.rank)]:
+            self._record("send", start, end)
+        self._broadcast_in_workers(nbytes)
+
+    def _from_rank_0(self, values: np.ndarray, group: dist.ProcessGroup | None) -> np.ndarray:
+        tensor = torch.from_numpy(values).to(self._device)
+        dist.broadcast(tensor, group=group, group_src=0)
+        return tensor.cpu().numpy()
+
+    def _simulate_round(self, senders: Sequence[int], receivers: Sequence[int], nbytes: int) -> np.ndarray:
+        """Return when each message starts and arrives, shape [messages, 2]."""
+        # gloo and NCCL transmit a message only when its receiver has asked for it, so a sender waits too.
+        starts = np.maximum(self._times.take(senders), self._times.take(receivers))
+        network = self._cluster.network()
+        network.send([Message(key, senders[key], receivers[key], nbytes, start) for key, start in enumerate(starts)])
+        spans: dict[Hashable, tuple[float, float]] = {}
+        while network.in_flight:
+            spans |= {delivery.key: (delivery.began, delivery.arrived) for delivery in network.advance()}
+        return np.array([spans[key] for key in range(len(senders))])
+
+    # ---- overlap
+
+    def in_background(self, report: Callable[[], None]) -> list[float]:
+        starts = self._times.copy()
+        self._in_background = True
+        report()
+        self._in_background = False
+        ends, self._times = self.times(), starts
+        return ends
+
+    def wait_for_background(self, ends: Sequence[float]) -> None:
+        if self._trains and ends:
+            self._times = np.maximum(self._times, ends)
+            self._broadcast_in_workers(self._vector_bytes)
+
+    # ---- load balancing
+
+    def compute_seconds(self, samples: int, measured: float) -> float:
+        return float(self._durations[self._job.rank]) * samples / self._samples
+
+    def step_began(self) -> float:
+        return self._began
+
+    def divide_step(self, began: float, seconds: Mapping[int, float]) -> None:
+        if began > self._began:  # the others have taken steps without this worker
+            self.absences.setdefault(self._job.rank, self._step)
+        for rank in range(self._job.workers):
+            self._durations[rank] = seconds.get(rank, 0.0)
+            if rank not in seconds:
+                self.absences.setdefault(rank, self._step)
+        self._members = list(seconds)
+        self._times = began + self._durations
+        if self._step < TIMELINE_STEPS:
+            self.timeline["compute"][-1] = began, self.now()
