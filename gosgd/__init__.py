@@ -12,6 +12,7 @@ from gosgd import _compat
 
 if TYPE_CHECKING:
     from gosgd import regularizers
+    from gosgd.extras.run.job_sampler import JobSampler
     from gosgd.gossip import (
         EASGD,
         METHODS,
@@ -42,7 +43,6 @@ if TYPE_CHECKING:
     from gosgd.launch.python_api.training import train
     from gosgd.trainers.evaluation.stored_run import Run, open_run
     from gosgd.trainers.optim.muon import MuonAdamW
-    from gosgd.trainers.user_scripts.job_sampler import JobSampler
 
 __version__ = "0.8.0"
 
@@ -87,7 +87,7 @@ def __getattr__(name: str) -> Any:
     if name == "regularizers":
         return importlib.import_module("gosgd.regularizers")
     if name == "JobSampler":
-        return importlib.import_module("gosgd.trainers.user_scripts.job_sampler").JobSampler
+        return importlib.import_module("gosgd.extras.run.job_sampler").JobSampler
     if name in ("Run", "open_run"):
         return getattr(importlib.import_module("gosgd.trainers.evaluation.stored_run"), name)
     if name in ("RunFailedError", "train"):

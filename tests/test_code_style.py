@@ -48,7 +48,7 @@ FACTORIES = {
 
 def test_code_in_the_process_of_a_script_names_the_device_of_every_new_tensor() -> None:
     """The script may have called `torch.set_default_device`."""
-    folders = ("gossip", "regularizers", "trainers/integrations", "trainers/user_scripts")
+    folders = ("gossip", "regularizers", "gosgd/extras/integrations", "gosgd/extras/run")
     unnamed = [
         f"{path.relative_to(ROOT)}:{node.lineno}"
         for folder in folders
@@ -67,8 +67,10 @@ def test_no_class_of_the_script_layer_shares_its_name_with_another_one() -> None
         texts = (path.read_text() for folder in folders for path in (ROOT / folder).rglob("*.py"))
         return [name for text in texts for name in re.findall(r"^ *class (\w+)[(:]", text, re.MULTILINE)]
 
-    counts = Counter(classes_in("configs", "gosgd/utils", "gossip", "launch", "regularizers", "trainers"))
-    assert [name for name in classes_in("trainers/user_scripts") if counts[name] > 1] == []
+    counts = Counter(
+        classes_in("configs", "gosgd/extras", "gosgd/utils", "gossip", "launch", "regularizers", "trainers")
+    )
+    assert [name for name in classes_in("gosgd/extras/run") if counts[name] > 1] == []
 
 
 def test_the_oldest_versions_that_are_tested_are_the_lower_bounds() -> None:

@@ -11,7 +11,7 @@ from unittest import mock
 import torch
 import torch.distributed as dist
 
-from gosgd.trainers.user_scripts.ranks.signed_channel import SignedChannel
+from gosgd.extras.run.ranks.signed_channel import SignedChannel
 
 _FIRST_STEPS = 10
 _FRAMING_BYTES = 37

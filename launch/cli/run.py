@@ -30,7 +30,7 @@ from gosgd.launch.process_setup import is_child_of_torchrun
 from gosgd.utils.errors import UserError
 
 if TYPE_CHECKING:
-    from gosgd.launch.programs.script_program import ScriptProgram
+    from gosgd.extras.run.launcher.script_program import ScriptProgram
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -127,9 +127,9 @@ def _command_under_torchrun(given: Namespace) -> list[str]:
 
 
 def _program(given: Namespace, environment: Mapping[str, str]) -> ScriptProgram:
-    from gosgd.launch.programs.script_plan import script_choices
-    from gosgd.launch.programs.script_program import ScriptProgram
-    from gosgd.trainers.user_scripts.config import Script
+    from gosgd.extras.run.config import Script
+    from gosgd.extras.run.launcher.script_plan import script_choices
+    from gosgd.extras.run.launcher.script_program import ScriptProgram
 
     script = None
     if given.script:

@@ -13,13 +13,15 @@ from pathlib import Path
 import yaml
 
 from gosgd.configs import load
-from gosgd.launch.programs.script_plan import stored_run
+from gosgd.extras.run.config import ScriptRun
+from gosgd.extras.run.launcher.script_plan import stored_run
 from gosgd.trainers.config import Run
 from gosgd.trainers.run_files.run_directory import RunDirectory
-from gosgd.trainers.user_scripts.config import ScriptRun
+
+JobConfig = Run | ScriptRun
 
 
-def is_finished(run: Run | ScriptRun, directory: RunDirectory) -> bool:
+def is_finished(run: JobConfig, directory: RunDirectory) -> bool:
     """Return whether the last job in an existing run directory was completed, and had the duration of `run`."""
     if isinstance(run, ScriptRun):
         repeats = stored_run(directory).script == run.script

@@ -5,16 +5,16 @@ from __future__ import annotations
 from argparse import Namespace
 from dataclasses import replace
 
+from gosgd.extras.run.config import Script
+from gosgd.extras.run.launcher.script_job import check_script_job
+from gosgd.extras.run.launcher.script_plan import OPTIONS, script_choices
 from gosgd.launch.cluster.elastic import check_elastic
 from gosgd.launch.cluster.node_job import NodeJob
-from gosgd.launch.cluster.script_job import check_script_job
 from gosgd.launch.cluster.yaml_job import YamlJob, check_job
 from gosgd.launch.errors import say
 from gosgd.launch.programs.resources import with_periodic_checkpoints
-from gosgd.launch.programs.script_plan import OPTIONS, script_choices
 from gosgd.trainers.data.images.image_folder import ImageFolderConfig
 from gosgd.trainers.data.sampling.loader_process import default_loader_workers
-from gosgd.trainers.user_scripts.config import Script
 from gosgd.utils.errors import UserError
 
 _CPUS_PER_DECODING_GPU = 11

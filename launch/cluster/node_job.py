@@ -14,14 +14,13 @@ from typing import ClassVar
 from gosgd.configs import dump
 from gosgd.gossip.runtime.kinds.base import Kind
 from gosgd.launch.cluster.control_characters import refuse_control_characters
-from gosgd.launch.cluster.finished_run import is_finished
+from gosgd.launch.cluster.finished_run import JobConfig, is_finished
 from gosgd.launch.errors import say
 from gosgd.launch.programs.program import with_directory
 from gosgd.launch.programs.resources import GIB
 from gosgd.launch.supervisor.job_spec import Limits
 from gosgd.trainers.config import Run
 from gosgd.trainers.run_files.run_directory import RunDirectory
-from gosgd.trainers.user_scripts.config import ScriptRun
 from gosgd.utils.atomic_files import private_folder
 from gosgd.utils.errors import UserError
 
@@ -46,7 +45,7 @@ class NodeJob(ABC):
     _INSTEAD: ClassVar[str] = "a new directory"
     """What the user can give in place of a finished run."""
 
-    run: Run | ScriptRun
+    run: JobConfig
     method_kind: Kind
     limits: Limits
     nodes: int
@@ -81,6 +80,9 @@ class NodeJob(ABC):
             f" set the amount of memory with {option}"
         )
         return size
+
+    def check_local_files(self, has_setup: bool) -> None:  # noqa: B027 (a YAML job was checked when it was loaded)
+        """Check the files that the nodes share with this machine. `has_setup`: whether `--setup` may provide more."""
 
     def prepare_directory(self) -> RunDirectory:
         """Create the run directory, to which the launch files are written.
@@ -130,7 +132,7 @@ class NodeJob(ABC):
     @property
     def needs_gpu_check(self) -> bool:
         """Whether the nodes must check their GPUs first, because the job has no `run.device: cuda`."""
-        return self.gpus and isinstance(self.run, ScriptRun)
+        return self.gpus and not isinstance(self.run, Run)
 
     @property
     def survives_node_loss(self) -> bool:

@@ -24,11 +24,9 @@ from gosgd.launch.cluster.control_characters import refuse_control_characters
 from gosgd.launch.cluster.elastic import ElasticCommands, explain_length
 from gosgd.launch.cluster.job_of_command import job_of_command
 from gosgd.launch.cluster.node_job import NodeJob
-from gosgd.launch.cluster.script_job import ScriptJob
 from gosgd.launch.errors import DONE, RunFailedError
 from gosgd.launch.output import fill_template
 from gosgd.launch.programs.resources import GIB
-from gosgd.launch.programs.script_plan import check_script
 from gosgd.utils.atomic_files import write_atomically
 from gosgd.utils.errors import UserError
 
@@ -146,8 +144,7 @@ def seconds(time: str) -> int | None:
 
 def _check(given: argparse.Namespace, job: NodeJob) -> None:
     check_options(given, job.limits.grace_s, job.setting("grace_s"))
-    if isinstance(job, ScriptJob) and not (job.run.script.is_module and given.setup):  # --setup may provide a module
-        check_script(job.run.script)
+    job.check_local_files(has_setup=bool(given.setup))
     if given.port is not None and not 1024 <= given.port < 65536:
         raise UserError(f"--port: got {given.port}, expected 1024 to 65535")
 

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from gosgd.launch.diagnosis.rank_state import Activity, RankState
 from gosgd.launch.diagnosis.text import describe_ranks
-from gosgd.trainers.diagnosis.waits import GRADIENTS, MESSAGES
+from gosgd.launch.diagnosis.waits import GRADIENTS, MESSAGES
 
 _SAME_STEPS = "all ranks need the same number of batches, and none may skip a backward pass alone"
 _SAME_CALLS = "all ranks must call the same collective operations in the same order"

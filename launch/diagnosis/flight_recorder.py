@@ -7,7 +7,7 @@ from typing import Any
 
 from torch._C import _distributed_c10d as c10d
 
-from gosgd.trainers.diagnosis.waits import Counts, Wait
+from gosgd.launch.diagnosis.waits import Counts, Wait
 
 _DUMPS = ("_dump_fr_trace_json", "_dump_nccl_trace_json")
 """For gloo and for NCCL. Older versions of torch lack the first, and builds for CPUs the second."""

@@ -9,13 +9,13 @@ from collections.abc import Mapping, Sequence
 from gosgd.gossip.communication.membership.job_view import JobView
 from gosgd.gossip.communication.membership.shm_directory import JobDirectory
 from gosgd.launch.diagnosis.deadlocks import is_deadlock, likely_mistake
+from gosgd.launch.diagnosis.findings import Finding
 from gosgd.launch.diagnosis.local_ranks import LocalRanks, StackFiles
 from gosgd.launch.diagnosis.patience import Patience
 from gosgd.launch.diagnosis.pauses import News, Pauses
 from gosgd.launch.diagnosis.rank_state import Activity, DiagnosisFiles, HostDiagnosis, RankState
 from gosgd.launch.diagnosis.text import describe_findings, describe_places, describe_ranks
-from gosgd.trainers.diagnosis.findings import Finding
-from gosgd.trainers.user_scripts.safeguard import Safeguard
+from gosgd.utils.safeguard import Safeguard
 
 _LONGEST_PERIOD_S = 3.0
 """Readers ignore a diagnosis that is much older."""

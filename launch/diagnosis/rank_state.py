@@ -11,9 +11,9 @@ from pathlib import Path
 from pydantic import BaseModel
 
 from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.launch.diagnosis.findings import Finding
 from gosgd.launch.diagnosis.stacks import Place
-from gosgd.trainers.diagnosis.findings import Finding
-from gosgd.trainers.diagnosis.waits import Counts, Wait
+from gosgd.launch.diagnosis.waits import Counts, Wait
 from gosgd.utils.atomic_files import write_text_in_job
 
 DUMP_SIGNAL = signal.SIGURG

@@ -39,7 +39,7 @@ from gosgd.launch.diagnosis.stacks import (
     text_of,
     usual_stack,
 )
-from gosgd.trainers.diagnosis.waits import Wait
+from gosgd.launch.diagnosis.waits import Wait
 from gosgd.utils.stop_signals import STOP_SIGNALS
 
 _STILL = 0.9

@@ -6,8 +6,8 @@ import itertools
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 
+from gosgd.launch.diagnosis.findings import Finding
 from gosgd.launch.diagnosis.rank_state import Activity, RankState
-from gosgd.trainers.diagnosis.findings import Finding
 
 _MOST_LINES = 8
 _MOST_HOSTS = 3

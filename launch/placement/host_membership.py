@@ -36,7 +36,7 @@ class HostMembership(JobMembership):
         assert self._relay is not None
         generations = [self._relay.roster.ranks[rank].generations for rank in self.ranks]
         HostFile(key.hex(), list(self.ranks), generations, elastic, interface).write(job)
-        self._relay.start(job)
+        self._relay.start(job, self._plan.liveness_reports(job))
 
     def news(self) -> list[str]:
         """Return lines about hosts that have come or gone.

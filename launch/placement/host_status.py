@@ -54,7 +54,7 @@ class HostStatus(BaseModel):
         given_up: ranks of founders of this host that will not start.
         ending: whether a worker of this host has made all its steps.
         diagnosis: where its ranks are.
-        running: see `RunningRanks.find_local`.
+        running: see `LivenessReports.find_local`.
     """
 
     beat: int

@@ -28,7 +28,7 @@ from gosgd.launch.placement.host_status import HostStatus, WorkerWatch
 from gosgd.launch.placement.roster import Roster
 from gosgd.launch.placement.tcp_store import StoreClient, StoreLostError
 from gosgd.launch.supervisor.exit_message import describe_ranks
-from gosgd.trainers.user_scripts.ranks.running_ranks import RunningRanks
+from gosgd.launch.supervisor.job_spec import LivenessReports
 
 ROSTER = "roster"
 CHALLENGES = "challenges"
@@ -125,14 +125,14 @@ class Relay:
         self._ranks = self.roster.ranks_of(self.host)
         return self._ranks
 
-    def start(self, directory: JobDirectory) -> None:
+    def start(self, directory: JobDirectory, liveness: LivenessReports | None = None) -> None:
         """Begin to pass on the records of the workers in a job directory."""
         self._directory = directory
         self._members = JobMembers(directory)
         self._view = JobView(self._members, directory)
         self._watch = WorkerWatch(self._members, self._view)
         self._files = RelayedStore(directory)
-        self._running = RunningRanks(directory)
+        self._liveness = liveness
         self._thread.start()
 
     def ranks_elsewhere(self) -> list[int]:
@@ -195,7 +195,10 @@ class Relay:
             self._lost = False
         others = [*self._others.values()]
         self._files.deliver({key: value for other in others for key, value in other.records.items()})
-        self._running.write_remote({name: one.read_at for one in others if one.status for name in one.status.running})
+        if self._liveness is not None:
+            self._liveness.write_remote(
+                {name: one.read_at for one in others if one.status for name in one.status.running}
+            )
         with contextlib.suppress(FileNotFoundError):  # the job has ended
             for other_status in (other.status for other in others if other.status):
                 self._tell_workers(other_status)
@@ -229,7 +232,7 @@ class Relay:
             ending=self._view.is_ending(),
             workers=self._watch.statuses(),
             diagnosis=DiagnosisFiles(self._directory).diagnoses().get(min(self._ranks), HostDiagnosis()),
-            running=self._running.find_local(),
+            running=[] if self._liveness is None else self._liveness.find_local(),
         )
 
     def _exchange(self, records: Records, status: HostStatus) -> None:

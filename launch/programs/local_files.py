@@ -13,12 +13,12 @@ import re
 import tokenize
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
+from typing import Protocol
 
 from pydantic import BaseModel
 
 from gosgd.launch.errors import say
-from gosgd.launch.programs.script_imports import imported_names, module_files, users_folders
-from gosgd.trainers.user_scripts.config import Script
+from gosgd.launch.programs.imported_modules import imported_names, module_files, users_folders
 
 _BLOCK_BYTES = 1 << 16
 _BLOCKS = 64
@@ -34,6 +34,19 @@ _OUTPUT = re.compile(r"(?<![a-z])(out(put)?|save|checkpoint|ckpt|snapshot|log|ru
 """Words in the names of files and options that are for what a program writes, which differs among hosts."""
 
 
+class ScriptCommand(Protocol):
+    """A script or module with its command-line arguments."""
+
+    @property
+    def path(self) -> str: ...
+
+    @property
+    def is_module(self) -> bool: ...
+
+    @property
+    def arguments(self) -> tuple[str, ...]: ...
+
+
 class LocalFiles(BaseModel):
     """The files of a program on one host.
 
@@ -46,7 +59,7 @@ class LocalFiles(BaseModel):
     data: dict[str, str] = {}
 
     @classmethod
-    def of_script(cls, script: Script) -> LocalFiles:
+    def of_script(cls, script: ScriptCommand) -> LocalFiles:
         """Return a script with the modules beside it that it imports, and the files that code or arguments name."""
         files = cls()
         if script.is_module:

@@ -10,9 +10,9 @@ import re
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar, TypeVar, cast
+from typing import Any, ClassVar, TypeVar
 
-from gosgd.configs import Loaded
+from gosgd.configs import Config, Loaded
 from gosgd.gossip.communication.membership.shm_directory import JobDirectory
 from gosgd.gossip.runtime.job import Job
 from gosgd.launch.programs.join_handshake import JobDescription, Proposal
@@ -20,12 +20,10 @@ from gosgd.launch.programs.local_files import LocalFiles
 from gosgd.launch.supervisor.fork_server import ForkServer
 from gosgd.launch.supervisor.job_membership import JobMembership
 from gosgd.launch.supervisor.job_spec import Fallback, JobSpec
-from gosgd.trainers.config import Run
 from gosgd.trainers.run_data import store_encoding
 from gosgd.trainers.run_files.run_directory import RunDirectory
-from gosgd.trainers.user_scripts.config import ScriptRun
 
-Configuration = TypeVar("Configuration", bound=Run | ScriptRun)
+Configuration = TypeVar("Configuration", bound=Config)
 
 _CUDA_ERROR = re.compile(r"CUDA (driver |runtime )?error|CUDA out of memory|\bCUDA_ERROR_", re.IGNORECASE)
 
@@ -127,5 +125,5 @@ def fallback_to_host_memory(output: Sequence[str], argument: str) -> Fallback | 
 
 def with_directory(run: Configuration, directory: str | None) -> Configuration:
     """Return a configuration with another `run.dir`."""
-    options = run.run.model_copy(update={"dir": directory})
-    return cast(Configuration, run.model_copy(update={"run": options}))
+    options = dict(run)["run"].model_copy(update={"dir": directory})
+    return run.model_copy(update={"run": options})

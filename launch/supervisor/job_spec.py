@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
 from gosgd.gossip.runtime.kinds.base import Kind
 from gosgd.trainers.run_files.run_directory import RunDirectory
 
@@ -64,6 +65,14 @@ def limits_of(options: _RunOptions, threads: int) -> Limits:
     return Limits(max(options.workers, options.max_workers), options.restarts, options.grace_s, threads)
 
 
+class LivenessReports(Protocol):
+    """The running processes of this host, and when those of other hosts were last reported to run."""
+
+    def find_local(self) -> list[str]: ...
+
+    def write_remote(self, reported_at: Mapping[str, float]) -> None: ...
+
+
 @dataclass(frozen=True, kw_only=True)
 class JobSpec(ABC):
     """A job that a supervisor can run. A size is 0 if only the workers know it, as with a script.
@@ -92,6 +101,10 @@ class JobSpec(ABC):
     parameters: int = 0
     shared_memory: int = 0
     environment: Mapping[str, str] = field(default_factory=dict)
+
+    def liveness_reports(self, directory: JobDirectory) -> LivenessReports | None:
+        """Return the reports that the supervisors exchange for their workers, if the workers rely on them."""
+        return None
 
     def known_steps(self) -> int:
         """Return the steps of a worker as the workers have told them, or `steps` until they have."""

@@ -12,8 +12,8 @@ from support.remote_objects import until
 from support.run_files import lines
 from troubled_jobs import launched, line, troubled
 
+from gosgd.extras.run.health.losses import is_damaged
 from gosgd.launch.diagnosis.tracebacks import format_for_user
-from gosgd.trainers.user_scripts.health.losses import is_damaged
 from gosgd.utils import usable_memory
 from gosgd.utils.patches import wrap
 from gosgd.utils.replaced_attributes import REPLACED

@@ -5,7 +5,7 @@ import torch
 from safetensors.torch import load_file
 from troubled_jobs import troubled
 
-from gosgd.trainers.user_scripts.health.losses import is_damaged
+from gosgd.extras.run.health.losses import is_damaged
 
 NAN = "warning: the loss of step 9 was nan on rank 1, and its update has left weights that are not finite"
 

@@ -4,10 +4,10 @@ import pytest
 from safetensors.torch import load_file
 from troubled_jobs import line, troubled
 
+from gosgd.extras.run.ranks.status import Position
 from gosgd.launch.diagnosis.deadlocks import is_deadlock
 from gosgd.launch.diagnosis.rank_state import Activity, RankState
-from gosgd.trainers.diagnosis.waits import Waits
-from gosgd.trainers.user_scripts.ranks.status import Position
+from gosgd.launch.diagnosis.waits import Waits
 
 BOTH = (0, 1)
 STEP, LATER = Position(1, 0, 5), Position(1, 0, 7)

@@ -20,7 +20,7 @@ from gosgd.gossip.communication.membership.shm_directory import root
 from gosgd.launch.diagnosis.rank_state import Activity, RankState
 from gosgd.launch.diagnosis.stacks import Place
 from gosgd.launch.diagnosis.text import describe_places
-from gosgd.trainers.diagnosis.waits import Wait
+from gosgd.launch.diagnosis.waits import Wait
 
 IN_BACKWARD = f"rank 0 waits in the all-reduce of the gradients at {line('backward')}: scaler.scale(loss).backward()"
 

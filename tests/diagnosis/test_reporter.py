@@ -14,7 +14,7 @@ from gosgd.launch.diagnosis.local_ranks import StackFiles
 from gosgd.launch.diagnosis.patience import Patience
 from gosgd.launch.diagnosis.rank_state import Activity
 from gosgd.launch.diagnosis.reporter import Reporter
-from gosgd.trainers.diagnosis.waits import Wait
+from gosgd.launch.diagnosis.waits import Wait
 
 
 class Told(Reporter):

@@ -10,7 +10,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(why_no_nixl()), reason=w
 
 HOLDS_GIL = """
 import ctypes, pathlib, torch, torch.distributed as dist
-from gosgd.trainers.user_scripts.ranks.ranks import STOPPED_S
+from gosgd.extras.run.ranks.ranks import STOPPED_S
 
 dist.init_process_group("gloo")
 dist.barrier()

@@ -7,9 +7,9 @@ import pytest
 import yaml
 from torch.distributed.run import parse_args as parse_torchrun
 
+from gosgd.extras.run.launcher.script_plan import script_choices
 from gosgd.launch.cli.main import main
 from gosgd.launch.cli.parser import parse
-from gosgd.launch.programs.script_plan import script_choices
 
 ARGUMENTS = ["--log", "a b", "it's", '"$HOME"', "$(HOME)", "$$", "`id`;", "", "--", "--nodes", "k=v", "é: #{{ x }}"]
 NODES = ["--nodes", "2", "--workers-per-node", "3"]

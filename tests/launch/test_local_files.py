@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 from support.hosts import why_no_nixl
 
+from gosgd.extras.run.config import Script
 from gosgd.launch.programs.local_files import LocalFiles
-from gosgd.trainers.user_scripts.config import Script
 
 needs_nixl = pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())
 FILES = {

@@ -70,7 +70,7 @@ def test_the_command_chooses_the_method(options, expected):
     ("files", "expected"),
     [
         ({"train.py": "import os, gosgd as g"}, GOSSIP),
-        ({"train.py": "def main():\n    from gosgd.trainers.integrations.lightning import GossipCallback"}, GOSSIP),
+        ({"train.py": "def main():\n    from gosgd.extras.integrations.lightning import GossipCallback"}, GOSSIP),
         ({"train.py": "from gossip import GoSGD"}, GOSSIP),
         ({"train.py": "import regularizers.shade"}, GOSSIP),
         ({"train.py": "import net", "net/__init__.py": "from . import loop", "net/loop.py": "import gosgd"}, GOSSIP),

@@ -1,7 +1,7 @@
 """The account with which a script's job ends."""
 
-from gosgd.trainers.user_scripts.synchronous.balancing.account import JobStatistics
-from gosgd.trainers.user_scripts.synchronous.step.reports import StepReport
+from gosgd.extras.run.synchronous.balancing.account import JobStatistics
+from gosgd.extras.run.synchronous.step.reports import StepReport
 
 
 def add_steps(account, count, parts, link_s=0.0):

@@ -3,8 +3,8 @@
 import pytest
 import torch
 
-from gosgd.trainers.user_scripts.synchronous.balancing.rows.compilations import compilation_seconds
-from gosgd.trainers.user_scripts.synchronous.balancing.rows.computation import PartGuard
+from gosgd.extras.run.synchronous.balancing.rows.compilations import compilation_seconds
+from gosgd.extras.run.synchronous.balancing.rows.computation import PartGuard
 
 pytestmark = pytest.mark.slow
 

@@ -9,12 +9,12 @@ import pytest
 import torch
 from torch import nn
 
-from gosgd.trainers.user_scripts.synchronous.balancing.rows.batches import guesses
-from gosgd.trainers.user_scripts.synchronous.balancing.rows.computation import Computation, PartGuard
-from gosgd.trainers.user_scripts.synchronous.balancing.rows.experiment import Experiment, Trial, run_trial
-from gosgd.trainers.user_scripts.synchronous.balancing.rows.joining import JoinKind, JoinRule
-from gosgd.trainers.user_scripts.synchronous.balancing.rows.obstacle import NotDivisibleError
-from gosgd.trainers.user_scripts.synchronous.balancing.rows.sketches import sketch_rows
+from gosgd.extras.run.synchronous.balancing.rows.batches import guesses
+from gosgd.extras.run.synchronous.balancing.rows.computation import Computation, PartGuard
+from gosgd.extras.run.synchronous.balancing.rows.experiment import Experiment, Trial, run_trial
+from gosgd.extras.run.synchronous.balancing.rows.joining import JoinKind, JoinRule
+from gosgd.extras.run.synchronous.balancing.rows.obstacle import NotDivisibleError
+from gosgd.extras.run.synchronous.balancing.rows.sketches import sketch_rows
 
 ROWS, TOKENS, VOCABULARY = 8, 10, 5000
 

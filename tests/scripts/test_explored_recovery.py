@@ -5,8 +5,8 @@ from exploration.explorer import Fault, Scenario, Schedule, explore, run
 from exploration.host import simulated_host
 from exploration.scripts import Script
 
-from gosgd.trainers.user_scripts.synchronous.restart.positions import SavePoint
-from gosgd.trainers.user_scripts.synchronous.restart.state_machine import Load, StateMachine
+from gosgd.extras.run.synchronous.restart.positions import SavePoint
+from gosgd.extras.run.synchronous.restart.state_machine import Load, StateMachine
 
 LOGS, SWAPS = Script(logs=True), Script(swaps=True)
 

@@ -11,13 +11,13 @@ import numpy as np
 import pytest
 import torch
 
-from gosgd.trainers.user_scripts.journal.frames import Entry, Frame, Key, bytes_of, describe, tensor_of
-from gosgd.trainers.user_scripts.journal.generators import Generators
-from gosgd.trainers.user_scripts.journal.journal import Journal
-from gosgd.trainers.user_scripts.journal.layouts import Layouts
-from gosgd.trainers.user_scripts.journal.store import Archive, Store
-from gosgd.trainers.user_scripts.ranks.board import Board
-from gosgd.trainers.user_scripts.ranks.status import Position
+from gosgd.extras.run.journal.frames import Entry, Frame, Key, bytes_of, describe, tensor_of
+from gosgd.extras.run.journal.generators import Generators
+from gosgd.extras.run.journal.journal import Journal
+from gosgd.extras.run.journal.layouts import Layouts
+from gosgd.extras.run.journal.store import Archive, Store
+from gosgd.extras.run.ranks.board import Board
+from gosgd.extras.run.ranks.status import Position
 from gosgd.utils.errors import UserError
 from gosgd.utils.format_versions import NewerFormatError
 
@@ -132,7 +132,7 @@ def test_a_record_goes_to_the_shared_memory_if_the_disk_fills_up_while_it_is_wri
 
 
 def test_a_journal_is_given_up_at_its_largest_size(tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr("gosgd.trainers.user_scripts.journal.journal._MOST_BYTES", 2**20)
+    monkeypatch.setattr("gosgd.extras.run.journal.journal._MOST_BYTES", 2**20)
     board, own = Board(tmp_path / "board"), SimpleNamespace(position=Position(1, 0, 0))
     journal = Journal(SimpleNamespace(board=board, rank=0, is_extra_worker=False, own=own))
     for tick in range(30):

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from gosgd.trainers.user_scripts.synchronous.balancing.division import Division
-from gosgd.trainers.user_scripts.synchronous.step.reports import StepReport
+from gosgd.extras.run.synchronous.balancing.division import Division
+from gosgd.extras.run.synchronous.step.reports import StepReport
 
 ROWS = 32
 

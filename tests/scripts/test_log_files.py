@@ -6,8 +6,8 @@ import os
 import pytest
 from support.remote_objects import in_new_process, reaped
 
-from gosgd.trainers.user_scripts.ranks.board import Board
-from gosgd.trainers.user_scripts.recovery.log_files import LogFiles
+from gosgd.extras.run.ranks.board import Board
+from gosgd.extras.run.recovery.log_files import LogFiles
 
 
 class Script:

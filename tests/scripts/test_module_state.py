@@ -13,19 +13,19 @@ import pytest
 import torch
 from torch import nn
 
+from gosgd.extras.run.journal.frames import Entry, Frame, Key, bytes_of
+from gosgd.extras.run.journal.journal import Journal
+from gosgd.extras.run.journal.stand_ins import Origin, StandIns
+from gosgd.extras.run.ranks.board import Board
+from gosgd.extras.run.ranks.status import Position
+from gosgd.extras.run.state.built_objects import BuiltObjects
+from gosgd.extras.run.state.changes import is_scan_due
+from gosgd.extras.run.state.earlier_formats import UnnamedRecords
+from gosgd.extras.run.state.module_state import Flaw, ModuleState
+from gosgd.extras.run.state.own_record import OWN_BYTES, OwnRecord
+from gosgd.extras.run.state.recovery_check import RecoveryCheck
+from gosgd.extras.run.state.thread_draws import ThreadDraws
 from gosgd.gossip.weights.state_tree import from_tree, to_tree
-from gosgd.trainers.user_scripts.journal.frames import Entry, Frame, Key, bytes_of
-from gosgd.trainers.user_scripts.journal.journal import Journal
-from gosgd.trainers.user_scripts.journal.stand_ins import Origin, StandIns
-from gosgd.trainers.user_scripts.ranks.board import Board
-from gosgd.trainers.user_scripts.ranks.status import Position
-from gosgd.trainers.user_scripts.state.built_objects import BuiltObjects
-from gosgd.trainers.user_scripts.state.changes import is_scan_due
-from gosgd.trainers.user_scripts.state.earlier_formats import UnnamedRecords
-from gosgd.trainers.user_scripts.state.module_state import Flaw, ModuleState
-from gosgd.trainers.user_scripts.state.own_record import OWN_BYTES, OwnRecord
-from gosgd.trainers.user_scripts.state.recovery_check import RecoveryCheck
-from gosgd.trainers.user_scripts.state.thread_draws import ThreadDraws
 
 LARGE = OWN_BYTES // 4 + 1
 

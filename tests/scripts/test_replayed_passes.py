@@ -8,14 +8,14 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from gosgd.trainers.user_scripts.journal.calls import CallRecorder
-from gosgd.trainers.user_scripts.journal.journal import tick_of_all_reduce, tick_of_step
-from gosgd.trainers.user_scripts.journal.layouts import Layouts
-from gosgd.trainers.user_scripts.journal.recorder import JournalRecorder
-from gosgd.trainers.user_scripts.ranks.board import Board
-from gosgd.trainers.user_scripts.synchronous.restart.positions import FIRST_POSITION
-from gosgd.trainers.user_scripts.synchronous.restart.state_machine import StateMachine
-from gosgd.trainers.user_scripts.synchronous.step.models import DDPModel
+from gosgd.extras.run.journal.calls import CallRecorder
+from gosgd.extras.run.journal.journal import tick_of_all_reduce, tick_of_step
+from gosgd.extras.run.journal.layouts import Layouts
+from gosgd.extras.run.journal.recorder import JournalRecorder
+from gosgd.extras.run.ranks.board import Board
+from gosgd.extras.run.synchronous.restart.positions import FIRST_POSITION
+from gosgd.extras.run.synchronous.restart.state_machine import StateMachine
+from gosgd.extras.run.synchronous.step.models import DDPModel
 
 
 def output_of_first_step(board, module, is_restarted):

@@ -3,8 +3,8 @@
 import pytest
 import torch
 
+from gosgd.extras.run.ranks import board as boards
 from gosgd.trainers.checkpoints import file_format
-from gosgd.trainers.user_scripts.ranks import board as boards
 from gosgd.utils.errors import UserError
 
 

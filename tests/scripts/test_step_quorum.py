@@ -4,10 +4,10 @@ from types import SimpleNamespace
 
 import pytest
 
+from gosgd.extras.run.ranks.board import Board
+from gosgd.extras.run.ranks.status import Status
+from gosgd.extras.run.synchronous.step.step_group import GroupMember, StepGroup
 from gosgd.gossip.communication.membership.failure_detector import Liveness
-from gosgd.trainers.user_scripts.ranks.board import Board
-from gosgd.trainers.user_scripts.ranks.status import Status
-from gosgd.trainers.user_scripts.synchronous.step.step_group import GroupMember, StepGroup
 
 
 @pytest.mark.parametrize("liveness", Liveness)

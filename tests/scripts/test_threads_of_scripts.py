@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import torch
 
-from gosgd.trainers.user_scripts.state.parameter_copies import only_copy_of
+from gosgd.extras.run.state.parameter_copies import only_copy_of
 
 
 @pytest.mark.slow

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 from support.optional_software import need_package
 
-from gosgd.trainers.user_scripts.recovery.wandb_rows import WandbRows
+from gosgd.extras.run.recovery.wandb_rows import WandbRows
 
 LOGS_LONG_ROWS = """
 import wandb

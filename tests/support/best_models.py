@@ -10,7 +10,7 @@ from support.line_model import Line
 from transformers import Trainer, TrainingArguments
 from transformers.trainer_pt_utils import LengthGroupedSampler
 
-from gosgd.trainers.integrations.transformers import GossipCallback
+from gosgd.extras.integrations.transformers import GossipCallback
 
 # With several processes on the CPU, transformers 4 loads the optimizer to "cpu:0", which torch.load does not know.
 torch.serialization.register_package(99, lambda _: None, lambda storage, place: storage if place == "cpu:0" else None)

@@ -10,7 +10,7 @@ from lightning.pytorch.callbacks import EMAWeightAveraging, LambdaCallback, Mode
 from torch import nn
 from torch.utils.data import DataLoader, SubsetRandomSampler, TensorDataset
 
-from gosgd.trainers.integrations.lightning import GossipCallback
+from gosgd.extras.integrations.lightning import GossipCallback
 
 
 class Line(lightning.LightningModule):

@@ -38,7 +38,7 @@ _OURS = [
     "gosgd.launch.placement.same_host",
     "gosgd.launch.placement.open_job",
     "gosgd.launch.placement.torchrun_handshake",
-    "gosgd.launch.workers.script_main",
+    "gosgd.extras.run.launcher.script_main",
     "gosgd.launch.workers.server_main",
     "gosgd.gossip.communication.parameter_server.server_process",
     "gosgd.trainers.local_step.model_sharding",

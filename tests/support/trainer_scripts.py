@@ -60,7 +60,7 @@ def stop_the_job():
 def with_transformers():
     from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, TrainingArguments
 
-    from gosgd.trainers.integrations.transformers import GossipCallback
+    from gosgd.extras.integrations.transformers import GossipCallback
 
     class Watch(TrainerCallback):
         def on_step_begin(self, args, state, control, **_):
@@ -102,7 +102,7 @@ def with_transformers():
 def with_lightning():
     import pytorch_lightning as pl
 
-    from gosgd.trainers.integrations.lightning import GossipCallback
+    from gosgd.extras.integrations.lightning import GossipCallback
 
     class Module(pl.LightningModule):
         def __init__(self):
@@ -150,7 +150,7 @@ def with_a_stream():
     """A stream that asks torch.distributed for its part, and a collective operation during the training."""
     import lightning
 
-    from gosgd.trainers.integrations.lightning import GossipCallback
+    from gosgd.extras.integrations.lightning import GossipCallback
 
     class Stream(IterableDataset):
         def __iter__(self):

@@ -14,7 +14,7 @@ import torch
 from support.line_model import Line
 from torch.utils.data import DataLoader, IterableDataset
 
-from gosgd.trainers.integrations.lightning import GossipCallback
+from gosgd.extras.integrations.lightning import GossipCallback
 
 RANK = int(os.environ["RANK"])
 

@@ -53,7 +53,7 @@ def collate(samples):
 def test_a_batch_with_its_own_to_is_moved_once_as_by_accelerate(tmp_path, stop, dataset, accelerator):
     from transformers import Trainer, TrainingArguments  # seconds, which only one process of the tests should spend
 
-    from gosgd.trainers.integrations.transformers import GossipCallback
+    from gosgd.extras.integrations.transformers import GossipCallback
 
     quiet = {"report_to": [], "disable_tqdm": True, "dataloader_pin_memory": False, "save_strategy": "no"}
     arguments = TrainingArguments(str(tmp_path), max_steps=3, use_cpu=True, accelerator_config=accelerator, **quiet)

@@ -13,13 +13,13 @@ from support.remote_objects import in_new_process, reaped, until
 from support.remote_workers import KEY, Link, hosts_of
 from torch.distributed import HashStore, TCPStore
 
+from gosgd.extras.run.ranks import board_link
+from gosgd.extras.run.ranks.board import Board
+from gosgd.extras.run.ranks.board_link import BoardLink
+from gosgd.extras.run.ranks.signed_channel import SignedChannel
 from gosgd.gossip.communication.membership.shm_directory import JobDirectory
 from gosgd.gossip.communication.store.relayed_store import RelayedStore
 from gosgd.gossip.communication.store.rendezvous import Hosts
-from gosgd.trainers.user_scripts.ranks import board_link
-from gosgd.trainers.user_scripts.ranks.board import Board
-from gosgd.trainers.user_scripts.ranks.board_link import BoardLink
-from gosgd.trainers.user_scripts.ranks.signed_channel import SignedChannel
 from gosgd.utils.errors import UserError
 
 CAPACITY = 6

@@ -4,10 +4,10 @@ import pytest
 from torch import nn
 
 import gosgd
+from gosgd.extras.run.files.run_files import CheckpointFile
+from gosgd.extras.run.local_steps.consensus_checkpoint import ConsensusCheckpoint
 from gosgd.trainers.checkpoints import file_format
 from gosgd.trainers.run_files.run_directory import RunDirectory
-from gosgd.trainers.user_scripts.files.run_files import CheckpointFile
-from gosgd.trainers.user_scripts.local_steps.consensus_checkpoint import ConsensusCheckpoint
 
 
 @pytest.mark.parametrize(

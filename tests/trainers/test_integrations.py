@@ -11,8 +11,8 @@ import torch
 from support.interpreters import started_by_lightning, torchrun
 from torch import nn
 
+from gosgd.extras.integrations.callback_base import IndependentTraining, require
 from gosgd.gossip.communication.membership.shm_directory import root
-from gosgd.trainers.integrations.callback_base import IndependentTraining, require
 from gosgd.utils.errors import UserError
 
 ROOT = Path(__file__).parent.parent.parent

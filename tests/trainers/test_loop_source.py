@@ -7,8 +7,8 @@ from argparse import Namespace
 
 import pytest
 
-from gosgd.trainers.user_scripts.call_places import stack
-from gosgd.trainers.user_scripts.local_steps.loop_source import ForLoop, find_loop, last_iteration, loop_obstacle
+from gosgd.extras.run.call_places import stack
+from gosgd.extras.run.local_steps.loop_source import ForLoop, find_loop, last_iteration, loop_obstacle
 
 SCRIPT = """
 import itertools, torch

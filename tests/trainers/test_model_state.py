@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from gosgd.trainers.user_scripts.recovery.model_state import ModelState
+from gosgd.extras.run.recovery.model_state import ModelState
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])

@@ -108,7 +108,7 @@ def test_importing_gosgd_and_its_callbacks_replaces_nothing():
 import lightning, torch, transformers
 kinds = torch.utils.data.DataLoader, torch.nn.parallel.DistributedDataParallel, transformers.Trainer, lightning.Trainer
 before = [dict(vars(kind)) for kind in kinds]
-import gosgd.trainers.integrations.lightning, gosgd.trainers.integrations.transformers
+import gosgd.extras.integrations.lightning, gosgd.extras.integrations.transformers
 from gosgd import *
 assert before == [dict(vars(kind)) for kind in kinds]
 """

@@ -11,7 +11,7 @@ def train(steps, resume, **options):
     """Return the callback that the Trainer has in the end."""
     from transformers import Trainer, TrainingArguments  # seconds, which only one process of the tests should spend
 
-    from gosgd.trainers.integrations.transformers import GossipCallback
+    from gosgd.extras.integrations.transformers import GossipCallback
 
     quiet = {"report_to": [], "disable_tqdm": True, "dataloader_pin_memory": False}
     arguments = TrainingArguments(

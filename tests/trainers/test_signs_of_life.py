@@ -10,12 +10,12 @@ import time
 import pytest
 from support.remote_objects import until
 
+from gosgd.extras.run.ranks.board import BOARD_FOLDER, Board
+from gosgd.extras.run.ranks.running_ranks import RunningRanks
+from gosgd.extras.run.ranks.signs_of_life import RankProcess, SignsOnBoard
+from gosgd.extras.run.ranks.status import Status
 from gosgd.gossip.communication.membership.failure_detector import FailureDetector, Liveness
 from gosgd.gossip.communication.membership.shm_directory import JobDirectory
-from gosgd.trainers.user_scripts.ranks.board import BOARD_FOLDER, Board
-from gosgd.trainers.user_scripts.ranks.running_ranks import RunningRanks
-from gosgd.trainers.user_scripts.ranks.signs_of_life import RankProcess, SignsOnBoard
-from gosgd.trainers.user_scripts.ranks.status import Status
 
 HOLDS_LOCK = "import fcntl, sys; fcntl.lockf(file := open(sys.argv[1], 'w'), fcntl.LOCK_EX); print(flush=True); input()"
 

@@ -147,7 +147,7 @@ def break_method(path, kind):
         return method(*arguments, **options)
 
     owner, _, name = path.rpartition(".")
-    owner = pkgutil.resolve_name(owner if owner.startswith("gosgd") else f"gosgd.trainers.user_scripts.{owner}")
+    owner = pkgutil.resolve_name(owner if owner.startswith("gosgd") else f"gosgd.extras.run.{owner}")
     method = getattr(owner, name)
     setattr(owner, name, fail_later)
 

@@ -8,7 +8,7 @@ from shared.for_lightning import Classifier, new_trainer
 from shared.problem import BATCH, TEST, TRAIN, join_predictions, write_predictions
 from torch.utils.data import DataLoader
 
-from gosgd.trainers.integrations.lightning import GossipCallback
+from gosgd.extras.integrations.lightning import GossipCallback
 
 lightning.seed_everything(0)
 module = Classifier()

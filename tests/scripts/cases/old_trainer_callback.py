@@ -6,7 +6,7 @@ from shared.for_trainer import TEST, TRAIN, Classifier, Progress, arguments, rec
 from shared.problem import write_predictions
 from transformers import Trainer, set_seed
 
-from gosgd.trainers.integrations.transformers import GossipCallback
+from gosgd.extras.integrations.transformers import GossipCallback
 
 set_seed(0)
 settings = arguments(eval_strategy="epoch", save_strategy="epoch", load_best_model_at_end=True)

@@ -14,9 +14,9 @@ from typing import Any, NamedTuple
 from exploration.host import Killed, MemoryBoard, Process
 from exploration.scripts import Script, UnderDDP
 from exploration.worker import Worker
+from gosgd.extras.run.files.job_marks import Stopped
+from gosgd.extras.run.synchronous.restart.catch_up import NoMemberLeftError
 from gosgd.gossip.communication.queue.first_weights import JobOverError
-from gosgd.trainers.user_scripts.files.job_marks import Stopped
-from gosgd.trainers.user_scripts.synchronous.restart.catch_up import NoMemberLeftError
 
 MOST_ROUNDS = 2000
 SLOW_ROUNDS = 4

@@ -10,12 +10,12 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from gosgd.extras.run import deviations
+from gosgd.extras.run.collectives import roll_call
+from gosgd.extras.run.collectives.call import Reduction
+from gosgd.extras.run.ranks import ranks
 from gosgd.gossip.communication.membership.failure_detector import Liveness
 from gosgd.gossip.methods.balanced_sync.group import GroupBrokenError
-from gosgd.trainers.user_scripts import deviations
-from gosgd.trainers.user_scripts.collectives import roll_call
-from gosgd.trainers.user_scripts.collectives.call import Reduction
-from gosgd.trainers.user_scripts.ranks import ranks
 
 current = threading.current_thread
 
@@ -182,7 +182,7 @@ def simulated_host():
     clock.sleep = lambda seconds: current().sleep()
     with pytest.MonkeyPatch.context() as patch:
         for name, module in list(sys.modules.items()):
-            if name.startswith("gosgd.trainers.user_scripts.") and vars(module).get("time") is time:
+            if name.startswith("gosgd.extras.run.") and vars(module).get("time") is time:
                 patch.setattr(module, "time", clock)
         patch.setattr(ranks, "Board", lambda *arguments: current().job.board)
         for name in ("try_lock", "unlock", "RunningRanks"):

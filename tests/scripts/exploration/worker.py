@@ -9,22 +9,22 @@ import torch
 
 from exploration.host import SimulatedRanks
 from exploration.scripts import Model, mix
-from gosgd.trainers.user_scripts.collectives.call import Needs
-from gosgd.trainers.user_scripts.collectives.operations import CollectiveWork, Situation
-from gosgd.trainers.user_scripts.collectives.script_collectives import ScriptCollectives
-from gosgd.trainers.user_scripts.files.job_marks import Stopped
-from gosgd.trainers.user_scripts.journal.frames import Entry
-from gosgd.trainers.user_scripts.journal.journal import tick_of_all_reduce, tick_of_step
-from gosgd.trainers.user_scripts.journal.operations import CollectiveRecorder
-from gosgd.trainers.user_scripts.journal.recorder import JournalRecorder
-from gosgd.trainers.user_scripts.journal.store import Archive
-from gosgd.trainers.user_scripts.ranks.status import END, START, Position
-from gosgd.trainers.user_scripts.synchronous.balancing.division import Division
-from gosgd.trainers.user_scripts.synchronous.balancing.step_clock import StepClock
-from gosgd.trainers.user_scripts.synchronous.restart.context import RankContext
-from gosgd.trainers.user_scripts.synchronous.restart.member import ScriptMember
-from gosgd.trainers.user_scripts.synchronous.restart.state_machine import Role, StateMachine
-from gosgd.trainers.user_scripts.synchronous.step.step_group import StepGroup, sum_of
+from gosgd.extras.run.collectives.call import Needs
+from gosgd.extras.run.collectives.operations import CollectiveWork, Situation
+from gosgd.extras.run.collectives.script_collectives import ScriptCollectives
+from gosgd.extras.run.files.job_marks import Stopped
+from gosgd.extras.run.journal.frames import Entry
+from gosgd.extras.run.journal.journal import tick_of_all_reduce, tick_of_step
+from gosgd.extras.run.journal.operations import CollectiveRecorder
+from gosgd.extras.run.journal.recorder import JournalRecorder
+from gosgd.extras.run.journal.store import Archive
+from gosgd.extras.run.ranks.status import END, START, Position
+from gosgd.extras.run.synchronous.balancing.division import Division
+from gosgd.extras.run.synchronous.balancing.step_clock import StepClock
+from gosgd.extras.run.synchronous.restart.context import RankContext
+from gosgd.extras.run.synchronous.restart.member import ScriptMember
+from gosgd.extras.run.synchronous.restart.state_machine import Role, StateMachine
+from gosgd.extras.run.synchronous.step.step_group import StepGroup, sum_of
 
 
 def nothing(*arguments, **options):

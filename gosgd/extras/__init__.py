@@ -1,0 +1,1 @@
+"""Features beside the core: `gosgd run`, and callbacks for Lightning and transformers."""

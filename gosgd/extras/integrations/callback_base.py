@@ -1,0 +1,140 @@
+"""Base of the callbacks, with which a script chooses its options of gossip, also without `gosgd run`."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Callable, Sequence
+from typing import Any, Literal
+
+from packaging.specifiers import SpecifierSet
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+
+from gosgd.extras.run.local_steps.strategy import current_local_steps
+from gosgd.extras.run.local_steps.trainer_steps import uncompiled
+from gosgd.extras.run.local_steps.trainings import Choices, Trainings
+from gosgd.extras.run.process import current_process
+from gosgd.extras.run.without_launcher import gossip_in_place_of_ddp
+from gosgd.gossip.methods import Exchange
+from gosgd.gossip.methods.gosgd.options import GoSGDConfig
+from gosgd.gossip.methods.replicated_exchange import ReplicatedExchange
+from gosgd.utils.errors import UserError
+from gosgd.utils.installed_packages import installed_version
+
+
+def require(package: str, versions: str) -> None:
+    """Check the installed version of a trainer's package.
+
+    Raises:
+        UserError: it is not installed or not supported.
+    """
+    found = installed_version(package)
+    if not found or not SpecifierSet(versions).contains(found, prereleases=True):
+        got = f"{package} {found}" if found else f"no {package}"
+        raise UserError(f"got {got}, expected {versions}: pip install '{package}{versions}'") from None
+
+
+def job_size() -> int:
+    """Return the number of processes that the job began with."""
+    return int(os.environ.get("WORLD_SIZE", "1"))
+
+
+class IndependentTraining:
+    """Lets a trainer train as under `gosgd run`, with the options of the script.
+
+    Args:
+        stop: `total`: fast workers make more steps where that is known to be safe. `each`: every worker makes the same
+            number. The default is `total` under `gosgd run`, otherwise `each`.
+        options: the options of the method `gosgd`, such as `rho`.
+
+    Attributes:
+        exchange: the exchange of the current or the last training. It is None before the first.
+    """
+
+    exchange: Exchange | ReplicatedExchange | None = None
+    _trainings: Trainings | None = None
+
+    def __init__(self, *, stop: Literal["total", "each"] | None = None, **options: Any) -> None:
+        GoSGDConfig.of(**options)
+        if stop not in (None, "total", "each"):
+            raise UserError(f"got stop={stop!r}, expected 'total' or 'each'")
+        self.options = options
+        self.stop = stop or ("each" if current_process() is None else "total")
+        self._changes = contextlib.ExitStack()
+
+    @property
+    def uses_consensus(self) -> bool:
+        """Whether evaluations and checkpoints have the consensus model; they always do."""
+        return True
+
+    def _prepare(self) -> Trainings:
+        """Let the models that are wrapped in DDP from now on train with gossip."""
+        self.abandon()
+        if (process := current_process()) is not None:
+            process.use_local_steps()
+        strategy = current_local_steps()
+        if strategy is None or not strategy.replaces_ddp:
+            strategy = self._changes.enter_context(gossip_in_place_of_ddp())
+        self._trainings = trainings = strategy.trainings
+        self._changes.callback(setattr, trainings, "choices", trainings.choices)
+        self._choose(trainings)
+        return trainings
+
+    def _choose(self, trainings: Trainings) -> None:
+        steps, exchange = trainings.choices
+        if self.options or not exchange:
+            exchange = {"rho": GoSGDConfig().rho, **self.options}
+        trainings.choices = Choices("equal" if self.stop == "each" and steps == "auto" else steps, exchange)
+
+    def _begin(self, model: nn.Module, steps: int) -> None:
+        """Build the exchange before the first step, so that other callbacks can use it."""
+        trainings = self._trainings
+        assert trainings is not None
+        self._choose(trainings)
+        model = uncompiled(model)
+        if isinstance(model, DistributedDataParallel):
+            model = model.module
+        else:
+            trainings.models.train_without_ddp(model)
+        self.exchange = trainings.begin([model], steps).exchange
+
+    def join(
+        self,
+        model: nn.Module,
+        optimizers: Sequence[Optimizer],
+        steps: int,
+        is_divided: Callable[[Any], bool] = lambda dataset: False,
+    ) -> int:
+        """Join the gossip job with a loop of your own, and return the rank of this worker.
+
+        Args:
+            model: on its device. Its optimizers are found when they make their steps.
+            steps: that the weights contain, after a resume.
+        """
+        trainings = self._prepare()
+        self._begin(model, steps)
+        return trainings.ranks.rank
+
+    def abandon(self) -> None:
+        """Leave the gossip job at once after an exception; does nothing after `leave`."""
+        self._changes.close()
+        self._trainings = None
+
+    def wait_for_consensus(self) -> bool:
+        """Exchange until all workers have made their steps, and return whether this one should save the consensus."""
+        assert self.exchange is not None
+        if self._trainings is not None:
+            self._trainings.end()
+        return self.exchange.holds_consensus
+
+    def leave(self, own: bool = False) -> bool:
+        """Leave the gossip job when all workers have made their steps, and give all of them the consensus model.
+
+        Returns:
+            True: the workers can communicate through their process group.
+        """
+        self.wait_for_consensus()
+        self.abandon()
+        return True

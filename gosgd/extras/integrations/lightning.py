@@ -1,0 +1,63 @@
+"""A callback with which Lightning's Trainer gossips under torchrun too, and with the options of the script."""
+
+from __future__ import annotations
+
+import os
+from typing import TYPE_CHECKING, Any, Literal
+
+from gosgd.extras.integrations.callback_base import IndependentTraining, job_size
+from gosgd.extras.integrations.lightning_packages import Callback, package_of
+from gosgd.extras.run.patches.lightning import patch_lightning
+from gosgd.utils.errors import UserError
+
+if TYPE_CHECKING:
+    from lightning.pytorch import LightningModule, Trainer
+
+
+class GossipCallback(IndependentTraining, Callback):
+    """Lets the workers of a Lightning Trainer train independently and exchange their weights by gossip.
+
+        trainer = Trainer(max_epochs=10, callbacks=[GossipCallback(rho="auto")])
+
+    `gosgd run` needs no callback. With it, the script sets the options itself, and can also be started with torchrun or
+    by Lightning. Validations and checkpoints have the consensus model, and so have all workers after `trainer.fit()`.
+    The Trainer may be that of `lightning.pytorch` or of `pytorch_lightning`.
+
+    Args:
+        stop: `total`: fast workers take more steps where that is known to be safe. `each`: every worker takes the same
+            number. The default is `total` under `gosgd run`, otherwise `each`.
+        options: the options of the method `gosgd`, such as `rho`.
+    """
+
+    def __init__(self, *, stop: Literal["total", "each"] | None = None, **options: Any) -> None:
+        super().__init__(stop=stop, **options)
+        patch_lightning()
+
+    def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
+        """Let the Trainer's DDP average no gradients."""
+        if stage != "fit":
+            return
+        strategy, strategies = trainer.strategy, package_of(trainer).strategies
+        workers = job_size()
+        is_ddp = isinstance(strategy, strategies.DDPStrategy)
+        if not is_ddp and (workers > 1 or not isinstance(strategy, strategies.SingleDeviceStrategy)):
+            raise UserError(
+                f"got {type(strategy).__name__} for {workers} workers, expected"
+                f" Trainer(devices={os.environ.get('LOCAL_WORLD_SIZE', workers)}, strategy='ddp')"
+            )
+        # Lightning's launchers set these partly or not at all, and remove WORLD_SIZE after fit, validate and test.
+        os.environ |= {"RANK": str(trainer.global_rank), "WORLD_SIZE": str(trainer.world_size)}
+        self._prepare()
+
+    def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Join the gossip job."""
+        assert trainer.strategy.model is not None
+        self._begin(trainer.strategy.model, trainer.global_step)
+
+    def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
+        """Leave the gossip job at once."""
+        self.abandon()
+
+    def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Return to the Trainer's own process group."""
+        self.abandon()

@@ -1,0 +1,94 @@
+"""A callback with which transformers' Trainer gossips under torchrun too, and with the options of the script."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import Any, Literal
+
+from gosgd.extras.integrations.callback_base import IndependentTraining, job_size, require
+from gosgd.extras.run.patches.transformers import patch_transformers, restoring_callbacks_with
+from gosgd.utils.errors import UserError
+
+try:
+    from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
+    from transformers.trainer_callback import ExportableState
+finally:
+    require("transformers", ">=4.57,<6")
+
+
+class GossipCallback(IndependentTraining, TrainerCallback, ExportableState):
+    """Lets the workers of a `transformers.Trainer` train independently and exchange their weights by gossip.
+
+        trainer = Trainer(model, args, train_dataset=data, callbacks=[GossipCallback(rho="auto")])
+
+    `gosgd run` needs no callback. With it, the script sets the options itself, and can also be started with torchrun.
+    Evaluations and checkpoints have the consensus model, and so have all workers after `trainer.train()`.
+
+    Args:
+        stop: `total`: fast workers take more steps where that is known to be safe. `each`: every worker takes the same
+            number. The default is `total` under `gosgd run`, otherwise `each`.
+        options: the options of the method `gosgd`, such as `rho`.
+    """
+
+    _trainer: Trainer | None = None
+
+    def __init__(self, *, stop: Literal["total", "each"] | None = None, **options: Any) -> None:
+        super().__init__(stop=stop, **options)
+        patch_transformers()
+
+    def on_init_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **objects: Any
+    ) -> None:
+        """Check that the Trainer knows of all workers."""
+        if args.world_size != (workers := job_size()):
+            raise UserError(
+                f"TrainingArguments sees only {args.world_size} of {workers} processes; set use_cpu=True on a host"
+                " without accelerators"
+            )
+        if args.n_gpu > 1:
+            raise UserError(
+                f"got one process for {args.n_gpu} GPUs, expected one process per GPU; start the script with torchrun"
+                " --nproc-per-node=gpu"
+            )
+
+    def train(self, trainer: Trainer, train: Callable[[], Any]) -> Any:
+        """Call `train`, which is the training of a Trainer with this callback."""
+        self._trainer = trainer
+        self._prepare()
+        try:
+            with restoring_callbacks_with(trainer, functools.partial(self._restore_callbacks, trainer)):
+                return train()
+        finally:
+            self.abandon()
+
+    def _restore_callbacks(self, trainer: Trainer, restore_others: Callable[[], None]) -> None:
+        """Take the options from a checkpoint. The Trainer would build a new callback, which knows no Trainer."""
+        if trainer.args.restore_callback_states_from_checkpoint:
+            stored = vars(trainer.state)["stateful_callbacks"].pop(type(self).__name__, {}).get("args", {})
+            self.options |= {name: value for name, value in stored.items() if name != "stop"}
+        restore_others()
+
+    def is_divided(self, dataset: Any) -> bool:
+        """Return whether a data set is divided among the workers; as with DDP, all are."""
+        return True
+
+    def state(self) -> dict[str, Any]:
+        """Return the options, for a checkpoint."""
+        options = {name: value for name, value in self.options.items() if not callable(value)}
+        return {"args": options, "attributes": {}}
+
+    def on_train_begin(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **objects: Any
+    ) -> None:
+        """Join the gossip job."""
+        # The Trainer could not save if it continues from a checkpoint of a run without this callback.
+        vars(state)["stateful_callbacks"].setdefault(type(self).__name__, {})
+        assert self._trainer is not None
+        self._begin(self._trainer.model_wrapped, state.global_step)
+
+    def on_train_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **objects: Any
+    ) -> None:
+        """Leave the gossip job."""
+        self.wait_for_consensus()

@@ -1,0 +1,203 @@
+"""The process group that a script holds. It stays the same while the real groups behind it are built anew."""
+
+# torch declares each operation with several overloads, of which it calls only the one with lists and options.
+# mypy: disable-error-code="override, assignment"
+
+from __future__ import annotations
+
+import itertools
+import pickle
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch._C import _distributed_c10d as c10d
+
+from gosgd.extras.run.collectives.call import CPU, CollectiveCall, Needs
+
+BACKEND = "gosgd"
+
+
+def new_script_group(members: list[int]) -> dist.ProcessGroup:
+    """Return a new `ScriptGroup` of some ranks."""
+    group: dist.ProcessGroup = dist.new_group(members, backend=BACKEND)
+    return group
+
+
+def _method(*names: str) -> str:
+    """Return the name that the installed version of torch has for a method."""
+    return next(name for name in names if hasattr(dist.ProcessGroup, name))
+
+
+_GATHER_SINGLE = _method("all_gather_single", "_allgather_base")
+_GATHER_SEVERAL = _method("all_gather_single_coalesced", "allgather_into_tensor_coalesced")
+_SCATTER_SINGLE = _method("reduce_scatter_single", "_reduce_scatter_base")
+_SCATTER_SEVERAL = _method("reduce_scatter_single_coalesced", "reduce_scatter_tensor_coalesced")
+_ALL_TO_ALL_SINGLE = _method("all_to_all_single", "alltoall_base")
+
+
+class ScriptGroup(dist.ProcessGroup):
+    """Describes each call of torch as a `CollectiveCall`. The names of the methods are those that torch uses.
+
+    Args:
+        begin: starts an operation.
+    """
+
+    def __init__(self, rank: int, size: int, begin: Callable[[CollectiveCall], dist.Work]) -> None:
+        super().__init__(rank, size)  # type: ignore[call-arg, arg-type, unused-ignore]
+        self._begin = begin
+        self._name = ""
+        self._description = ""
+
+    # ---- operations that can go on without a rank
+
+    def barrier(self, opts: Any = None) -> Any:
+        options = c10d.BarrierOptions()  # without a device: it waits for the processes, so gloo serves
+        options.device = CPU
+        if opts is not None:
+            options.timeout, options.asyncOp = opts.timeout, opts.asyncOp
+            if opts.device is not None and opts.device.type != "cpu":
+                torch.accelerator.synchronize(opts.device)  # as NCCL does
+        return self._begin(CollectiveCall("barrier", "barrier", (), options, (), (), Needs.ANY, True))
+
+    def monitored_barrier(self, timeout: timedelta, wait_all_ranks: bool = False) -> None:
+        options = c10d.BarrierOptions()
+        options.timeout = timeout
+        self.barrier(options).wait()
+
+    def allreduce(self, tensors: Any, opts: Any = None) -> Any:
+        if isinstance(tensors, Tensor):
+            tensors = [tensors]
+        if not isinstance(options := opts, dist.AllreduceOptions):
+            options = dist.AllreduceOptions()
+            options.reduceOp = dist.ReduceOp.SUM if opts is None else opts
+        return self._begin(
+            CollectiveCall("all_reduce", "allreduce", (tensors,), options, tensors, tensors, Needs.ANY, True)
+        )
+
+    def allreduce_coalesced(self, tensors: Any, opts: Any) -> Any:
+        method = "allreduce_coalesced"
+        return self._begin(CollectiveCall("all_reduce", method, (tensors,), opts, tensors, tensors, Needs.ANY, True))
+
+    def reduce(self, tensors: Any, opts: Any) -> Any:
+        is_root = self.rank() == opts.rootRank
+        return self._begin(
+            CollectiveCall("reduce", "reduce", (tensors,), opts, tensors, tensors, Needs.ANY, delivers=is_root)
+        )
+
+    def broadcast(self, tensors: Any, opts: Any, name: str = "broadcast") -> Any:
+        return self._begin(CollectiveCall(name, "broadcast", (tensors,), opts, tensors, tensors, Needs.SOURCE, True))
+
+    def broadcast_objects(self, objects: list[Any], source: int) -> None:
+        """Do what `broadcast_object_list` does, except that a restarted source gets the objects of its predecessor."""
+        try:
+            own = pickle.dumps(objects)
+        except Exception:
+            if self.rank() == source:
+                raise
+            own = pickle.dumps([None] * len(objects))
+        options = dist.BroadcastOptions()
+        options.rootRank = source
+        length = torch.tensor([len(own)], device=CPU)
+        self.broadcast([length], options, "broadcast_object_list").wait()
+        sent = bytearray(own if len(own) == length else int(length))
+        self.broadcast([torch.frombuffer(sent, dtype=torch.uint8)], options, "broadcast_object_list").wait()
+        if sent != own:
+            objects[:] = pickle.loads(sent)
+
+    # ---- operations that need all ranks
+
+    def _gather_for_all(self, method: str, arguments: Any, opts: Any, inputs: Any, results: Any) -> Any:
+        options = c10d.AllgatherOptions() if opts is None else opts
+        return self._begin(CollectiveCall("all_gather", method, arguments, options, inputs, results, is_common=True))
+
+    def allgather(self, outputs: Any, inputs: Any, opts: Any = None) -> Any:
+        return self._gather_for_all("allgather", (outputs, inputs), opts, inputs, outputs[0])
+
+    def allgather_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> Any:
+        results = list(itertools.chain(*outputs))
+        return self._gather_for_all("allgather_coalesced", (outputs, inputs), opts, inputs, results)
+
+    def all_gather_single(self, output: Tensor, tensor: Tensor, opts: Any = None) -> Any:
+        return self._gather_for_all(_GATHER_SINGLE, (output, tensor), opts, [tensor], [output])
+
+    def all_gather_single_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> Any:
+        return self._gather_for_all(_GATHER_SEVERAL, (outputs, inputs), opts, inputs, outputs)
+
+    def gather(self, outputs: Any, inputs: Any, opts: Any) -> Any:
+        return self._begin(
+            CollectiveCall("gather", "gather", (outputs, inputs), opts, inputs, outputs[0] if outputs else ())
+        )
+
+    def gather_single(self, output: Tensor, tensor: Tensor, opts: Any) -> Any:
+        outputs = [list(output.view(self.size(), *tensor.shape))] if self.rank() == opts.rootRank else []
+        return self.gather(outputs, [tensor], opts)
+
+    def scatter(self, outputs: Any, inputs: Any, opts: Any) -> Any:
+        return self._begin(
+            CollectiveCall("scatter", "scatter", (outputs, inputs), opts, inputs[0] if inputs else (), outputs)
+        )
+
+    def reduce_scatter(self, outputs: Any, inputs: Any, opts: Any) -> Any:
+        return self._begin(
+            CollectiveCall("reduce_scatter", "reduce_scatter", (outputs, inputs), opts, inputs[0], outputs)
+        )
+
+    def reduce_scatter_single(self, output: Tensor, tensor: Tensor, opts: Any) -> Any:
+        return self._begin(
+            CollectiveCall("reduce_scatter", _SCATTER_SINGLE, (output, tensor), opts, [tensor], [output])
+        )
+
+    def reduce_scatter_single_coalesced(self, outputs: Any, inputs: Any, opts: Any) -> Any:
+        return self._begin(CollectiveCall("reduce_scatter", _SCATTER_SEVERAL, (outputs, inputs), opts, inputs, outputs))
+
+    def alltoall(self, outputs: Any, inputs: Any, opts: Any) -> Any:
+        return self._begin(CollectiveCall("all_to_all", "alltoall", (outputs, inputs), opts, inputs, outputs))
+
+    def all_to_all_single(self, output: Tensor, tensor: Tensor, got: Any, sent: Any, opts: Any) -> Any:
+        arguments = output, tensor, got, sent
+        return self._begin(CollectiveCall("all_to_all", _ALL_TO_ALL_SINGLE, arguments, opts, [tensor], [output]))
+
+    _allgather_base = all_gather_single
+    allgather_into_tensor_coalesced = all_gather_single_coalesced
+    _reduce_scatter_base = reduce_scatter_single
+    reduce_scatter_tensor_coalesced = reduce_scatter_single_coalesced
+    alltoall_base = all_to_all_single
+
+    # ---- messages between two ranks; the tag takes the place of the options
+
+    def send(self, tensors: Any, destination: int, tag: int) -> Any:
+        return self._begin(CollectiveCall("send", "send", (tensors, destination), tag, tensors, ()))
+
+    def recv(self, tensors: Any, source: int, tag: int) -> Any:
+        return self._begin(CollectiveCall("recv", "recv", (tensors, source), tag, (), tensors))
+
+    def recv_anysource(self, tensors: Any, tag: int) -> Any:
+        return self._begin(CollectiveCall("recv", "recv_anysource", (tensors,), tag, (), tensors))
+
+    # ---- what the base class keeps in backends that this group does not have
+
+    def getBackendName(self) -> str:  # noqa: N802
+        return BACKEND
+
+    def _set_group_name(self, name: str) -> None:
+        self._name = name
+
+    def _set_group_desc(self, description: str) -> None:
+        self._description = description
+
+    @property
+    def group_name(self) -> Any:
+        return self._name
+
+    @property
+    def group_desc(self) -> str:
+        return self._description
+
+    @property
+    def _device_types(self) -> list[torch.device]:
+        """Let torch send objects and the plans of checkpoints through host memory."""
+        return [CPU]

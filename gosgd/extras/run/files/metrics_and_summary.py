@@ -1,0 +1,123 @@
+"""What a worker of a script writes to the run directory: metrics, evaluations and the summary."""
+
+from __future__ import annotations
+
+import functools
+import time
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+from gosgd.extras.run.config import ScriptRun
+from gosgd.extras.run.deviations import Deviations
+from gosgd.extras.run.files.job_marks import JobMarks
+from gosgd.gossip.methods import Exchange
+from gosgd.trainers.run_files import loggers
+from gosgd.trainers.run_files.run_directory import RunDirectory
+from gosgd.trainers.run_files.run_summary import RunSummary, empty_summary, summarize, summary_text, write_summary
+
+
+class ScriptRecords:
+    """Writes the same files as a worker of `gosgd train`, as far as a script tells the metrics."""
+
+    def __init__(self, run: ScriptRun, directory: RunDirectory, rank: int, deviations: Deviations) -> None:
+        self._deviations = deviations
+        self._run = run
+        self._directory = directory
+        self._rank = rank
+        self._exchange: Exchange | None = None
+        self._files: dict[str, loggers.Metrics] = {}
+        self._samples_per_step = 0
+        self._announced: dict[str, int] = {}
+        self._noted: dict[str, Any] = {}
+        self._final_figures: dict[str, float] = {}
+        self._written_steps = 0
+        self._written_at = time.monotonic()
+
+    def follow(self, exchange: Exchange) -> None:
+        """Write the metrics of this exchange from now on."""
+        self._exchange = exchange
+        self._deviations.present_step = lambda: exchange.steps
+        self._final_figures = {}
+        self._written_steps = 0
+        self._written_at = time.monotonic()
+
+    def _file(self, path: Path, series: str) -> loggers.Metrics:
+        if series not in self._files:
+            tensorboard = functools.partial(loggers.tensorboard, self._directory, series)
+            self._files[series] = loggers.Metrics(path, {"tensorboard": tensorboard})
+        return self._files[series]
+
+    def announce(self, steps: int = 0, samples_per_step: int = 0) -> None:
+        """Tell the launcher the steps of the job and the samples in a local step, as far as they are known."""
+        self._samples_per_step = samples_per_step or self._samples_per_step
+        facts = {name: value for name, value in (("steps", steps), ("samples_per_step", samples_per_step)) if value}
+        if not facts.items() <= self._announced.items():
+            self._announced |= facts
+            self._directory.add_to_environment(**self._announced)
+
+    def note(self, **figures: Any) -> None:
+        """Add metrics to the next line of metrics. A tensor is read from its device only then."""
+        self._noted |= figures
+
+    def write_metrics(self) -> None:
+        """Write a line about the steps since the last one."""
+        if (exchange := self._exchange) is not None:
+            self.write_line(exchange.steps, exchange.status.steps_made, exchange.job_step, exchange.stats)
+
+    def write_line(self, step: int, steps_made: int, job_step: int, stats: Callable[[], Mapping[str, Any]]) -> None:
+        """Write a line of metrics, unless this process has made no step since the last one."""
+        if not (steps := steps_made - self._written_steps):
+            return
+        now = time.monotonic()
+        figures: dict[str, Any] = {name: float(value) for name, value in self._noted.items()}
+        figures["samples_per_second"] = steps * (self._samples_per_step or 1) / max(now - self._written_at, 1e-9)
+        figures["job_step"] = job_step
+        figures["exchange"] = stats()
+        path = self._directory.worker_folder(self._rank) / "metrics.jsonl"
+        self._file(path, f"worker-{self._rank}").write(step, figures)
+        self._written_steps += steps
+        self._written_at = now
+
+    def note_evaluation(self, step: int, figures: Mapping[str, float], is_final: bool, writes: bool) -> None:
+        """Log an evaluation's metrics if this rank `writes` them, and keep final ones for the summary."""
+        if is_final:
+            self._final_figures |= figures
+        if writes:
+            line = {f"test_{name}": value for name, value in figures.items()}
+            self._file(self._directory.metrics, "consensus").write(step, line)
+
+    def summary(self, interrupted: bool) -> RunSummary:
+        """Collect the metrics of the job, while its shared memory exists."""
+        exchange = self._exchange
+        assert exchange is not None
+        method = exchange.Options.model_fields["method"].default
+        began = exchange.job.started_at()
+        summary = summarize(self._run.name, method, exchange, self._directory, self._samples_per_step, began)
+        summary["interrupted"] = interrupted
+        if exchange.job.workers > 1:
+            self._deviations.extend([{"step": 0, "reason": f"the workers train with the method {method}, not as DDP"}])
+        if (consensus := exchange.consensus()) is not None:
+            summary["consensus_error"] = consensus.error
+        return summary
+
+    def summary_without_training(self) -> RunSummary:
+        """Return the summary of a script that has exchanged nothing, such as one that only evaluates."""
+        return empty_summary(self._run.name, "none", self._run.run.workers, self._directory)
+
+    def write_summary(self, summary: RunSummary) -> None:
+        """Write the summary, which tells the launcher that the job is done."""
+        summary["deviations"] = self._deviations.entries()
+        write_summary(self._directory, summary, self._final_figures)
+
+    def write_final_summary(self, summary: RunSummary, marks: JobMarks) -> None:
+        """Write the summary of a script that has succeeded. If the disk is full, only the launcher gets it."""
+        try:
+            self.write_summary(summary)
+        except OSError:
+            marks.keep_unwritten_summary(summary_text(summary, self._final_figures))
+
+    def close(self) -> None:
+        """Close the metrics."""
+        for file in self._files.values():
+            file.close(self._run.run.grace_s / 4)

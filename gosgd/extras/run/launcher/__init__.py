@@ -1,0 +1,1 @@
+"""Plans, starts and supervises the processes of `gosgd run`."""

@@ -1,0 +1,100 @@
+"""Checks the job of a user's script for several nodes."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from gosgd.extras.run.config import Script, ScriptOptions, ScriptRun, SharedSettings
+from gosgd.extras.run.launcher.script_method import method_kind_of, with_method
+from gosgd.extras.run.launcher.script_plan import OPTIONS, check_script, stored_method
+from gosgd.launch.cluster.control_characters import refuse_control_characters
+from gosgd.launch.cluster.node_job import NodeJob, check_count
+from gosgd.launch.programs.resources import CPUS_PER_GPU
+from gosgd.launch.supervisor.job_spec import limits_of
+from gosgd.trainers.run_files.run_directory import RunDirectory
+from gosgd.utils.errors import UserError
+
+
+@dataclass(frozen=True, kw_only=True)
+class ScriptJob(NodeJob):
+    """A job of `gosgd run` for several nodes. They get it by `command`, so its `configuration` is only a record."""
+
+    run: ScriptRun
+
+    def setting(self, name: str) -> str:
+        """Return the option of the command line."""
+        return OPTIONS[name]
+
+    def _describe_method(self) -> str:
+        """Return the method if the user has named it. Otherwise the first node chooses it, where the script is."""
+        return str(self.run.run.exchange.get("method", "gosgd run"))
+
+    def folder_here(self) -> Path:
+        return Path(self.folder)
+
+    def check_local_files(self, has_setup: bool) -> None:
+        if not (self.run.script.is_module and has_setup):
+            check_script(self.run.script)
+
+    def command(self, file: str, directory: str) -> list[str]:
+        """Return the arguments for `gosgd run`."""
+        words = ["run", "--run-dir", directory, "--resume", "auto", *self._options()]
+        script = self.run.script
+        if script.is_module:
+            words.append("-m")
+        # Without the two hyphens torchrun may refuse an argument such as --log as an abbreviation of its own options.
+        return [*words, "--", script.path, *script.arguments]
+
+    def joining_command(self) -> tuple[list[str], str]:
+        """Return `run` with the options, which gets the script and how it trains from the job."""
+        return ["run", *self._options(without=SharedSettings.model_fields)], "--run-dir="
+
+    def _options(self, without: Iterable[str] = ()) -> list[str]:
+        changed = self.run.run.model_dump(exclude={"dir", "workers", *without}, exclude_defaults=True)
+        exchange = [("exchange", f"{key}={json.dumps(value)}") for key, value in changed.pop("exchange", {}).items()]
+        return [word for field, value in (*changed.items(), *exchange) for word in (OPTIONS[field], str(value))]
+
+
+def check_script_job(
+    script: Script, options: Mapping[str, Any], nodes: int, workers_per_node: int, gpus: bool, elastic: bool
+) -> ScriptJob:
+    """Check a script's command line for a number of nodes and workers. The script need not exist on this machine.
+
+    Args:
+        options: the fields of `ScriptOptions` that the user has set.
+        elastic: whether the first node begins the job alone, with `--listen`.
+
+    Raises:
+        UserError: a number is out of range, or a word contains a control character.
+    """
+    check_count(nodes, "nodes")
+    check_count(workers_per_node, "workers on a node")
+    refuse_control_characters("script", script.path)
+    for argument in script.arguments:
+        refuse_control_characters("argument of the script", argument)
+    group_size = options.get("group_size", 1)
+    if gpus:
+        if workers_per_node % group_size:
+            raise UserError(
+                f"--gpus-per-node: got {workers_per_node} GPUs on a node, expected a multiple of --group-size"
+                f" {group_size}"
+            )
+        workers_per_node //= group_size
+    checked = ScriptOptions.of(**{"dir": f"runs/{script.name}", "workers": nodes * workers_per_node, **options})
+    refuse_control_characters("--run-dir", checked.dir)
+    at_start = checked.model_copy(update={"workers": workers_per_node}) if elastic else checked
+    at_start = with_method(at_start, script, elastic, stored_method(RunDirectory(checked.dir)))
+    return ScriptJob(
+        run=ScriptRun(name=script.name, script=script, run=checked),
+        method_kind=method_kind_of(at_start),
+        limits=limits_of(checked, threads=1),  # as under torchrun
+        nodes=nodes,
+        workers_per_node=workers_per_node,
+        processes_per_node=workers_per_node * group_size,
+        gpus=gpus,
+        cpus=workers_per_node * group_size * (CPUS_PER_GPU if gpus else 1),  # threads and loaders are unknown
+    )

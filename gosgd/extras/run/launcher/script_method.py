@@ -1,0 +1,112 @@
+"""The exchange method of a user's script: which one it gets, and which options go with it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from gosgd.extras.run.config import BALANCED, Script, ScriptOptions
+from gosgd.gossip.methods import METHODS
+from gosgd.gossip.methods.balanced_sync.exchange import BalancedSyncConfig
+from gosgd.gossip.methods.method_config import MethodConfig
+from gosgd.gossip.runtime.kinds.base import Kind
+from gosgd.launch.programs.imported_modules import uses_gosgd
+from gosgd.utils.errors import UserError
+
+GOSSIP = "gosgd"
+_ONLY_OF_BALANCED = BalancedSyncConfig.model_fields.keys() - MethodConfig.model_fields.keys()
+
+
+def method_of(exchange: Mapping[str, Any]) -> str:
+    """Return the method of a stored or running job. Those of 0.3.0 and before name it only if it is not gossip."""
+    return str(exchange.get("method", GOSSIP))
+
+
+def with_method(options: ScriptOptions, script: Script, listens: bool, of_run: str | None) -> ScriptOptions:
+    """Return the options of a command with the method that its job gets.
+
+    Args:
+        listens: whether the command has `--listen`.
+        of_run: the method of the run that the command resumes or joins, if there is one.
+    """
+    given = options.exchange
+    if "method" in given:
+        return options
+    has_gossip_option = bool(given.keys() - _ONLY_OF_BALANCED) or options.steps == "by-speed"
+    if of_run is not None:
+        method = of_run
+    elif has_gossip_option or (listens and not given) or uses_gosgd(script):
+        method = GOSSIP
+    else:
+        method = BALANCED
+    return options.model_copy(update={"exchange": {"method": method, **given}})
+
+
+def method_kind_of(options: ScriptOptions) -> Kind:
+    """Check the exchange of a script, and return how its workers are supervised.
+
+    Raises:
+        UserError: an option is invalid, or scripts cannot use the method.
+    """
+    name = method_of(options.exchange)
+    given = {key: value for key, value in options.exchange.items() if key != "method"}
+    if name == BALANCED:
+        _check_balanced(given, options.steps)
+    elif options.wait_for_restart_s is not None:
+        raise UserError(
+            f"got --wait-for-restart with the method {name}, whose workers do not wait for each other; remove"
+            f" --wait-for-restart, or add --exchange method={BALANCED}"
+        )
+    try:
+        method = METHODS.get(name)
+        if "split" in given and "split" not in method.Options.model_fields:
+            raise UserError(
+                f"the option split applies only to {BALANCED}, but the method is {name}; remove it, or add --exchange"
+                f" method={BALANCED}"
+            )
+        checked = method.Options.of(**given)
+        if checked.local_patterns():
+            raise UserError(
+                "gosgd run does not support the option `local`, because it does not checkpoint personalized layers;"
+                " use gosgd train, or gosgd.attach under torchrun"
+            )
+        if isinstance(checked, BalancedSyncConfig):
+            _check_ratio(checked, options)
+        else:
+            checked.check(options.workers)
+    except UserError as error:
+        raise UserError(f"--exchange: {error}") from None
+    if not method.kind.pushes and name != BALANCED:
+        raise UserError(
+            f"--exchange: gosgd run does not support method={name}, whose workers depend on each other or on a server;"
+            f" choose {BALANCED}, {METHODS.listed(lambda kind: kind.pushes)}, or use gosgd.attach(model, optimizer,"
+            f" method={name!r}) under torchrun"
+        )
+    return method.supervision(name, checked)
+
+
+def _check_balanced(given: Mapping[str, Any], steps: str) -> None:
+    for key in given:
+        if key != "split":
+            other = "" if key in _ONLY_OF_BALANCED else f"; for gossip add --exchange method={GOSSIP}"
+            raise UserError(f"--exchange: {BALANCED} accepts only the option split for scripts, got {key}{other}")
+    if steps == "by-speed":
+        raise UserError(
+            f"got --steps by-speed with {BALANCED}, which is synchronous, so all workers take the same number of steps;"
+            f" remove --steps by-speed, or add --exchange method={GOSSIP}"
+        )
+    if steps == "equal" and given.get("split", "equal") != "equal":
+        raise UserError(
+            f"--steps equal conflicts with split={given['split']}, because it means split=equal for {BALANCED}; remove"
+            " one of the two"
+        )
+
+
+def _check_ratio(checked: BalancedSyncConfig, options: ScriptOptions) -> None:
+    """Check that a ratio has a number for each rank of the script. A worker that is a group has several ranks."""
+    ranks = options.workers * options.group_size
+    if isinstance(checked.split, list) and (len(checked.split) != ranks or not any(checked.split)):
+        raise UserError(
+            f"got split={options.exchange['split']}, expected auto, equal, or a list with one number for each rank, not"
+            f" all 0; the job begins with world size {ranks}"
+        )

@@ -1,0 +1,65 @@
+"""Shows on the launcher's terminal what the workers of a script print."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+from gosgd.extras.run.terminal import CONTINUES
+from gosgd.launch.supervisor.growing_log import GrowingLog, show_lines
+from gosgd.launch.supervisor.supervised_process import WorkerProcess
+
+WARNING = "gosgd: warning: "
+"""Begins the warnings of gosgd in the log of a worker."""
+REMARK = "gosgd: note: "
+"""Begins the other lines for the user, which are shown without it."""
+FAILURE = "The script has failed:"
+"""Line in the log of a worker before the traceback with which its script has ended."""
+
+
+class _LogOfScript(GrowingLog):
+    """Ends before the traceback of a failure, which the supervisor shows if it ends the job."""
+
+    _has_failed = continues = False
+
+    def new_lines(self) -> list[str]:
+        if self._has_failed:
+            return []
+        lines = super().new_lines()
+        self._has_failed = FAILURE in lines
+        return lines[: lines.index(FAILURE)] if self._has_failed else lines
+
+
+class ScriptOutput:
+    """Shows the standard output of all workers, the standard error of the first, and each warning of gosgd once."""
+
+    def __init__(self) -> None:
+        self._files: dict[Path, _LogOfScript] = {}
+        self._warnings: set[str] = set()
+
+    def show_news(self, workers: Sequence[WorkerProcess]) -> None:
+        """Show what the present processes of the workers have written since the last call."""
+        files: dict[Path, _LogOfScript] = {}
+        for worker in workers:
+            if worker.logs is None:
+                continue
+            output, errors = worker.logs.stdout, worker.logs.stderr
+            files |= {path: self._files.get(path) or _LogOfScript(path) for path in (output, errors)}
+            show_lines(files[output].new_lines(), sys.stdout)
+            shown = []
+            for line in files[errors].new_lines():
+                is_first = worker is workers[0] and (worker.attempt == 0 or files[errors].continues)
+                if line == CONTINUES:
+                    files[errors].continues = True
+                elif self._is_shown(line, is_first):
+                    shown.append(line.removeprefix(REMARK))
+            show_lines(shown, sys.stderr)
+        self._files = files
+
+    def _is_shown(self, line: str, is_first: bool) -> bool:
+        if not line.startswith((WARNING, REMARK)):
+            return is_first and bool(line.strip())
+        is_new = line not in self._warnings
+        self._warnings.add(line)
+        return is_new

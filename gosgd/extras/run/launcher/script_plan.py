@@ -1,0 +1,139 @@
+"""The job of a user's script, as the supervisor runs it."""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+import sys
+from argparse import Namespace
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from gosgd.configs import Loaded, dump, load
+from gosgd.configs.yaml_document import parse
+from gosgd.extras.run.config import HOST_MEMORY, Script, ScriptRun, SharedSettings
+from gosgd.extras.run.launcher.script_method import GOSSIP, method_kind_of, method_of
+from gosgd.extras.run.ranks.running_ranks import RunningRanks
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.launch.programs.local_files import LocalFiles
+from gosgd.launch.programs.program import ProgramPlan, fallback_to_host_memory
+from gosgd.launch.supervisor.job_spec import Command, Fallback, limits_of
+from gosgd.trainers.run_files.run_directory import RunDirectory
+from gosgd.utils.errors import UserError
+from gosgd.utils.usable_processors import usable_processors
+
+OPTIONS = {
+    "dir": "--run-dir",
+    "max_workers": "--max-workers",
+    "restarts": "--restarts",
+    "grace_s": "--grace",
+    "checkpoint_every_s": "--checkpoint-every",
+    "log_every": "--log-every",
+    "wait_for_restart_s": "--wait-for-restart",
+    "steps": "--steps",
+    "group_size": "--group-size",
+    "exchange": "--exchange",
+}
+"""The option of `gosgd run` and `gosgd launch` for each field of `ScriptOptions`."""
+
+
+class ScriptPlan(ProgramPlan):
+    """The job of a script. Its workers continue from the checkpoint whenever the run directory has one."""
+
+    @classmethod
+    def of(cls, run: ScriptRun, directory: RunDirectory) -> ScriptPlan:
+        """Return the plan of a configuration. As under torchrun, each of several workers has one thread."""
+        workers = run.run.workers
+        return cls(
+            loaded=Loaded(run, directory.resolved, dump(run), {}, {}),
+            description=SharedSettings.of_run(run).model_dump_json(),
+            directory=directory,
+            method_kind=method_kind_of(run.run),
+            limits=limits_of(run.run, threads=usable_processors() if workers * run.run.group_size == 1 else 1),
+            workers=workers,
+            accelerators=torch.accelerator.device_count() > 0,
+        )
+
+    def setting(self, name: str) -> str:
+        """Return the option of `gosgd run` that sets a limit."""
+        return OPTIONS[name]
+
+    def local_files(self) -> LocalFiles:
+        """Read the script, the modules beside it, and the files that it names."""
+        return LocalFiles.of_script(self.loaded.config.script)
+
+    def liveness_reports(self, directory: JobDirectory) -> RunningRanks:
+        return RunningRanks(directory)
+
+    def worker_command(self, further_arguments: Sequence[str]) -> Command:
+        """Return the command that runs the script of the run directory."""
+        return Command(
+            "gosgd.extras.run.launcher.script_main", [str(self.directory.path.absolute()), *further_arguments]
+        )
+
+    def fallback(self, output: Sequence[str]) -> Fallback | None:
+        """Return the argument that moves a worker's messages to host memory, if it has failed with a CUDA error."""
+        exchange = self.loaded.config.run.exchange
+        if method_of(exchange) != GOSSIP or exchange.get("memory") == "host":
+            return None
+        return fallback_to_host_memory(output, HOST_MEMORY)
+
+
+def script_choices(given: Namespace) -> dict[str, Any]:
+    """Return the fields of `ScriptOptions` that `add_script_choices` has got.
+
+    Raises:
+        UserError: a value of `--exchange` is not KEY=VALUE.
+    """
+    exchange = {}
+    for word in given.exchange or ():
+        key, equals, value = word.partition("=")
+        if not equals or not key:
+            raise UserError(f"--exchange: got {word!r}, expected KEY=VALUE, such as split=equal or method=gosgd")
+        exchange[key] = parse(value, lambda _: "--exchange", (key,)).data
+    if given.group_size is not None and given.group_size < 1:
+        raise UserError(f"got --group-size {given.group_size}, expected 1 or more")
+    choices = {"steps": given.steps, "group_size": given.group_size, "exchange": exchange}
+    return {name: value for name, value in choices.items() if value}
+
+
+def stored_run(directory: RunDirectory) -> ScriptRun:
+    """Return the configuration of an existing run.
+
+    Raises:
+        UserError: the run is not one of a script.
+    """
+    if "\nscript:" not in directory.resolved.read_text():
+        raise UserError(
+            f"{directory.path} is a run of gosgd train, which gosgd run cannot continue; use gosgd train, or another"
+            " directory"
+        )
+    return load(directory.resolved, [], ScriptRun).config
+
+
+def stored_method(directory: RunDirectory) -> str | None:
+    """Return the method of the run in a directory, or None if it has no run yet."""
+    return method_of(stored_run(directory).run.exchange) if directory.resolved.is_file() else None
+
+
+def check_script(script: Script) -> None:
+    """Check that the program exists, without running any of it.
+
+    Raises:
+        UserError: it does not.
+    """
+    if not script.is_module:
+        if not Path(script.path).is_file() or not os.access(script.path, os.R_OK):
+            raise UserError(f"got the script {script.path}, expected a readable file; for a module use -m MODULE")
+        return
+    package = script.path.partition(".")[0]
+    sys.path.insert(0, str(Path.cwd()))
+    try:
+        found = package.isidentifier() and importlib.util.find_spec(package) is not None
+    finally:
+        sys.path.pop(0)
+    if not found:
+        raise UserError(f"-m: got {script.path}, expected a module that is installed or in the working directory")

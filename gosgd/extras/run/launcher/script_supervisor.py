@@ -1,0 +1,220 @@
+"""Supervisor of a user's script, which shows its output and does not repeat its errors."""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+import sys
+import time
+from collections import Counter
+from collections.abc import Sequence
+from typing import Any
+
+from gosgd.extras.run.files.job_marks import JobMarks
+from gosgd.extras.run.launcher.script_output import FAILURE, WARNING, ScriptOutput
+from gosgd.launch.errors import INVALID_INPUT, RunFailedError
+from gosgd.launch.supervisor.exit_message import describe_ranks
+from gosgd.launch.supervisor.supervised_process import WorkerProcess
+from gosgd.launch.supervisor.supervisor import Exit, Supervisor
+
+_SHOWN_DEVIATIONS = 10
+
+
+class ScriptSupervisor(Supervisor):
+    """Restarts the workers of a script like those of a YAML job, unless the script itself is at fault.
+
+    Scripts save on rank 0. So if that worker has not run to its end, it is started once more after the others.
+    """
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self._output = ScriptOutput()
+        self._raised: dict[WorkerProcess, Exit] = {}
+        self._killed: set[WorkerProcess] = set()
+        self._failure_after_training: Exit | None = None
+        self._is_saving = False
+        self._has_reported_lost_output = False
+        self._new_starts = 0
+        self._deaths: Counter[int] = Counter()
+        self._shown_errors: set[str] = set()
+
+    def run(self) -> int:
+        code = super().run()
+        if entries := (self.plan.directory.read_summary() or {}).get("deviations"):
+            lines = [f"  step {one['step']}: {one['reason']}" for one in entries[:_SHOWN_DEVIATIONS]]
+            if len(entries) > len(lines):
+                lines.append(f"  and {len(entries) - len(lines)} more in {self.plan.directory.summary}")
+            with contextlib.suppress(OSError):  # the terminal may have been closed
+                print("deviations (the result may differ from torchrun's):", *lines, sep="\n", file=sys.stderr)
+        return code
+
+    def _enter_job(self) -> None:
+        super()._enter_job()
+        self._marks = JobMarks(self._job, self.plan.directory)
+        if self._membership.is_whole_job:
+            self._marks.mark_one_launcher()
+
+    def _run_processes(self) -> int:
+        try:
+            return super()._run_processes()
+        finally:
+            if hasattr(self, "_marks") and not self._job.ranks_in_use() - set(self._membership.ranks):
+                shutil.rmtree(self._marks.spill, ignore_errors=True)
+
+    def _watch(self) -> None:
+        try:
+            super()._watch()
+        finally:
+            self._output.show_news(self._workers)
+        if self._failure_after_training is not None and not self.interrupted:
+            raise self._run_failed(self._failure_after_training, "the script has failed after the training")
+
+    def _let_workers_save(self) -> None:
+        self._marks.keep_stop_signal(self.interrupted)
+        super()._let_workers_save()
+
+    def _has_ended(self) -> bool:
+        if not all(worker.done for worker in self._workers):
+            return False
+        first = self._workers[0]
+        has_trained = self._marks.kept_summary() is not None or any(map(self._marks.has_completed, self._ranks()))
+        if first.rank == 0 and has_trained and not (self._marks.has_completed(0) or self._is_saving):
+            if self._failure_after_training is not None:
+                return True
+            self._is_saving = True
+            self._not_restarted.clear()
+            first.done, first.due = False, time.monotonic()
+            self._progress.say(f"restarting {first.name} so that the script can save the final model")
+            return False
+        return super()._has_ended()
+
+    def _ranks(self) -> list[int]:
+        return [worker.rank for worker in self._workers if worker.rank is not None]
+
+    def _check_departure(self, worker: WorkerProcess, rank: int) -> None:
+        if not self._marks.has_completed(rank):
+            super()._check_departure(worker, rank)
+
+    def _collect_exits(self) -> list[Exit]:
+        failures = super()._collect_exits()
+        self._output.show_news(self._workers)
+        self._report_full_disk()
+        for worker in list(self._raised):
+            if self._trains_again(worker):
+                del self._raised[worker]
+        return failures
+
+    def _report_full_disk(self) -> None:
+        """Warn of what the workers could not write. Their own warnings would go through logs on the same disk."""
+        directory = self.plan.directory
+        if not self._has_reported_lost_output and self._marks.has_lost_output():
+            self._has_reported_lost_output = True
+            lost = "the script's output, gosgd's warnings and new checkpoints are lost until you delete files there"
+            self._progress.say(f"{WARNING}the disk of {directory.path} is full; the job continues, but {lost}")
+        if directory.unwritten_summary is None and (summary := self._marks.unwritten_summary()):
+            directory.unwritten_summary = summary
+            self._progress.say(f"{WARNING}{directory.summary} could not be written; check the space on its disk")
+
+    def _trains_again(self, worker: WorkerProcess) -> bool:
+        member = None if worker.rank is None else self._view.newest(worker.rank)
+        return member is not None and self._view.trains(member) and self._view.status(member).steps_made > 0
+
+    def _handle_failures(self, failures: list[Exit]) -> None:
+        """Do not restart a script whose error comes after an epoch or a training: that would only repeat it."""
+        is_planned = self._marks.new_start()
+        # A script that asks for a new start ends with an error, which is no death.
+        self._deaths.update(one.process.rank or 0 for one in failures if one.code < 0 or is_planned is None)
+        if is_planned is not None:
+            for failure in failures:
+                if failure.code < 0:  # the others may have reacted to it before this poll
+                    self._progress.say(str(failure))
+            self._start_all_again(failures[0], is_planned)
+            return
+        if self._marks.is_plain() and all(failure.code != INVALID_INPUT for failure in failures):
+            first = min(failures, key=lambda failure: failure.code > 0)
+            self._log_event("failure", first.process, **{"signal" if first.code < 0 else "exit_code": abs(first.code)})
+            raise self._run_failed(first, self._why_plain_job_ends(first))
+        self._killed |= {failure.process for failure in failures if failure.code < 0}
+        raised = [failure for failure in failures if failure.code > 0]
+        late = [one for one in raised if self._marks.has_failed_after_training(one.process.rank or 0)]
+        for failure in late:
+            self._log_event("failure", failure.process, exit_code=failure.code)
+            failure.process.done = True
+            self._job.give_up(failure.process.rank or 0)
+            if not self._marks.is_attached():  # as under torchrun; otherwise another worker may still be saving
+                raise self._run_failed(failure, "the script has failed with an error that a restart cannot fix")
+            self._failure_after_training = self._failure_after_training or failure
+        self._raised |= {failure.process: failure for failure in raised if failure not in late}
+        if others := [failure for failure in failures if failure not in late]:
+            super()._handle_failures(others)
+
+    def _why_plain_job_ends(self, failure: Exit) -> str:
+        """torch's own groups report a rank whose script has ended only as a closed connection."""
+        ended = [rank for rank in self._ranks() if self._marks.has_completed(rank)]
+        if ended and any("gloo/transport" in line for line in failure.process.output()[-3:]):
+            rule = "all ranks must take the same steps and call the same collective operations"
+            return f"it has waited for {describe_ranks(ended)}, whose script has ended; {rule}"
+        return "fault tolerance is off for this script, so the job ends as it would under torchrun"
+
+    def _start_all_again(self, failure: Exit, is_planned: bool) -> None:
+        """Start a new job from the checkpoint, because no worker has a state with which the training can go on."""
+        self._output.show_news(self._workers)
+        if not self._membership.is_whole_job:
+            raise RunFailedError(
+                "all workers must be restarted, which this host cannot do alone; continue with --resume auto on all"
+                " hosts"
+            )
+        if not is_planned:
+            self._new_starts += 1
+            if self._new_starts > self.plan.limits.restarts:
+                raise self._run_failed(failure, f"no surviving worker has the weights, and {self._no_restart_left()}")
+            self._progress.say(
+                "no surviving worker has the weights; restarting all workers, from the checkpoint if there is one"
+            )
+        self._log_event("restart_all", failure.process)
+        self._stop(0.0)
+        shutil.rmtree(self._marks.spill, ignore_errors=True)
+        self._raised.clear()
+        self._not_restarted.clear()
+        self._begin_new_job(time.monotonic())
+        self._marks.keep_deaths(self._deaths)
+
+    def _postpone_restart(self, failure: Exit) -> None:
+        """Restart a worker even if the job is ending, because collective operations after the training wait for it."""
+        if self._marks.is_attached() and self._marks.kept_summary() is None:  # it might train alone
+            super()._postpone_restart(failure)
+        else:
+            self._restart(failure)
+
+    def _restart(self, failure: Exit) -> None:
+        if len(self._raised) == len(self._workers) and failure.code > 0 and self._marks.failed_rows() is None:
+            raise self._run_failed(failure, "the script has failed in every worker")
+        self._show_traceback(failure)
+        super()._restart(failure)
+
+    def _can_go_on_without(self, failure: Exit) -> bool:
+        """Return True also if a signal has begun the failures. Errors of the script itself end the job."""
+        was_killed = failure.process in self._killed and self._is_dispensable(failure.process)
+        return not self._is_saving and (was_killed or super()._can_go_on_without(failure))
+
+    def _give_up(self, failure: Exit) -> None:
+        self._job.give_up(failure.process.rank or 0)
+        super()._give_up(failure)
+
+    def _show_traceback(self, failure: Exit) -> bool:
+        """Show the traceback with which a script has ended, unless it repeats one. Return whether it is explained."""
+        if failure.process.cause:  # torch's error about a dead loader process adds nothing to it
+            return True
+        log: Sequence[str] = failure.process.output()
+        if FAILURE not in log:
+            return False
+        traceback = "\n".join(log[log.index(FAILURE) + 1 :])
+        if traceback not in self._shown_errors:
+            self._shown_errors.add(traceback)
+            self._progress.say(traceback)
+        return True
+
+    def _run_failed(self, failure: Exit, why: str) -> RunFailedError:
+        if failure.process.logs is None or not self._show_traceback(failure):
+            return super()._run_failed(failure, why)
+        return RunFailedError(f"{failure}; {why}; its log: {failure.process.logs.stderr}")

@@ -1,0 +1,127 @@
+"""Checkpoint of a script's job: the consensus weights and the step of the job.
+
+It has no optimizer state, so that it suits every script. A job continues from it as a restarted worker does.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import NamedTuple
+
+from torch import Tensor
+
+from gosgd.extras.run.config import Steps
+from gosgd.extras.run.files.run_files import CheckpointFile
+from gosgd.extras.run.local_steps.training import Progress
+from gosgd.extras.run.ranks.status import Position
+from gosgd.gossip.methods import Exchange
+from gosgd.trainers.checkpoints import file_format
+from gosgd.trainers.run_files.run_directory import RunDirectory, packages
+from gosgd.utils.errors import UserError
+
+_log = logging.getLogger("gosgd")
+
+
+class SavedConsensus(NamedTuple):
+    """Content of a checkpoint."""
+
+    job_step: int
+    workers: int
+    vector: Tensor
+    further: dict[str, Tensor]
+
+    def load_into(self, exchange: Exchange) -> None:
+        """Give the weights to the model of an exchange."""
+        exchange.flat.load(self.vector)
+        exchange.further_groups.load_by_name(self.further)
+
+
+class ConsensusCheckpoint:
+    """Writes and reads the checkpoint of a run. The file is replaced atomically.
+
+    Attributes:
+        is_to_load: whether the next exchange begins with its weights.
+    """
+
+    def __init__(self, directory: RunDirectory, file: CheckpointFile) -> None:
+        self._directory = directory
+        self._file = file
+        self.path = file.path
+        self.is_to_load = True
+
+    def write(self, exchange: Exchange, training: int, progress: Progress | None) -> None:
+        """Save the weights that the model has now.
+
+        Args:
+            training: its number in the script.
+
+        Raises:
+            OSError: the file cannot be written.
+        """
+        exchange.flat.check()
+        about = file_format.About(
+            step=exchange.steps,
+            worker=exchange.me.rank,
+            workers=exchange.job.workers,
+            incarnation=exchange.me.generation,
+            job=max(0, self._directory.job_number()),
+            method=exchange.Options.model_fields["method"].default,
+            optimizer="",
+            fingerprint=exchange.flat.fingerprint,
+            dimension=exchange.flat.dimension,
+            packages=packages(),
+            job_step=exchange.job_step,
+        )
+        state = {
+            "vector": exchange.flat.vector,
+            "further": exchange.further_groups.values_by_name(),
+            "training": training,
+            "progress": None if progress is None else [*progress.position, progress.batches, progress.accumulation],
+            "began_at": self._file.run_began_at,
+            "decisions": exchange.options.decisions(),
+        }
+        file_format.to_file(about, state).write(self.path)
+
+    def is_of(self, training: int, this_job: bool = False) -> bool:
+        """Return whether the file exists and has the weights of a training, if asked for also of the current job."""
+        if not self.path.exists():
+            return False
+        about, state = file_format.read(self.path)
+        return state.get("training", 1) == training and (not this_job or about.job == self._directory.job_number())
+
+    def progress(self, training: int, steps: Steps) -> Progress | None:
+        """Return where an earlier job has left a training, unless the script has loaded a file of this run."""
+        if not self.is_of(training):
+            return None
+        _, state = file_format.read(self.path)  # files of gosgd 0.2.0 have neither of the two entries
+        numbers, self._file.run_began_at = state.get("progress"), state.get("began_at") or self._file.run_began_at
+        if self._file.has_loaded_file_of_run:
+            return None
+        if numbers is None or steps == "equal":
+            _log.warning(
+                "training restarts from step 0: without load balancing, a job can resume only from the script's own"
+                " checkpoint"
+            )
+            return None
+        return Progress(Position(*numbers[:3]), *numbers[3:])
+
+    def keep_decisions(self, exchange: Exchange) -> None:
+        """Restore the options that the method has chosen automatically in the job that wrote the checkpoint."""
+        about, state = file_format.read(self.path)
+        if about.method == exchange.Options.model_fields["method"].default:
+            exchange.options = exchange.options.resumed(state.get("decisions", {}))
+
+    def read(self, exchange: Exchange) -> SavedConsensus:
+        """Read the weights and the step from the checkpoint.
+
+        Raises:
+            UserError: the file is damaged, or belongs to another model.
+        """
+        about, state = file_format.read(self.path)
+        if about.fingerprint != exchange.flat.fingerprint:
+            raise UserError(
+                f"got a model with {exchange.flat.dimension:,} trained weights, expected the model saved in"
+                f" {self.path}, which has {about.dimension:,} (the parameters do not match); start a new run without"
+                " --resume"
+            )
+        return SavedConsensus(about.job_step, about.workers, state["vector"], state["further"])

@@ -1,0 +1,114 @@
+"""When a process of an unchanged script is a member of the exchange. A restarted one first has to catch up."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from enum import Enum, auto
+
+from gosgd.extras.run.local_steps.meeting import ConsensusMeeting
+from gosgd.extras.run.ranks.ranks import RESTART_S, Presence, Ranks
+from gosgd.extras.run.ranks.status import Position, Status
+from gosgd.gossip.communication.membership.member import State
+from gosgd.gossip.communication.queue.first_weights import JobOverError
+from gosgd.gossip.methods import Exchange
+from gosgd.gossip.methods.replicated_exchange import ReplicatedExchange
+
+
+class ExchangeState(Enum):
+    """Whether a process takes part in the exchange of weights.
+
+    REPLAYS --has reached the job--> JOINS --weights arrive--> TRAINS --> LEFT
+       ^                               |
+       +------the job has moved on-----+
+    """
+
+    REPLAYS = auto()
+    """It has no weights of the job, so its steps have no effect."""
+    JOINS = auto()
+    """It waits for the weights of a peer."""
+    TRAINS = auto()
+    LEFT = auto()
+
+
+class ExchangeMembership:
+    """Starts and ends an exchange for a script.
+
+    Attributes:
+        member: the exchange of the worker in its first process, and None in the others.
+        first_steps: the steps that the script's first weights contain.
+    """
+
+    def __init__(self, ranks: Ranks, exchange: Exchange | ReplicatedExchange) -> None:
+        self._ranks = ranks
+        self._exchange = exchange
+        self.member = exchange.exchange if isinstance(exchange, ReplicatedExchange) else exchange
+        self.state = ExchangeState.REPLAYS
+        self.first_steps = 0
+        exchange.defer_start()
+
+    def join(self, is_too_late: Callable[[], bool]) -> None:
+        """Start the exchange, and wait until this worker has the job's weights.
+
+        Args:
+            is_too_late: ends the wait. Peers send no weights while they evaluate, and may wait for this rank there.
+        """
+        ranks, member = self._ranks, self.member
+
+        def is_interrupted() -> bool:
+            ranks.while_waiting()
+            with ranks.group.alone():
+                return self.state is ExchangeState.JOINS and is_too_late()
+
+        self.state = ExchangeState.JOINS
+        try:
+            self._exchange.start(self.first_steps, is_interrupted)
+            has_joined = ranks.group.agree(lambda: member is not None and member.status.state == State.ACTIVE)
+        except JobOverError:
+            has_joined = False
+        self.state = ExchangeState.TRAINS if has_joined else ExchangeState.REPLAYS
+        ranks.own.has_weights = has_joined and member is not None
+
+    def abandon(self) -> None:
+        """Leave at once, so that the others do not wait for this worker at their end."""
+        self._exchange.abandon()
+        self.state = ExchangeState.LEFT
+        self._ranks.own.in_exchange = self._ranks.own.has_weights = False
+        self._ranks.announce()
+
+    def leave(self, meeting: ConsensusMeeting, end: Position) -> None:
+        """End the exchange with the consensus of this rank's position. The model stays as the script has left it.
+
+        Args:
+            end: the position after the training.
+        """
+        ranks, member, state = self._ranks, self.member, meeting.state
+        last_meeting = ranks.own.position
+        flat = self._exchange.flat
+        # A write to a model that the script has converted or moved no longer reaches the vector.
+        vector = flat.vector.to("cpu", copy=True) if flat.forget_moved_model() else None
+        meeting.forget_own_weights()
+        if not ranks.own.has_weights:
+            self.abandon()
+        ranks.move_to(end)
+        if member is not None and self.state is not ExchangeState.LEFT:
+            ranks.wait(lambda: not any(self._is_late(*other, end) for other in ranks.others().items()))
+            of_script = state.copy()
+            consensus = meeting.read(last_meeting) or of_script
+            state.write(consensus)
+            member.flat.synchronize()
+            last = member.leave(RESTART_S)
+            state.write(consensus)  # the checkpoint gets exactly what the script has seen, without late messages
+            if vector is not None:
+                flat.load(vector)
+            member.flat.synchronize()
+            member.release(last)
+            state.write(of_script)
+        self.abandon()
+        self._exchange.holds_consensus = ranks.rank == 0
+
+    def _is_late(self, rank: int, status: Status | None, end: Position) -> bool:
+        if status is None or status.position >= end:
+            return False
+        presence = self._ranks.presence(rank, status)
+        catches_up = presence is Presence.RETURNING and self._ranks.is_running(rank, status)
+        return presence is Presence.PRESENT or (catches_up and status.in_exchange)

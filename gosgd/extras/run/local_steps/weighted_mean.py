@@ -1,0 +1,142 @@
+"""The mean of the ranks' weights by mass, as an all-reduce in pieces of some megabytes."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from gosgd.extras.run.collectives.roll_call import Team
+from gosgd.gossip.weights.tensor_pieces import as_integers, checksum, pieces
+from gosgd.gossip.weights.weight_means import mean_by_shares, summation_dtype
+
+_BUCKET = 1 << 21
+"""Elements in one all-reduce."""
+_AHEAD = 2
+"""Number of all-reduces that run while the next bucket is filled."""
+
+
+class TensorLayout(NamedTuple):
+    """What the other ranks must know about a tensor.
+
+    Attributes:
+        checksum: of a tensor that is not trained, which may be the same on all ranks.
+    """
+
+    shape: torch.Size
+    dtype: torch.dtype
+    checksum: int | None
+
+
+class Contribution(NamedTuple):
+    """The tensors of one rank by their names. With a mass of 0 it only receives."""
+
+    mass: int
+    layouts: dict[str, TensorLayout]
+
+    @classmethod
+    def of(cls, tensors: Mapping[str, Tensor], mass: int) -> Contribution:
+        """Return the contribution of some tensors."""
+        layouts = {
+            name: TensorLayout(tensor.shape, tensor.dtype, None if tensor.requires_grad else int(checksum(tensor)))
+            for name, tensor in (tensors.items() if mass else ())
+        }
+        return cls(mass, layouts)
+
+
+class _Term(NamedTuple):
+    """A part of a tensor, which this rank adds with a factor. It is on the meta device if this rank lacks it."""
+
+    values: Tensor
+    factor: float
+
+
+def weighted_mean(
+    team: Team, contributions: Sequence[Contribution], tensors: Mapping[str, Tensor], in_place: bool
+) -> None:
+    """Add this rank's tensors to the mean of a team.
+
+    Counters and other whole numbers become those of the lowest rank, as with DDP. Tensors that are the same on all
+    ranks stay exactly as they are, also the infinities of a mask.
+
+    Args:
+        contributions: of all members, in their order.
+        in_place: whether to replace the tensors by the mean.
+
+    Raises:
+        GroupBrokenError: some of the tensors may have been replaced.
+    """
+    if team.group.size == 1:
+        return
+    device = team.device_for(next(iter(tensors.values())).device)
+    running: deque[tuple[Callable[[], None], Tensor, list[tuple[_Term, Tensor]]]] = deque()
+    free: list[Tensor] = []
+
+    def complete_oldest() -> None:
+        wait, memory, views = running.popleft()
+        wait()
+        for piece, view in views:
+            if in_place and not piece.values.is_meta:
+                with torch.inference_mode(piece.values.is_inference()):
+                    piece.values.copy_(view)
+        free.append(memory)
+
+    for dtype, bucket in _buckets(_pieces(contributions, team.group.rank, tensors)):
+        sizes = [piece.values.numel() for piece in bucket]
+        free[:] = [memory for memory in free if memory.dtype == dtype and len(memory) >= sum(sizes)]
+        with torch.inference_mode(False):
+            memory = free.pop() if free else torch.empty(sum(sizes), dtype=dtype, device=device)
+        flat = memory[: sum(sizes)]
+        views = [(one, part.view(one.values.shape)) for one, part in zip(bucket, torch.split(flat, sizes), strict=True)]
+        for piece, view in views:
+            if not piece.factor:
+                view.zero_()
+            elif piece.factor == 1:
+                view.copy_(piece.values)
+            else:
+                mean_by_shares([piece.values], [piece.factor], out=view)
+        running.append((team.group.begin_sum(flat), memory, views))
+        if len(running) > _AHEAD:
+            complete_oldest()
+    while running:
+        complete_oldest()
+    if device.type != "cpu":  # a sum of NCCL may have any values if a member has aborted it
+        team.group.barrier()
+    team.operations += 1
+
+
+def _pieces(
+    contributions: Sequence[Contribution], own: int, tensors: Mapping[str, Tensor]
+) -> Iterator[tuple[torch.dtype, _Term]]:
+    """Yield the pieces of all tensors in the same order on all ranks, each with the type in which it is added."""
+    for name in dict.fromkeys(name for one in contributions for name in one.layouts):
+        layouts = {index: one.layouts[name] for index, one in enumerate(contributions) if name in one.layouts}
+        first = layouts[min(layouts)]
+        masses = {index: contributions[index].mass for index, one in layouts.items() if one[:2] == first[:2]}
+        tensor = tensors.get(name)
+        if tensor is None or (tensor.shape, tensor.dtype) != first[:2]:
+            tensor = torch.empty(first.shape, dtype=first.dtype, device="meta")
+        is_constant = first.checksum is not None and all(layouts[index] == first for index in masses)
+        if is_constant or not first.dtype.is_floating_point or first.dtype.itemsize == 1:
+            values, factor = as_integers(tensor.data), float(own == min(layouts))
+            dtype = torch.int64 if values.element_size() == 8 else torch.int32
+        else:
+            values, factor = tensor.data, masses.get(own, 0) / sum(masses.values())
+            dtype = summation_dtype(first.dtype)
+        yield from ((dtype, _Term(piece, factor)) for piece in pieces(values))
+
+
+def _buckets(typed: Iterator[tuple[torch.dtype, _Term]]) -> Iterator[tuple[torch.dtype, list[_Term]]]:
+    """Collect the pieces of each type until they fill a bucket."""
+    buckets: dict[torch.dtype, list[_Term]] = {}
+    sizes: dict[torch.dtype, int] = {}
+    for dtype, piece in typed:
+        buckets.setdefault(dtype, []).append(piece)
+        sizes[dtype] = sizes.get(dtype, 0) + piece.values.numel()
+        if sizes[dtype] >= _BUCKET:
+            del sizes[dtype]
+            yield dtype, buckets.pop(dtype)
+    yield from buckets.items()

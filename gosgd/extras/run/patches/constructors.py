@@ -1,0 +1,35 @@
+"""Registers the modules and scalers that a script builds, so that their state can be restored."""
+
+from __future__ import annotations
+
+import functools
+import sys
+from typing import Any
+
+import torch
+from torch import nn
+
+from gosgd.extras.run.process import in_main_thread
+from gosgd.extras.run.state.built_objects import BUILT
+from gosgd.extras.run.strategy import Function
+from gosgd.utils.patches import wrap
+
+
+@functools.cache
+def patch_constructors() -> None:
+    """Add each new module and `GradScaler` to `BUILT`. `copy.deepcopy` and `torch.load` call `__setstate__`."""
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator, unused-ignore]
+    def register(built: Any) -> None:
+        """After a graph break in a constructor, Dynamo would compile this too."""
+        if in_main_thread():
+            BUILT.add(built, sys._getframe())
+
+    def construct(original: Function, built: Any, /, *arguments: Any, **options: Any) -> None:
+        original(built, *arguments, **options)
+        if not torch.compiler.is_compiling():
+            register(built)
+
+    wrap("torch", nn.Module, "__init__")(construct)
+    wrap("torch", nn.Module, "__setstate__")(construct)
+    wrap("torch", torch.amp.GradScaler, "__init__")(construct)

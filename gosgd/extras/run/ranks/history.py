@@ -1,0 +1,33 @@
+"""Large records of earlier positions on the board, of which the newest ones stay."""
+
+from __future__ import annotations
+
+from gosgd.extras.run.ranks.board import Board
+from gosgd.extras.run.ranks.status import Position
+
+_HISTORY_BYTES = 2**31
+
+
+class History:
+    """The records whose names are `prefix` and a position."""
+
+    def __init__(self, board: Board, prefix: str) -> None:
+        self._board = board
+        self._prefix = prefix
+
+    def record(self, position: Position) -> str:
+        """Return the name of the record of a position."""
+        return f"{self._prefix}{position}"
+
+    def positions(self) -> list[Position]:
+        """Return the positions that have a record, in ascending order."""
+        names = [name.removeprefix(self._prefix) for name in self._board.names() if name.startswith(self._prefix)]
+        return sorted(Position(*map(int, name.split("."))) for name in names)
+
+    def remove_oldest(self) -> None:
+        """Remove the records that take too much space. The newest one stays whatever its size."""
+        size = 0
+        for number, position in enumerate(reversed(self.positions())):
+            size += self._board.size(self.record(position))
+            if number and size > _HISTORY_BYTES:
+                self._board.remove(self.record(position))

@@ -1,0 +1,59 @@
+"""The processes of a script that their supervisors see running.
+
+A process sends and receives heartbeats in threads, which stand still while the script holds the GIL, as `json.load`
+does. Supervisors need no help from the process to know that it runs, and tell each other through the job's store.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import pickle
+import time
+from collections.abc import Mapping
+
+from gosgd.extras.run.ranks.board import BOARD_FOLDER, Board
+from gosgd.extras.run.ranks.signs_of_life import RankProcess, SignsOnBoard, is_stopped
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.utils.atomic_files import write_text_in_job
+
+_VALID_S = 8.0
+"""Supervisors report more often than this. It is shorter than the silence after which a rank counts as dead."""
+
+
+class RunningRanks:
+    """Lists the running ranks of this host, and stores those that other supervisors have reported."""
+
+    def __init__(self, directory: JobDirectory) -> None:
+        self._folder = directory.path / BOARD_FOLDER
+        self._file = directory.path / "running-elsewhere.json"
+        self._host = directory.host()
+
+    def find_local(self) -> list[str]:
+        """Return the processes of this host that are neither dead nor stopped."""
+        found = []
+        with contextlib.suppress(FileNotFoundError):  # the job has ended
+            for rank in {int(lock.name[1:].partition("-")[0]) for lock in self._folder.glob(".*.lock")}:
+                board = Board(self._folder)
+                if record := board.get(f"rank-{rank}"):
+                    process, signs = RankProcess.of(rank, pickle.loads(record)), SignsOnBoard(board, rank, self._host)
+                    if signs.is_local(process) and not signs.has_ended(process) and not is_stopped(process.pid):
+                        found.append(_name_of(process))
+        return found
+
+    def write_remote(self, reported_at: Mapping[str, float]) -> None:
+        """Store when each process of the other hosts was last reported, by the monotonic clock of this host."""
+        with contextlib.suppress(OSError):  # the shared memory is full; the heartbeats remain
+            write_text_in_job(self._file, json.dumps(reported_at))
+
+    def is_reported(self, process: RankProcess) -> bool:
+        """Return whether the supervisor of another host has recently seen a process run."""
+        try:
+            reported_at = json.loads(self._file.read_text()).get(_name_of(process))
+        except FileNotFoundError:
+            return False
+        return reported_at is not None and time.monotonic() - reported_at < _VALID_S
+
+
+def _name_of(process: RankProcess) -> str:
+    return f"{process.rank}.{process.generation}"

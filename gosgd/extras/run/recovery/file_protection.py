@@ -1,0 +1,143 @@
+"""Keeps a restarted script from overwriting or removing the files of the job while it repeats what it has done.
+
+Such a script writes its checkpoints of earlier epochs again, with a new optimizer, and may clear its output folder at
+the start. It can still create files. Writers in other languages are not seen, except those of torch
+and safetensors.
+"""
+
+from __future__ import annotations
+
+import builtins
+import contextlib
+import functools
+import io
+import itertools
+import os
+import shutil
+import stat
+import time
+from collections.abc import Callable
+from typing import Any
+
+import torch
+
+from gosgd.extras.run.ranks.ranks import Ranks
+from gosgd.extras.run.ranks.status import START
+from gosgd.extras.run.recovery.log_files import LogFiles
+from gosgd.utils.patches import patch, when_imported, wrap
+
+Function = Callable[..., Any]
+
+
+def keep_working_directories(ranks: Ranks) -> None:
+    """Lead a restarted script to the folder of its predecessor if it changes into a new one before its training.
+
+    Hydra and others name that folder by the time of the start, and the script expects its checkpoints there.
+    """
+    numbers, process, began_at = itertools.count(), os.getpid(), time.time()
+
+    @wrap("python", os, "chdir")
+    def change(original: Function, path: Any) -> None:
+        original(path)
+        if os.getpid() != process or ranks.own.position != START:
+            return
+        name = f"folder-{ranks.rank}-{ranks.own.host}-{next(numbers)}"
+        if not ranks.board.put(name, os.getcwdb()) and os.stat(".").st_mtime >= began_at - 1:
+            with contextlib.suppress(OSError):  # it was a temporary one
+                original(bytes(ranks.board.get(name) or b"."))
+
+
+class FileProtection:
+    """Discards changes of files that this process has not created, until `end`.
+
+    Args:
+        logs: take the files that the script may keep open, and know the folders of gosgd itself.
+        may_append: tells whether to keep what the script appends. Rows of earlier epochs would be there twice, but
+            what it notes about its own start is new.
+        before_new_file: is called before tensors are saved to a file that is not protected.
+    """
+
+    def __init__(self, logs: LogFiles, may_append: Callable[[], bool], before_new_file: Callable[[], None]) -> None:
+        self._logs = logs
+        self._may_append = may_append
+        self._before_new_file = before_new_file
+        self._created: set[str] = set()
+        self._is_active = True
+        for module in (builtins, io):
+            self._guard(module, "open", self._open)
+        for name in ("remove", "unlink", "rmdir"):
+            self._guard(os, name, self._remove)
+        for name in ("replace", "rename"):
+            self._guard(os, name, self._rename)
+        self._guard(os, "mkdir", self._make_folder)
+        for module, name in ((os, "link"), (os, "symlink"), (shutil, "copyfile")):
+            self._guard(module, name, functools.partial(self._save, "dst"))
+        self._guard(shutil, "rmtree", self._remove)
+        self._guard(torch, "save", functools.partial(self._save, "f"))
+        save_tensors = functools.partial(self._save, "filename")
+        when_imported("safetensors.torch", lambda module: self._guard(module, "serialize_file", save_tensors))
+
+    def _guard(self, module: Any, name: str, guarded: Function) -> None:
+        original = getattr(module, name)
+
+        @functools.wraps(original)
+        def call(*arguments: Any, **options: Any) -> Any:
+            if self._is_active and not any(options.get(name) is not None for name in ("dir_fd", "src_dir_fd")):
+                return guarded(original, *arguments, **options)
+            return original(*arguments, **options)
+
+        patch(module.__name__, module, **{name: call})
+
+    def end(self) -> None:
+        """Let the script write again. Files that it holds open, such as a log, continue at their ends."""
+        self._is_active = False
+        self._logs.end_discarding()
+
+    def _is_protected(self, path: Any) -> bool:
+        """Return whether a path exists and is not this process's own. A path that does not exist becomes its own."""
+        if not isinstance(path, str | bytes | os.PathLike):
+            return False
+        name = os.path.abspath(os.fsdecode(path))
+        if name in self._created or name.startswith(self._logs.exempt):
+            return False
+        try:
+            status = os.stat(name)
+        except OSError:
+            status = None
+        if status is None or (stat.S_ISREG(status.st_mode) and not status.st_size):  # temporary files begin empty
+            self._created.add(name)
+            return False
+        return stat.S_ISREG(status.st_mode) or stat.S_ISDIR(status.st_mode)
+
+    def _open(self, original: Function, file: Any, mode: str = "r", *arguments: Any, **options: Any) -> Any:
+        changes = "w" in mode or "x" in mode or ("a" in mode and not self._may_append())
+        if not changes or options.get("opener") or not self._is_protected(file):
+            return original(file, mode, *arguments, **options)
+        return self._logs.discard(original, os.fsdecode(file), mode, *arguments, **options)
+
+    def _save(self, name: str, original: Function, *arguments: Any, **options: Any) -> Any:
+        """Call a function whose second argument, called `name`, is the file that it writes."""
+        path = options[name] if name in options else arguments[1]
+        if self._is_protected(path):
+            return path
+        if name != "dst":
+            self._before_new_file()
+        return original(*arguments, **options)
+
+    def _remove(self, original: Function, path: Any, *arguments: Any, **options: Any) -> None:
+        if not self._is_protected(path):
+            original(path, *arguments, **options)
+
+    def _rename(self, original: Function, src: Any, dst: Any, **options: Any) -> None:
+        if self._is_protected(src):
+            return
+        if not self._is_protected(dst):
+            original(src, dst, **options)
+        elif os.path.isdir(src):
+            shutil.rmtree(src)
+        else:
+            os.unlink(src)
+
+    def _make_folder(self, original: Function, path: Any, *arguments: Any, **options: Any) -> None:
+        if not (self._is_protected(path) and os.path.isdir(path)):
+            original(path, *arguments, **options)

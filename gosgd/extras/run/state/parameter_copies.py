@@ -1,0 +1,57 @@
+"""Finds a moving average that is no module but a list or a dictionary of tensors, as in diffusers."""
+
+from __future__ import annotations
+
+import functools
+import gc
+import itertools
+import operator
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+from torch import Tensor
+
+from gosgd.extras.run.journal.stand_ins import is_plain
+
+
+def only_copy_of(parameters: Sequence[Tensor]) -> Any:
+    """Return the list or dictionary with a copy of each parameter. Several could not be told apart on other ranks."""
+    layouts = [[one.shape for one in parameters], [one.shape for one in parameters if one.requires_grad]]
+    lengths, addresses = {len(layout) for layout in layouts} - {0}, {one.data_ptr() for one in parameters}
+    found = {}
+    for candidate in _objects_of_types([list, dict]):
+        if len(candidate) in lengths:
+            tensors = _values(candidate)
+            if all(map(_may_be_average, tensors)) and [one.shape for one in tensors] in layouts:
+                found[tensors[0].data_ptr()] = candidate
+    copies = [candidate for address, candidate in found.items() if address not in addresses]
+    return copies[0] if len(copies) == 1 else []
+
+
+def _objects_of_types(types: Iterable[type]) -> list[Any]:
+    """Return all objects of the process that have one of some types.
+
+    `gc.get_objects` also returns the tuples that other threads are still building, and such a thread gets a
+    `SystemError` if it goes on while anybody refers to its tuple. So the objects are fetched, filtered and released in
+    one call that runs no Python code, and during which no other thread gets the GIL.
+    """
+    objects: list[Any] = []
+    found: list[Any] = []
+    fetched_later = itertools.chain.from_iterable(itertools.starmap(gc.get_objects, [()]))
+    filtered_later = itertools.compress(objects, map(set(types).__contains__, map(type, objects)))
+    stages = [
+        functools.partial(objects.extend, fetched_later),
+        functools.partial(found.extend, filtered_later),
+        objects.clear,
+    ]
+    list(map(operator.methodcaller("__call__"), stages))
+    return found
+
+
+def _values(container: Any) -> list[Any]:
+    return list(container.values() if isinstance(container, dict) else container)
+
+
+def _may_be_average(value: Any) -> bool:
+    """Return False for a parameter, and for a view of a file such as the checkpoint."""
+    return type(value) is Tensor and is_plain(value) and value.untyped_storage().resizable()

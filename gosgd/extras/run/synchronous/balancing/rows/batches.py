@@ -1,0 +1,148 @@
+"""Finds the rows in the inputs of a module, and takes some of them."""
+
+from __future__ import annotations
+
+import copy
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+from torch import Tensor
+
+from gosgd.extras.run.trees import Tree
+
+Inputs = tuple[tuple[Any, ...], dict[str, Any]]
+"""The positional and the named arguments of a call."""
+
+_LONGEST_RECORD = 4
+"""A longer list is more likely to have an item for each row than to be a pair such as (inputs, targets)."""
+
+
+class Source(NamedTuple):
+    """A guess of which dimension or list of the inputs has the batch size.
+
+    Attributes:
+        dim: of the tensors; None for the length of the first list.
+        cuts_lists: whether lists of that length have an item for each row.
+    """
+
+    dim: int | None
+    cuts_lists: bool
+
+
+class Batch:
+    """The inputs of a call, with a guess of where their rows are. An experiment has to confirm it.
+
+    Args:
+        dims: for each leaf the dimension of its rows, or None. By default that is one of the first two that fits.
+
+    Attributes:
+        rows: their number; 0 if the inputs have none.
+    """
+
+    def __init__(self, inputs: Inputs, source: Source, dims: Sequence[int | None] | None = None) -> None:
+        self.source = source
+        self.rows = rows = _count_rows(inputs, source.dim)
+
+        def has_rows(value: Any) -> bool:
+            return (
+                type(value) in (list, tuple) and len(value) == rows and value is not inputs and value is not inputs[0]
+            )
+
+        self.tree = Tree(inputs, has_rows) if source.cuts_lists else Tree(inputs)
+        self.dims = tuple(map(self._dim_of, self.tree.leaves)) if dims is None else tuple(dims)
+
+    def _dim_of(self, leaf: Any) -> int | None:
+        shape, first = _shape(leaf), self.source.dim or 0
+        return next((dim for dim in (first, 1 - first) if shape[dim : dim + 1] == (self.rows,)), None)
+
+    @property
+    def structure(self) -> tuple[Any, ...] | None:
+        """The nesting and the types, without shapes. Equal ones share an experiment. None if `dims` do not fit."""
+        leaves = self.tree.leaves
+        if len(leaves) != len(self.dims):
+            return None
+        if any(dim is not None and _shape(leaf)[dim : dim + 1] != (self.rows,) for leaf, dim in self.pairs()):
+            return None
+        kinds = [(one.dtype, one.dim(), one.requires_grad) if isinstance(one, Tensor) else type(one) for one in leaves]
+        return self.tree.skeleton, *kinds
+
+    def pairs(self) -> Iterator[tuple[Any, int | None]]:
+        """Yield each leaf with the dimension of its rows."""
+        return zip(self.tree.leaves, self.dims, strict=True)
+
+    @property
+    def inputs(self) -> Inputs:
+        """All rows, with the tensors of `tree` themselves."""
+        inputs: Inputs = self.tree.build(self.tree.leaves)
+        return inputs
+
+    def take(self, rows: range) -> Inputs:
+        """Return inputs with some of the rows."""
+        inputs: Inputs = self.tree.build([_take(leaf, dim, rows) for leaf, dim in self.pairs()])
+        return inputs
+
+    def subset(self, rows: list[int]) -> Batch:
+        """Return a batch with some of the rows."""
+        return self._with_leaves([_take(leaf, dim, rows) for leaf, dim in self.pairs()], len(rows))
+
+    def replaced(self, change: Callable[[Tensor], Tensor]) -> Batch:
+        """Return a batch in which a function has replaced each tensor, also those inside lists of rows."""
+        return self._with_leaves(Tree(self.tree.leaves).with_tensors(change), self.rows)
+
+    def _with_leaves(self, leaves: Sequence[Any], rows: int) -> Batch:
+        other = copy.copy(self)
+        other.tree, other.rows = self.tree.with_leaves(leaves), rows
+        return other
+
+
+def guesses(inputs: Inputs) -> list[Batch]:
+    """Return the different ways in which the inputs may have rows, the most likely one first."""
+    of_list = Source(None, True)
+    sources = [Source(dim, cuts_lists) for dim in (0, 1) for cuts_lists in (False, True)]
+    if _count_rows(inputs, 0) > _LONGEST_RECORD:
+        sources[:2] = sources[1::-1]
+    sources = [of_list, *sources] if _count_rows(inputs, None) > _LONGEST_RECORD else [*sources, of_list]
+    batches: dict[Any, Batch] = {}
+    for source in sources:
+        batch = Batch(inputs, source)
+        # A size in the other dimension may equal the number of rows by chance.
+        strict = Batch(inputs, source, [dim if dim == (source.dim or 0) else None for dim in batch.dims])
+        for one in (batch, strict):
+            if one.rows and any(dim is not None for dim in one.dims):
+                batches.setdefault((one.rows, one.tree.skeleton, one.dims), one)
+    return list(batches.values())
+
+
+def _count_rows(inputs: Inputs, dim: int | None) -> int:
+    if dim is None:
+        return _first_length([*inputs[0], *inputs[1].values()])
+    sizes = Counter(shape[dim] for leaf in Tree(inputs).leaves if len(shape := _shape(leaf)) > dim)
+    return max(sizes, key=sizes.__getitem__, default=0)
+
+
+def _first_length(values: Sequence[Any]) -> int:
+    """Return the length of the first list, or of the first one in a record such as (images, targets)."""
+    for value in values:
+        items = list(value.values()) if isinstance(value, Mapping) else value
+        if isinstance(items, list | tuple):
+            is_record = isinstance(value, Mapping) or len(items) <= _LONGEST_RECORD
+            if length := (_first_length(items) if is_record else 0) or (len(items) if items is value else 0):
+                return length
+    return 0
+
+
+def _shape(leaf: Any) -> tuple[int, ...]:
+    if isinstance(leaf, Tensor | np.ndarray):
+        return tuple(leaf.shape)
+    return (len(leaf),) if isinstance(leaf, list | tuple) else ()
+
+
+def _take(leaf: Any, dim: int | None, rows: range | list[int]) -> Any:
+    if dim is None:
+        return leaf
+    if isinstance(leaf, list | tuple):
+        return type(leaf)(leaf[row] for row in rows)
+    part = leaf[(slice(None),) * dim + (slice(rows.start, rows.stop) if isinstance(rows, range) else rows,)]
+    return part.contiguous() if dim and isinstance(part, Tensor) else part  # a model may call `view`

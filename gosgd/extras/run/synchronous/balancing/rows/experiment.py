@@ -1,0 +1,301 @@
+"""Decides on the user's own module whether its rows may be computed apart, and how its outputs are joined.
+
+A few rows are computed together, then by each helper, then in two parts. Outputs and gradients have to agree.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from gosgd.extras.run.synchronous.balancing.rows.batches import Batch, Inputs
+from gosgd.extras.run.synchronous.balancing.rows.computation import Computation
+from gosgd.extras.run.synchronous.balancing.rows.joining import Divisor, Divisors, JoinKind, JoinRule
+from gosgd.extras.run.synchronous.balancing.rows.obstacle import NotDivisibleError
+from gosgd.extras.run.synchronous.balancing.rows.probe import ROWS, Probe, run_probe
+from gosgd.extras.run.synchronous.balancing.rows.sketches import sketch
+from gosgd.extras.run.trees import Tree
+from gosgd.gossip.runtime.devices.out_of_memory import is_out_of_memory
+from gosgd.utils.safeguard import describe_error
+
+_FIRST_PARTS = {13: 4, 7: 2, 5: 2, 3: 1, 2: 1, 1: 1}
+"""The rows of an experiment, with those of its first part. They are primes, which other sizes are rarely multiples of,
+and the parts differ, so that a mean by rows shows."""
+_TOLERANCE_POWER = 0.6
+"""The tolerance is a dtype's epsilon to this power: 4e-10 in float64, 7e-5 in float32 and 5 % in bfloat16."""
+_GRADIENT_FLOOR = 0.03
+"""The rounding errors of a tiny gradient are judged by this fraction of the largest one."""
+
+
+class Trial(NamedTuple):
+    """The inputs and settings with which a helper repeats the pass of an experiment."""
+
+    inputs: Inputs
+    rows: int
+    with_autocast: bool
+
+
+class Summary(NamedTuple):
+    """Random projections of a pass's outputs and gradients, by which two ranks compare it."""
+
+    skeleton: bytes
+    sketches: list[Tensor]
+    precision: float
+
+
+@dataclass
+class ExperimentResult:
+    """The result of an experiment that has succeeded.
+
+    Attributes:
+        batch: the guess of the rows that it has confirmed.
+        skeleton: of the output.
+        rules: for each leaf of the output.
+        differences: see `Probe`.
+        sizes: for each output with rows that could stay with a helper, its bytes for the full batch.
+    """
+
+    batch: Batch
+    skeleton: bytes
+    rules: list[JoinRule]
+    tolerance: float
+    differences: set[str]
+    sizes: dict[int, int]
+
+
+AskHelpers = Callable[[Trial, Callable[[Summary], bool]], None]
+"""Lets the helpers compute a trial, and raises a `NotDivisibleError` if a result does not pass the check."""
+
+
+def run_trial(call: Computation, trial: Trial) -> Probe:
+    """Compute the rows of an experiment together."""
+
+    def row_dim(index: int, output: Tensor) -> int | None:
+        """Guess the dimension of an output's rows, which may be flattened with another one.
+
+        A wrong guess for a large output fails the experiment.
+        """
+        multiples = [dim for dim, size in enumerate(output.shape) if size % trial.rows == 0]
+        return min(multiples, key=lambda dim: output.shape[dim] != trial.rows, default=None)
+
+    return run_probe(call, trial.inputs, lambda inputs: inputs, row_dim, trial.with_autocast)
+
+
+def summarize(probe: Probe) -> Summary:
+    """Return what another rank needs to compare its pass with this one."""
+    outputs = [_finite(sketch(torch.as_tensor(one, device="cpu")))[None].double() for one in probe.leaves]
+    return Summary(probe.skeleton, [*outputs, *probe.gradients.values()], probe.precision)
+
+
+class Experiment:
+    """Tests on a few rows whether a module has the same outputs and gradients in parts as in one pass.
+
+    Args:
+        fits: the fraction of a batch that is known to fit into its memory.
+        dispute: two counts that the rows are chosen to tell apart.
+    """
+
+    def __init__(
+        self, call: Computation, ask_helpers: AskHelpers, fits: float, dispute: tuple[Divisor, Divisor] | None
+    ) -> None:
+        self._call = call
+        self._ask_helpers = ask_helpers
+        self._fits = fits
+        self._dispute = dispute
+
+    def run(self, guesses: Sequence[Batch]) -> ExperimentResult:
+        """Return the finding for the first guess of the rows that is right.
+
+        Raises:
+            NotDivisibleError: with the reason for the most likely guess.
+        """
+        errors = []
+        for batch in guesses:
+            try:
+                return self._try_sizes(batch)
+            except NotDivisibleError as error:
+                if not error.allows_batches or batch.rows == 1:
+                    raise
+                errors.append(NotDivisibleError(str(error), allows_batches=True))
+            except Exception as error:  # of the user's code, which has got other inputs than it expects
+                errors.append(
+                    NotDivisibleError(
+                        f"fails the sample-independence check on a smaller batch ({describe_error(error)})"
+                    )
+                )
+        raise errors[0] if errors else NotDivisibleError("has no input with a batch dimension")
+
+    def _try_sizes(self, batch: Batch) -> ExperimentResult:
+        most = min(
+            batch.rows, max(5 if batch.rows >= 8 else 3, batch.rows // 4), max(3, round(self._fits * batch.rows))
+        )
+        for rows in [size for size in _FIRST_PARTS if size <= most and (size > 1 or most == 1)]:
+            try:
+                return self._try(batch, batch.subset(self._choose_rows(batch, rows)))
+            except Exception as error:
+                if not is_out_of_memory(error):
+                    raise
+        raise NotDivisibleError(
+            "leaves no memory for the sample-independence check, which tests whether its batches can be split"
+        )
+
+    def _choose_rows(self, batch: Batch, rows: int) -> list[int]:
+        """Choose the rows of an experiment so that its two parts tell the possible divisors of a mean apart."""
+        counter = Divisors(batch)
+        one, other = (counter.of_rows(count) for count in self._dispute or (counter.candidates(())[0], Divisor()))
+        order = sorted(range(batch.rows), key=lambda row: (one[row] == 0, one[row] / (other[row] or 1e-9)))
+        order = order[: max(rows, sum(count != 0 for count in one))]  # a row without labels may have no mean
+        first = _FIRST_PARTS[rows]
+        return order[:first] + order[len(order) - rows + first :]
+
+    def _try(self, batch: Batch, few: Batch) -> ExperimentResult:
+        trial = Trial(few.inputs, few.rows, with_autocast=False)
+        try:
+            whole = run_trial(self._call, trial)
+        except RuntimeError as error:  # some kernels take only half precision, and so may inputs
+            if is_out_of_memory(error):
+                raise
+            whole = None
+        if whole is None:
+            trial = trial._replace(with_autocast=True)
+            whole = run_trial(self._call, trial)
+        own = summarize(whole)
+        self._ask_helpers(trial, lambda other: _agree(own, other))
+        if few.rows == 1:
+            raise NotDivisibleError("gets batches of one sample, which cannot be split", allows_batches=True)
+        first = _FIRST_PARTS[few.rows]
+        ranges = range(first), range(first, few.rows)
+        parts = [self._run_part(few, rows, trial, whole) for rows in ranges]
+        comparison = _Comparison(whole, parts, Divisors(few), ranges)
+        rules = comparison.rules()
+        sizes = {
+            index: size * batch.rows // few.rows
+            for index, size in whole.sizes.items()
+            if rules[index].kind is JoinKind.ROWS and whole.leaves[index].is_floating_point()
+        }
+        return ExperimentResult(batch, whole.skeleton, rules, comparison.tolerance, whole.differences, sizes)
+
+    def _run_part(self, few: Batch, rows: range, trial: Trial, whole: Probe) -> Probe:
+        def select(inputs: Inputs) -> Inputs:
+            new = dict(zip(map(id, Tree(trial.inputs).tensors), Tree(inputs).tensors, strict=True))
+            return few.replaced(lambda one: new[id(one)]).take(rows)
+
+        return run_probe(
+            self._call, trial.inputs, select, lambda index, _: whole.row_dims.get(index), trial.with_autocast
+        )
+
+
+def _agree(own: Summary, other: Summary) -> bool:
+    tolerance = max(own.precision, other.precision) ** _TOLERANCE_POWER
+    if own.skeleton != other.skeleton or [one.shape for one in own.sketches] != [one.shape for one in other.sketches]:
+        return False
+    return all(_are_close_rows(*pair, tolerance) for pair in zip(own.sketches, other.sketches, strict=True))
+
+
+def _finite(tensor: Tensor) -> Tensor:
+    """Return a tensor without the infinities of masks."""
+    return tensor.nan_to_num(0.0, 0.0, 0.0) if tensor.is_floating_point() else tensor
+
+
+def _are_close_rows(expected: Tensor, found: Tensor, tolerance: float, least: Tensor | float = 0.0) -> bool:
+    """Compare the sketches of some tensors, each by its own size."""
+    if not len(expected):
+        return True
+    sizes = expected.norm(dim=1).clamp(min=least)
+    return bool(((expected - found).norm(dim=1) <= tolerance * sizes.clamp(min=_GRADIENT_FLOOR * sizes.max())).all())
+
+
+class _Comparison:
+    """Finds the rule by which each output of the parts is joined into that of all rows together."""
+
+    def __init__(self, whole: Probe, parts: Sequence[Probe], counter: Divisors, ranges: Sequence[range]) -> None:
+        self._whole = whole
+        self._parts = parts
+        self._counter = counter
+        self._ranges = ranges
+        self.tolerance = max(one.precision for one in (whole, *parts)) ** _TOLERANCE_POWER
+
+    def rules(self) -> list[JoinRule]:
+        """Return the rule of each output.
+
+        Raises:
+            NotDivisibleError: an output has none.
+        """
+        whole, reason = self._whole, "has an output that depends on the other samples in the batch"
+        if any(part.skeleton != whole.skeleton for part in self._parts):
+            raise NotDivisibleError(reason, allows_batches=True)
+        rules = []
+        for index, output in enumerate(whole.leaves):
+            if (rule := self._rule_of(index)) is None:
+                raise NotDivisibleError(
+                    f"{reason}: {'a tensor' if _has_dims(output) else 'a number'}", allows_batches=True
+                )
+            rules.append(rule)
+        if not self._has_gradient(ROWS, JoinRule(JoinKind.SUM), ()):
+            raise NotDivisibleError("has gradients that depend on the other samples in the batch", allows_batches=True)
+        return rules
+
+    def _rule_of(self, index: int) -> JoinRule | None:
+        rule = next((one for one in self._simple_rules(index) if self._fits(index, one, ())), None)
+        output = self._whole.leaves[index]
+        if rule is not None or not (isinstance(output, Tensor) and output.is_floating_point()):
+            return rule
+        counts = []
+        for count in self._counter.candidates(self._whole.comparisons):
+            weights = self._counter.weights(count, self._ranges)
+            if weights is not None and self._fits(index, JoinRule(JoinKind.MEAN), weights):
+                counts.append(count)
+        return JoinRule(JoinKind.MEAN, counts=tuple(counts)) if counts else None
+
+    def _simple_rules(self, index: int) -> Iterator[JoinRule]:
+        output, first = self._whole.leaves[index], self._parts[0].leaves[index]
+        if isinstance(output, Tensor) and output.shape != first.shape:
+            yield from (JoinRule(JoinKind.ROWS, dim) for dim in range(output.dim()))
+            return
+        values = torch.as_tensor(output, device="cpu")
+        is_same = all(torch.equal(torch.as_tensor(part.leaves[index], device="cpu"), values) for part in self._parts)
+        gradient = self._whole.gradients.get(index)
+        if is_same and not values.any() and (gradient is None or not gradient.any()):
+            yield JoinRule(JoinKind.ZERO)
+        if is_same and values.any():
+            yield JoinRule(JoinKind.SAME)
+        if isinstance(output, Tensor | int):
+            yield JoinRule(JoinKind.SUM)
+
+    def _fits(self, index: int, rule: JoinRule, weights: Sequence[float]) -> bool:
+        output, values = self._whole.leaves[index], [part.leaves[index] for part in self._parts]
+        try:
+            joined = rule.join(values, weights)
+        except (RuntimeError, IndexError):  # the shapes do not fit
+            return False
+        if not isinstance(output, Tensor):
+            return rule.kind in (JoinKind.ZERO, JoinKind.SAME) or bool(joined == output)
+        if joined.shape != output.shape:
+            return False
+        is_in_rows = index not in self._whole.gradients
+        return self._are_close(output, joined, values) and (is_in_rows or self._has_gradient(index, rule, weights))
+
+    def _are_close(self, expected: Tensor, found: Tensor, terms: Sequence[Tensor]) -> bool:
+        if not (expected.is_floating_point() or expected.is_complex()):
+            return torch.equal(expected, found)
+        if expected.isnan().any() or not torch.equal(expected.isfinite(), found.isfinite()):
+            return False
+        wide = torch.promote_types(expected.dtype, torch.float32)
+        size = max(float(_finite(one).to(wide).norm()) for one in (expected, *terms))
+        return bool((_finite(expected).to(wide) - _finite(found)).norm() <= self.tolerance * size)
+
+    def _has_gradient(self, index: int, rule: JoinRule, weights: Sequence[float]) -> bool:
+        parts = [part.gradients.get(index) for part in self._parts]
+        if any(one is None for one in parts):
+            return False
+        sketches: list[Any] = parts
+        least = torch.stack(sketches).norm(dim=2).amin(0) / 2  # the parts may nearly cancel
+        return _are_close_rows(self._whole.gradients[index], rule.join(sketches, weights), self.tolerance, least)
+
+
+def _has_dims(output: Any) -> bool:
+    return isinstance(output, Tensor) and output.dim() > 0

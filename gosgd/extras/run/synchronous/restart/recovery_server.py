@@ -1,0 +1,195 @@
+"""The members' side of a restart: they send their state, and admit the process. catch_up.py is the other."""
+
+from __future__ import annotations
+
+import pickle
+
+from gosgd.extras.run import deviations
+from gosgd.extras.run.ranks.status import Position, Status
+from gosgd.extras.run.recovery.script_state import fingerprint
+from gosgd.extras.run.synchronous.restart.context import RankContext
+from gosgd.extras.run.synchronous.restart.positions import LoopPosition
+from gosgd.extras.run.synchronous.restart.snapshots import (
+    COMPLETE,
+    GroupMembership,
+    Snapshots,
+    StateSnapshot,
+    admission_record,
+    answer_record,
+    due_record,
+    invitation_record,
+    weights_record,
+)
+from gosgd.extras.run.synchronous.restart.state_machine import Applicant
+
+_ALWAYS_KEPT_BYTES = 2**28
+"""A larger model is kept at an evaluation only while a rank is missing, because the others wait for the disk."""
+
+
+class RecoveryServer:
+    """Sends this member's state to processes that are not members, admits them, and keeps weights for them.
+
+    Attributes:
+        applicant: a process that has asked for admission at the last poll.
+        is_admitting: whether this member waits until a new one has been sent its state.
+    """
+
+    def __init__(self, context: RankContext) -> None:
+        self._machine = context.machine
+        self._ranks = context.ranks
+        self._group = context.group
+        self._models = context.models
+        self._division = context.division
+        self._snapshots = Snapshots(context.ranks.board)
+        self._first_use: tuple[Position, str] | None = None
+        self.applicant: Applicant | None = None
+        self.is_admitting = False
+
+    def poll(self, is_blocked: bool) -> None:
+        """Read the status of all other processes, and send the state to those whose request is due.
+
+        Args:
+            is_blocked: whether this member waits, perhaps for one of them.
+        """
+        for rank, status in self._read_requests():
+            assert status.needs is not None
+            wanted = LoopPosition.from_number(status.needs.step)
+            is_due = self._machine.should_send_state(wanted, status.needs_at_once, is_blocked)
+            if is_due and self._is_on_nearest_host(rank, status):
+                name = answer_record(rank, status, status.needs, status.needs_at_once)
+                if self._ranks.board.put(due_record(name)):
+                    self._send(name)
+
+    def _read_requests(self) -> list[tuple[int, Status]]:
+        """Set `applicant`, and return the processes that need state. Leave the group if another one is ahead."""
+        ranks, group = self._ranks, self._group
+        group.serve()
+        self.applicant = None
+        asking = []
+        one_pass_later = LoopPosition(self._machine.position.passes + 1, self._machine.position.phase)
+        for rank, status in ranks.others().items():
+            if status is None:
+                continue
+            if rank in group.members and group.members[rank].generation in (None, status.generation):
+                if status.needs is not None and status.needs_at_once:  # it is admitted, and has not arrived yet
+                    asking.append((rank, status))
+                continue
+            if not ranks.responds(rank, status):
+                continue
+            is_ahead = LoopPosition.from_number(status.met.step) > one_pass_later
+            if status.in_exchange and is_ahead and not group.is_waiting:
+                group.leave()  # a network has been split, and the other side is further
+            if status.wants is not None:
+                self.applicant = self.applicant or Applicant(rank, status.generation)
+            if status.needs is not None:
+                asking.append((rank, status))
+        return asking
+
+    def _senders(self, rank: int, process: Status) -> list[tuple[int, Status]]:
+        """Return the members that could send a process the state: first those of its host, and then the lowest."""
+        ranks, found = self._ranks, []
+        for member, seat in self._group.members.items():
+            status = ranks.own if member == ranks.rank else ranks.status(member)
+            is_member = status is not None and seat.generation in (None, status.generation) and status.in_exchange
+            if status is not None and member != rank and is_member and ranks.responds(member, status):
+                found.append((member, status))
+        return sorted(found, key=lambda one: (one[1].host != process.host, one[0]))
+
+    def _is_on_nearest_host(self, rank: int, process: Status) -> bool:
+        return all(status.host == self._ranks.own.host for _, status in self._senders(rank, process)[:1])
+
+    def _membership(self) -> GroupMembership:
+        machine, group = self._machine, self._group
+        return GroupMembership(
+            updates=machine.updates,
+            used={one.number for one in self._models if one.syncs},
+            seats=group.members,
+            standing=group.standing,
+            plan=self._division.plan,
+            step_start=machine.step_start.for_status(),
+            is_of_step_start=not machine.updates_in_step,
+        )
+
+    def _send(self, name: str) -> None:
+        state, membership = self._models.state.read(is_whole=True), self._membership()
+        if not membership.is_of_step_start:
+            self.warn_of_changed_weights("a restarted rank")
+        self._snapshots.write(name, StateSnapshot(self._ranks.own.position, state, membership))
+
+    def warn_of_changed_weights(self, receiver: str) -> None:
+        """Warn if the script has changed its weights for an evaluation, and the trained ones are not kept."""
+        position, weights = self._first_use or (None, "")
+        if position != self._ranks.own.position:
+            return
+        if not self._snapshots.has_kept(position) and weights != self._fingerprint():
+            steps = self._machine.updates
+            deviations.warn(
+                f"the script has changed its weights since the update of step {steps}; {receiver} restores these"
+                " changed weights, so its recovery is not exact"
+            )
+
+    def _fingerprint(self) -> str:
+        return fingerprint(model.module for model in self._models)
+
+    def invite_to_all_reduce(self) -> None:
+        """Publish what a restarted process needs to join the all-reduce in which this member waits."""
+        name = invitation_record(self._ranks.own.position)
+        if not self._ranks.board.has(name):
+            self._ranks.board.put(name, pickle.dumps(self._membership()))
+
+    def admit(self, applicant: Applicant) -> None:
+        """Make a process a member. The first of `_senders` sends it the state."""
+        rank, generation = applicant
+        ranks, process = self._ranks, self._ranks.status(rank)
+        self._group.admit(rank, generation)
+        self.applicant = None
+        if process is None or process.generation != generation:
+            return
+        name = admission_record(rank, process, ranks.own.position)
+        ranks.board.put(due_record(name))
+
+        def is_first() -> bool:
+            return all(member == ranks.rank for member, _ in self._senders(rank, process)[:1])
+
+        self.is_admitting = True
+        ranks.wait(lambda: ranks.board.has(f"sent-{name}") or is_first())
+        self.is_admitting = False
+        if not ranks.board.has(f"sent-{name}"):
+            self._send(name)
+            ranks.board.put(f"sent-{name}")
+
+    def keep_weights(self, is_needed: bool) -> None:
+        """Put the weights of this evaluation on the board, if a rank is missing or if a replay would need them."""
+        ranks, position, state = self._ranks, self._ranks.own.position, self._models.state
+        self.publish_fingerprint()
+        lacks_rank = not self._group.has_all_initial_ranks
+        if not lacks_rank and (not is_needed or state.weight_bytes() > _ALWAYS_KEPT_BYTES):
+            return
+        if ranks.board.put(f"keeps-{position}-{ranks.own.host}") and not self._snapshots.has_kept(position):
+            self._snapshots.keep(StateSnapshot(position, state.read(is_whole=lacks_rank)), is_news=lacks_rank)
+
+    def keep_again(self, kept: StateSnapshot | None) -> None:
+        """Put weights that an earlier job has kept on the board, so that `keep_weights` keeps no others there."""
+        if kept is not None and not self._snapshots.has_kept(kept.position):
+            self._snapshots.keep(kept, is_news=not self._group.has_all_initial_ranks)
+
+    def publish_fingerprint(self) -> None:
+        """Publish this position under a hash of the weights, for a restarted script that loads them from its file."""
+        position, weights = self._ranks.own.position, self._fingerprint()
+        self._ranks.board.put(weights_record(weights), pickle.dumps(position))
+        if self._first_use is None or self._first_use[0] != position:
+            self._first_use = position, weights
+
+    def positions_of_missing_ranks(self) -> dict[int, int]:
+        """Return how far the ranks have come that are not members. They have not written the files of later steps."""
+        missing = (rank for rank in range(self._ranks.size) if rank not in self._group.members)
+        statuses = {rank: self._ranks.status(rank) for rank in missing}
+        return {rank: max(one.position, one.earlier).step if one else 0 for rank, one in statuses.items()}
+
+    def all_kept(self) -> list[StateSnapshot]:
+        """Return what `keep_weights` has kept on this host."""
+        return self._snapshots.all_kept()
+
+    def publish_end(self) -> None:
+        """Tell a process that returns later where the training has ended."""
+        self._ranks.board.put(COMPLETE, pickle.dumps(self._ranks.own.position))

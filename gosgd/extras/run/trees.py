@@ -1,0 +1,147 @@
+"""Takes the inputs and outputs of a module apart, whatever classes they have. pickle knows how to walk any object."""
+
+from __future__ import annotations
+
+import copy
+import io
+import pickle
+from collections.abc import Callable, Sequence
+from types import BuiltinFunctionType, FunctionType
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from gosgd.extras.run.batch_contents import tensors_in
+
+_CONSTANTS = (type, FunctionType, BuiltinFunctionType, nn.Module, torch.Generator)
+_ARRAYS = (Tensor, np.ndarray)
+_BUILT_IN = frozenset((str, bool, type(None), dict, list, tuple))
+
+
+class _NamingPickler(pickle.Pickler):
+    """Stores an object as the result of `name`, unless that is None."""
+
+    def __init__(self, file: io.BytesIO, name: Callable[[Any], Any]) -> None:
+        super().__init__(file, pickle.HIGHEST_PROTOCOL)
+        self._name = name
+
+    def persistent_id(self, value: Any) -> Any:
+        return self._name(value)
+
+
+class _Unpickler(pickle.Unpickler):
+    def __init__(self, text: bytes, find: Callable[[Any], Any]) -> None:
+        super().__init__(io.BytesIO(text))
+        self._find = find
+
+    def persistent_load(self, name: Any) -> Any:
+        return self._find(name)
+
+
+class Tree:
+    """An object, flattened into its leaves and a pickled skeleton. Leaves are tensors, arrays and numbers.
+
+    Args:
+        is_leaf: names further leaves.
+
+    Attributes:
+        skeleton: is the same for objects that differ only in their leaves.
+    """
+
+    def __init__(self, value: Any, is_leaf: Callable[[Any], bool] | None = None) -> None:
+        self.leaves: list[Any] = []
+        self._constants: list[Any] = []
+        indices: dict[int, int] = {}
+
+        def name(one: Any) -> int | None:
+            if is_leaf is None and type(one) in _BUILT_IN:  # most of the hundreds of objects in a model's output
+                return None
+            if type(one) in (int, float):
+                self.leaves.append(one)
+                return len(self.leaves) - 1
+            if isinstance(one, _ARRAYS) or (is_leaf is not None and is_leaf(one)):
+                if id(one) not in indices:  # labels are often the inputs themselves
+                    indices[id(one)] = len(self.leaves)
+                    self.leaves.append(one)
+                return indices[id(one)]
+            if isinstance(one, _CONSTANTS):
+                self._constants.append(one)
+                return -len(self._constants)
+            return None
+
+        pickler = _NamingPickler(file := io.BytesIO(), name)
+        pickler.fast = True  # its memo would make the text depend on which equal strings are one object
+        pickler.dump(value)
+        self.skeleton = file.getvalue()
+
+    @property
+    def tensors(self) -> list[Tensor]:
+        """The leaves that are tensors."""
+        return [leaf for leaf in self.leaves if isinstance(leaf, Tensor)]
+
+    def build(self, leaves: Sequence[Any]) -> Any:
+        """Return a new object with other leaves."""
+        return _Unpickler(self.skeleton, lambda name: leaves[name] if name >= 0 else self._constants[-name - 1]).load()
+
+    def with_leaves(self, leaves: Sequence[Any]) -> Tree:
+        """Return the tree of the object that `build` would return."""
+        other = copy.copy(self)
+        other.leaves = list(leaves)
+        return other
+
+    def with_tensors(self, change: Callable[[Tensor], Tensor]) -> Any:
+        """Return a new object in which a function has replaced each tensor."""
+        return self.build([change(leaf) if isinstance(leaf, Tensor) else leaf for leaf in self.leaves])
+
+
+class Parcel(NamedTuple):
+    """A copy of an object in host memory, which can go to another process."""
+
+    text: bytes
+    tensors: list[Tensor]
+
+    @classmethod
+    def of(cls, value: Any) -> Parcel:
+        """Copy an object. This waits for the device."""
+        tensors: list[Tensor] = []
+        names: dict[int, Any] = {}
+
+        def name(one: Any) -> Any:
+            if isinstance(one, torch.device) and one.type != "cpu":
+                return "device"
+            if isinstance(one, Tensor) and id(one) not in names:
+                is_last = one.dim() == 4 and one.is_contiguous(memory_format=torch.channels_last)
+                names[id(one)] = len(tensors), one.is_cpu, one.requires_grad, is_last
+                tensors.append(one.detach().to("cpu", copy=True, memory_format=torch.contiguous_format))
+                alive.append(one)
+            return names.get(id(one))
+
+        alive: list[Tensor] = []  # otherwise another object could get the id of a temporary one
+        _NamingPickler(file := io.BytesIO(), name).dump(value)
+        return cls(file.getvalue(), tensors)
+
+    def open(self, device: torch.device) -> Any:
+        """Rebuild the object. Tensors from the sender's GPU go to `device`, and all are new leaves of autograd."""
+        opened: dict[int, Tensor] = {}
+
+        def find(name: Any) -> Any:
+            if name == "device":
+                return device
+            index, is_cpu, requires_grad, is_last = name
+            if index not in opened:
+                tensor = self.tensors[index].detach().to("cpu" if is_cpu else device)
+                tensor = tensor.contiguous(memory_format=torch.channels_last) if is_last else tensor
+                opened[index] = tensor.requires_grad_(requires_grad)
+            return opened[index]
+
+        return _Unpickler(self.text, find).load()
+
+
+def tensors_of_output(output: Any) -> list[Tensor]:
+    """Return the tensors in an object, as far as they can be found."""
+    try:
+        return Tree(output).tensors
+    except Exception:  # pickle raises errors of any kind
+        return tensors_in(output)

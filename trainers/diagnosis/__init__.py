@@ -1,1 +1,0 @@
-"""What a worker records so that its supervisor can diagnose a hang or corrupted weights."""
