@@ -40,7 +40,7 @@ setup(
         "gosgd.configs": ["*.yaml", "sweeps/*.yaml"],
         "gosgd.launch.cli": ["*.bash", "*.zsh", "*.fish"],
         "gosgd.launch.cluster": ["*.sh", "*.yaml"],
-        "gosgd.launch.tools.report": ["*.html"],
+        "gosgd.launch.report": ["*.html"],
     },
     zip_safe=False,
 )

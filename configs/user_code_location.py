@@ -9,12 +9,12 @@ import traceback
 from enum import Enum, auto
 from pathlib import Path
 
-import gosgd
+from gosgd import utils
 from gosgd.utils.errors import UserError
 
 _ROOT = Path(__file__).resolve().parent.parent
 _OURS = {_ROOT / name for name in ("configs", "gossip", "regularizers", "trainers", "launch", "benchmarks")}
-_OURS.add(Path(gosgd.__file__).resolve().parent)  # in a checkout, the packages above are symlinks out of it
+_OURS.add(Path(utils.__file__).resolve().parents[1])  # in a checkout, the packages above are symlinks out of it
 _PYTHON = {Path(sysconfig.get_path(name)).resolve() for name in ("stdlib", "platstdlib")}
 _INSTALLED = {"site-packages", "dist-packages"}
 _FROM_LOADER = "\nOriginal Traceback (most recent call last):\n"

@@ -6,11 +6,11 @@ import argparse
 from pathlib import Path
 
 from gosgd.launch.output import load_pyplot
-from gosgd.launch.tools.report import tables
-from gosgd.launch.tools.report.colors import color_of
-from gosgd.launch.tools.report.curves import band_of, evaluation_curve
-from gosgd.launch.tools.report.groups import group_runs
-from gosgd.launch.tools.sweep.comparison import read_runs
+from gosgd.launch.report import tables
+from gosgd.launch.report.colors import color_of
+from gosgd.launch.report.curves import band_of, evaluation_curve
+from gosgd.launch.report.groups import group_runs
+from gosgd.launch.sweep.comparison import read_runs
 
 
 def draw(sweep: Path, picture: Path) -> None:

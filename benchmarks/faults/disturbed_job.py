@@ -16,7 +16,7 @@ from typing import Any
 
 from benchmarks.common import command_line, report, train_command
 from gosgd.configs import load
-from gosgd.launch.programs.yaml_plan import make_plan
+from gosgd.launch.jobs.yaml_plan import make_plan
 from gosgd.launch.supervisor.fork_server import ForkServer
 from gosgd.launch.supervisor.supervisor import Supervisor
 from gosgd.launch.tools.chaos.comparison import changed

@@ -16,7 +16,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from benchmarks.common import command_line, report
 from benchmarks.speed.trainer import images
-from gosgd.launch.programs.load_config import read
+from gosgd.launch.jobs.load_config import read
 from gosgd.regularizers import layer_batching, shade
 from gosgd.trainers.data.base import ImageConfig
 from gosgd.trainers.data.map_style_dataset import MapStyleData

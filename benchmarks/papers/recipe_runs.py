@@ -23,11 +23,11 @@ from benchmarks.papers.recipe import Recipe, Settings, Task
 from gosgd.configs.loader import dump_value, validate
 from gosgd.configs.yaml_document import parse
 from gosgd.launch.supervisor.fork_server import ForkServer
-from gosgd.launch.tools.sweep.checks import check_runs
-from gosgd.launch.tools.sweep.combinations import Combination, merged
-from gosgd.launch.tools.sweep.folder import SweepEntry, SweepFolder
-from gosgd.launch.tools.sweep.runs import State, SweepRun
-from gosgd.launch.tools.sweep.scheduler import Machine, Scheduler
+from gosgd.launch.sweep.checks import check_runs
+from gosgd.launch.sweep.combinations import Combination, merged
+from gosgd.launch.sweep.folder import SweepEntry, SweepFolder
+from gosgd.launch.sweep.runs import State, SweepRun
+from gosgd.launch.sweep.scheduler import Machine, Scheduler
 from gosgd.trainers.config import Run
 from gosgd.utils.atomic_files import write_atomically
 from gosgd.utils.errors import UserError

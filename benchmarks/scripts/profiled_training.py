@@ -15,7 +15,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
-_FILES = ("/user_scripts/health/", "/launch/diagnosis/", "/workers/script_reporter.py")
+_FILES = ("/extras/run/health/", "/launch/diagnosis/", "/launcher/script_reporter.py")
 _PASSES_ON = "_while_waiting"
 """It runs only while a rank has nothing else to do, and its time includes that of the waits themselves."""
 _LAYERS, _WIDTH, _BATCH = 12, 128, 16

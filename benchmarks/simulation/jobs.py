@@ -14,7 +14,7 @@ from pathlib import Path
 
 from benchmarks.common.train_command import Settings
 from gosgd.launch.cli.main import main
-from gosgd.launch.tools.report.run_reader import RunData, read_all
+from gosgd.launch.report.run_reader import RunData, read_all
 
 FORK = multiprocessing.get_context("fork")
 
@@ -25,7 +25,7 @@ def train(settings: Settings, folder: Path, hosts: Sequence[Callable[[], None]] 
     Raises:
         RuntimeError: a command has failed.
     """
-    for module in ("torch._dynamo", "gosgd.launch.programs.yaml_program"):
+    for module in ("torch._dynamo", "gosgd.launch.jobs.yaml_program"):
         importlib.import_module(module)
     config, log = folder.with_suffix(".yaml"), folder.with_suffix(".log")
     config.write_text(json.dumps(settings))

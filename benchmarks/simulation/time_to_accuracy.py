@@ -20,11 +20,11 @@ from benchmarks.common import command_line, report
 from benchmarks.common.train_command import Settings
 from gosgd.launch.errors import DONE, FAILED
 from gosgd.launch.output import load_pyplot
-from gosgd.launch.tools.report import tables
-from gosgd.launch.tools.report.colors import color_of
-from gosgd.launch.tools.report.curves import band_of, evaluation_curve
-from gosgd.launch.tools.report.groups import Group, group_runs
-from gosgd.launch.tools.sweep.comparison import read_runs
+from gosgd.launch.report import tables
+from gosgd.launch.report.colors import color_of
+from gosgd.launch.report.curves import band_of, evaluation_curve
+from gosgd.launch.report.groups import Group, group_runs
+from gosgd.launch.sweep.comparison import read_runs
 from gosgd.utils.byte_sizes import size
 
 TARGET = 0.82

@@ -27,7 +27,7 @@ from benchmarks.common.shared_memory import job_directories
 from benchmarks.speed.trainer import images
 from gosgd.gossip.communication.membership.shm_directory import JobDirectory
 from gosgd.gossip.runtime.job import Job
-from gosgd.launch.programs.load_config import read
+from gosgd.launch.jobs.load_config import read
 from gosgd.trainers.config import Run
 from gosgd.trainers.local_step.train_step import initial_model
 from gosgd.trainers.run_files.run_directory import RunDirectory

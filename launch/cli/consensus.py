@@ -64,6 +64,6 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 def run(given: Namespace) -> int:
     """Simulate the methods and print a table."""
-    from gosgd.launch.tools.consensus import study
+    from gosgd.launch.consensus import study
 
     return study.run(given)

@@ -88,7 +88,7 @@ def run(given: Namespace) -> int:
     )
     from gosgd.gossip.methods.custom_code import code_without_theory, custom_class
     from gosgd.gossip.methods.method_comparison import alternatives, named
-    from gosgd.launch.programs.load_config import exchange_options, locate_errors, read
+    from gosgd.launch.jobs.load_config import exchange_options, locate_errors, read
     from gosgd.launch.tools import cluster_view, schedule_view
 
     if given.plot is not None:
@@ -195,8 +195,8 @@ def _link(bytes_per_s: float, hosts: int | None, figures: dict[str, Any], unknow
 
 def _weights(job: Run, exchange: MethodConfig) -> tuple[FlatParameters | None, dict[str, int], str]:
     """The weights and the bytes of a worker by component, or the reason why they are unknown."""
-    from gosgd.launch.programs.load_config import exchanged_weights
-    from gosgd.launch.programs.memory_check import memory_per_worker, with_replicas
+    from gosgd.launch.jobs.load_config import exchanged_weights
+    from gosgd.launch.jobs.memory_check import memory_per_worker, with_replicas
     from gosgd.trainers.run_data import data_of_run
 
     try:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from argparse import ArgumentParser, Namespace
 from pathlib import Path
 
-from gosgd.launch.placement.address import Address, is_address
-from gosgd.launch.placement.places import Place
+from gosgd.launch.rendezvous.address import Address, is_address
+from gosgd.launch.rendezvous.launch_targets import Place
 from gosgd.utils.errors import UserError
 
 

@@ -55,7 +55,7 @@ def run(given: Namespace) -> int:
     Raises:
         UserError: the configuration is invalid, or the data cannot be read.
     """
-    from gosgd.launch.programs.load_config import locate_errors, read
+    from gosgd.launch.jobs.load_config import locate_errors, read
     from gosgd.launch.tools.preview import check_images, preview
     from gosgd.launch.tools.shard_preview import describe_shards
     from gosgd.trainers.data.text.token_coding import choose_coding

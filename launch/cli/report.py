@@ -41,9 +41,9 @@ def add_target(parser: ArgumentParser) -> None:
 
 def run(given: Namespace) -> int:
     """Write the page."""
-    from gosgd.launch.tools.report.page import write_report
-    from gosgd.launch.tools.report.target import Target
-    from gosgd.launch.tools.sweep.comparison import read_runs
+    from gosgd.launch.report.page import write_report
+    from gosgd.launch.report.target import Target
+    from gosgd.launch.sweep.comparison import read_runs
 
     target = None if given.target is None else Target.parse(given.target)
     runs = read_runs(given.runs, target, given.ignore_changed_files)

@@ -25,8 +25,8 @@ from typing import TYPE_CHECKING
 from gosgd.launch.argument_parser import NOT_RESUMED, add_resume, add_script_choices, add_value, duration
 from gosgd.launch.cli.place_options import add_join_and_listen, given_place
 from gosgd.launch.cli.torchrun_options import TorchrunOptions, add_torchrun_options
-from gosgd.launch.placement.places import Place, launch
 from gosgd.launch.process_setup import is_child_of_torchrun
+from gosgd.launch.rendezvous.launch_targets import Place, launch
 from gosgd.utils.errors import UserError
 
 if TYPE_CHECKING:

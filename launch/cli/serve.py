@@ -24,8 +24,8 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 def run(given: Namespace) -> int:
     """Serve torch's store until a stop signal. The records in it are encrypted, so this machine needs no secret."""
-    from gosgd.launch.placement.address import Address
-    from gosgd.launch.placement.tcp_store import serve
+    from gosgd.launch.rendezvous.address import Address
+    from gosgd.launch.rendezvous.tcp_store import serve
     from gosgd.launch.supervisor.interruption import Interruption
 
     address = Address.parse(given.address, "gosgd serve")

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from gosgd.launch.argument_parser import add_value, duration
 from gosgd.launch.errors import DONE
-from gosgd.launch.placement.address import Address, is_address
+from gosgd.launch.rendezvous.address import Address, is_address
 from gosgd.utils.errors import UserError
 
 
@@ -29,7 +29,7 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 def run(given: Namespace) -> int:
     """Print the status. The exit code is 0 whatever the state of the job is."""
-    from gosgd.launch.placement.tcp_store import StoreLostError
+    from gosgd.launch.rendezvous.tcp_store import StoreLostError
     from gosgd.launch.tools.status.of_address import status_of_address
     from gosgd.launch.tools.status.of_directory import status_of_directory
     from gosgd.launch.tools.status.text import format_status

@@ -64,7 +64,7 @@ def run(given: Namespace) -> int:
     import_torch()
     if given.slurm:
         return _write_array(given)
-    from gosgd.launch.tools.sweep.command import run_here
+    from gosgd.launch.sweep.command import run_here
 
     return run_here(given)
 
@@ -73,10 +73,10 @@ def _write_array(given: Namespace) -> int:
     from gosgd.launch.cluster import slurm
     from gosgd.launch.cluster.control_characters import refuse_control_characters
     from gosgd.launch.cluster.slurm_array import write_array
-    from gosgd.launch.tools.sweep import attempt, command
-    from gosgd.launch.tools.sweep.checks import CheckedRun, check_runs
-    from gosgd.launch.tools.sweep.folder import SweepEntry, SweepFolder
-    from gosgd.launch.tools.sweep.runs import JOBS
+    from gosgd.launch.sweep import attempt, command
+    from gosgd.launch.sweep.checks import CheckedRun, check_runs
+    from gosgd.launch.sweep.folder import SweepEntry, SweepFolder
+    from gosgd.launch.sweep.runs import JOBS
 
     def check(entries: Sequence[SweepEntry]) -> list[CheckedRun]:
         slurm.check_options(given, max(entry.loaded.config.run.grace_s for entry in entries), "run.grace_s")

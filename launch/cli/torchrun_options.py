@@ -165,7 +165,7 @@ class TorchrunOptions:
         from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
         from torch.distributed.elastic.rendezvous import RendezvousError
 
-        from gosgd.launch.placement.missing_nodes import naming_missing_nodes
+        from gosgd.launch.rendezvous.missing_nodes import naming_missing_nodes
 
         words = [f"--nproc-per-node={workers}"]
         for name, value in self._values.items():

@@ -20,13 +20,13 @@ from typing import TYPE_CHECKING
 from gosgd.configs import dump
 from gosgd.launch.argument_parser import NOT_RESUMED, add_config, add_resume
 from gosgd.launch.cli.place_options import add_join_and_listen, given_place
-from gosgd.launch.placement.places import Place, launch
 from gosgd.launch.process_setup import is_worker
+from gosgd.launch.rendezvous.launch_targets import Place, launch
 from gosgd.utils.deprecation import warn_deprecated
 from gosgd.utils.errors import UserError
 
 if TYPE_CHECKING:
-    from gosgd.launch.programs.yaml_program import YamlProgram
+    from gosgd.launch.jobs.yaml_program import YamlProgram
     from gosgd.launch.supervisor.supervisor import SupervisorCallback
 
 
@@ -111,7 +111,7 @@ def _check_options_with_address(given: Namespace) -> None:
 
 
 def _program(given: Namespace, place: Place, callback: SupervisorCallback | None = None) -> YamlProgram:
-    from gosgd.launch.programs.yaml_program import YamlProgram
+    from gosgd.launch.jobs.yaml_program import YamlProgram
     from gosgd.launch.supervisor.log_echo import LogEcho
 
     if place.torchrun:
@@ -123,8 +123,8 @@ def _program(given: Namespace, place: Place, callback: SupervisorCallback | None
 
 def _show(given: Namespace, place: Place) -> int:
     """Print the configuration or the plan of the job."""
-    from gosgd.launch.placement.same_host import plan_on_this_host
-    from gosgd.launch.programs.yaml_plan import YamlPlan
+    from gosgd.launch.jobs.yaml_plan import YamlPlan
+    from gosgd.launch.rendezvous.same_host import plan_on_this_host
 
     program = _program(given, place)
     if given.print_config and given.join is None:

@@ -28,8 +28,8 @@ def add_arguments(parser: ArgumentParser) -> None:
 def run(given: Namespace) -> int:
     """Check the job, and list the layers of the regularizers."""
     from gosgd.configs import ConfigError
-    from gosgd.launch.programs.load_config import read
-    from gosgd.launch.programs.validation import validate
+    from gosgd.launch.jobs.load_config import read
+    from gosgd.launch.jobs.validation import validate
 
     try:
         loaded = read(given.config, given.overrides, given.workers)

@@ -12,7 +12,7 @@ from gosgd.launch.cluster.elastic import check_elastic
 from gosgd.launch.cluster.node_job import NodeJob
 from gosgd.launch.cluster.yaml_job import YamlJob, check_job
 from gosgd.launch.errors import say
-from gosgd.launch.programs.resources import with_periodic_checkpoints
+from gosgd.launch.jobs.resources import with_periodic_checkpoints
 from gosgd.trainers.data.images.image_folder import ImageFolderConfig
 from gosgd.trainers.data.sampling.loader_process import default_loader_workers
 from gosgd.utils.errors import UserError

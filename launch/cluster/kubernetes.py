@@ -22,9 +22,9 @@ from gosgd.launch.cluster.node_job import NodeJob
 from gosgd.launch.cluster.pod_patch import patched, read_patch
 from gosgd.launch.cluster.yaml_job import PORT, YamlJob
 from gosgd.launch.errors import DONE, say
+from gosgd.launch.jobs.library_shared_memory import MIB, NCCL_PER_RANK, describe_needs, library_needs
+from gosgd.launch.jobs.resources import automatic_loaders
 from gosgd.launch.output import fill_template
-from gosgd.launch.programs.library_shared_memory import MIB, NCCL_PER_RANK, describe_needs, library_needs
-from gosgd.launch.programs.resources import automatic_loaders
 from gosgd.utils.atomic_files import write_atomically
 from gosgd.utils.errors import UserError
 

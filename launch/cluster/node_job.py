@@ -16,8 +16,8 @@ from gosgd.gossip.runtime.kinds.base import Kind
 from gosgd.launch.cluster.control_characters import refuse_control_characters
 from gosgd.launch.cluster.finished_run import JobConfig, is_finished
 from gosgd.launch.errors import say
-from gosgd.launch.programs.program import with_directory
-from gosgd.launch.programs.resources import GIB
+from gosgd.launch.jobs.program import with_directory
+from gosgd.launch.jobs.resources import GIB
 from gosgd.launch.supervisor.job_spec import Limits
 from gosgd.trainers.config import Run
 from gosgd.trainers.run_files.run_directory import RunDirectory

@@ -25,8 +25,8 @@ from gosgd.launch.cluster.elastic import ElasticCommands, explain_length
 from gosgd.launch.cluster.job_of_command import job_of_command
 from gosgd.launch.cluster.node_job import NodeJob
 from gosgd.launch.errors import DONE, RunFailedError
+from gosgd.launch.jobs.resources import GIB
 from gosgd.launch.output import fill_template
-from gosgd.launch.programs.resources import GIB
 from gosgd.utils.atomic_files import write_atomically
 from gosgd.utils.errors import UserError
 

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from gosgd.launch.cluster.slurm import SCRIPT, allocation, memory_option
 from gosgd.launch.errors import say
+from gosgd.launch.jobs.resources import Resources
 from gosgd.launch.output import fill_template
-from gosgd.launch.programs.resources import Resources
 from gosgd.utils.atomic_files import write_atomically
 
 

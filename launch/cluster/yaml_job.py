@@ -12,10 +12,10 @@ from gosgd.gossip.methods.custom_code import code_without_theory, custom_class
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.launch.cluster.node_job import NodeJob, check_count
 from gosgd.launch.errors import say
-from gosgd.launch.programs.cluster_prediction import traffic_warning
-from gosgd.launch.programs.load_config import exchange_options, read, run_folder
-from gosgd.launch.programs.resources import cpus_of, memory_of
-from gosgd.launch.programs.yaml_plan import Components, build_components
+from gosgd.launch.jobs.cluster_prediction import traffic_warning
+from gosgd.launch.jobs.load_config import exchange_options, read, run_folder
+from gosgd.launch.jobs.resources import cpus_of, memory_of
+from gosgd.launch.jobs.yaml_plan import Components, build_components
 from gosgd.launch.supervisor.job_spec import limits_of
 from gosgd.trainers.config import Run
 from gosgd.trainers.simulation import check_one_host

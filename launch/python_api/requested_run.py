@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from gosgd.launch.errors import RunFailedError
-from gosgd.launch.programs.config_on_resume import changed_settings
-from gosgd.launch.programs.load_config import run_folder, stored_config
-from gosgd.launch.programs.yaml_program import YamlProgram
+from gosgd.launch.jobs.config_on_resume import changed_settings
+from gosgd.launch.jobs.load_config import run_folder, stored_config
+from gosgd.launch.jobs.yaml_program import YamlProgram
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.utils.errors import UserError
 

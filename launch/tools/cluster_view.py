@@ -11,8 +11,8 @@ from gosgd.gossip.simulation.cluster import SimulatedCluster
 from gosgd.gossip.simulation.options import SimulateConfig
 from gosgd.gossip.simulation.step_times import StepTimes
 from gosgd.gossip.weights.flat_parameters import FlatParameters
+from gosgd.launch.jobs.cluster_prediction import Prediction, predict
 from gosgd.launch.output import table
-from gosgd.launch.programs.cluster_prediction import Prediction, predict
 from gosgd.trainers.config import Run
 from gosgd.utils.byte_sizes import size
 from gosgd.utils.errors import UserError

@@ -13,7 +13,7 @@ import pytest
 from benchmarks.common import consensus_figure, evaluation_curves, synthetic_files
 from benchmarks.papers import __main__ as thesis
 from benchmarks.papers import consensus_readings, plots, recipe, recipe_runs, result_index, result_pages
-from gosgd.launch.programs.resources import with_periodic_checkpoints
+from gosgd.launch.jobs.resources import with_periodic_checkpoints
 from gosgd.launch.supervisor.fork_server import ForkServer
 from gosgd.trainers.config import Run
 

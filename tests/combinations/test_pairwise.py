@@ -18,8 +18,8 @@ from trainer_options import CONFLICTS, DIMENSIONS, INTERRUPTED_STEP, PINNED, SYN
 
 import gosgd
 from gosgd.launch.cli.main import main
-from gosgd.launch.tools.report.page import write_comparison
-from gosgd.launch.tools.sweep.comparison import read_runs
+from gosgd.launch.report.page import write_comparison
+from gosgd.launch.sweep.comparison import read_runs
 
 SEED = 0
 ROWS_IN_CI = 4

@@ -16,7 +16,7 @@ from gosgd.configs import load
 from gosgd.gossip.communication.membership.shm_directory import JobDirectory
 from gosgd.gossip.runtime.devices.device_assignment import find_accelerators, own_device
 from gosgd.gossip.runtime.job import Job
-from gosgd.launch.programs.memory_check import _optimizer_state
+from gosgd.launch.jobs.memory_check import _optimizer_state
 from gosgd.trainers.config import Run
 from gosgd.trainers.local_step.device_and_threads import describe_devices
 

@@ -7,8 +7,8 @@ import signal
 from launching import job_directories, pid_of, started, steps_made, until
 
 from gosgd.launch.cli.main import main
-from gosgd.launch.tools.report.charts import pictures
-from gosgd.launch.tools.report.run_reader import read_all
+from gosgd.launch.report.charts import pictures
+from gosgd.launch.report.run_reader import read_all
 from gosgd.trainers.run_files.run_directory import read_lines
 
 JOB = ("train", "own.yaml", "exchange={method: async_diloco, period: 4}", "run.log_every=2")

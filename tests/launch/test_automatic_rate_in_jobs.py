@@ -7,8 +7,8 @@ import pytest
 from support.commands import main
 from support.run_files import lines
 
-from gosgd.launch.tools.report.charts import pictures
-from gosgd.launch.tools.report.run_reader import read_all
+from gosgd.launch.report.charts import pictures
+from gosgd.launch.report.run_reader import read_all
 
 LINE = r"rho auto: \S+ messages per step, limited by the (cost of a message|number of peers); a step takes \S+ m?s"
 

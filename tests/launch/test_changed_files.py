@@ -7,10 +7,10 @@ from launching import started
 from test_sweep import SHORT, start_sweep, states, train
 
 from gosgd.configs import load
-from gosgd.launch.programs.file_digests import file_digests
-from gosgd.launch.tools.report.groups import group_runs
-from gosgd.launch.tools.report.tables import terminal_table
-from gosgd.launch.tools.sweep.comparison import read_runs
+from gosgd.launch.jobs.file_digests import file_digests
+from gosgd.launch.report.groups import group_runs
+from gosgd.launch.report.tables import terminal_table
+from gosgd.launch.sweep.comparison import read_runs
 from gosgd.trainers.config import Run
 
 EDITOR = """

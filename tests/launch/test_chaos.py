@@ -20,7 +20,7 @@ import gosgd
 from gosgd.configs import load
 from gosgd.gossip.communication.membership.shm_directory import JobDirectory
 from gosgd.gossip.runtime.job import Job
-from gosgd.launch.programs.yaml_plan import make_plan
+from gosgd.launch.jobs.yaml_plan import make_plan
 from gosgd.launch.supervisor.fork_server import ForkServer
 from gosgd.launch.supervisor.supervisor import Supervisor
 from gosgd.launch.tools.chaos.comparison import changed

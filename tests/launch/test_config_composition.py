@@ -7,8 +7,8 @@ import yaml
 from support.commands import main
 
 from gosgd.configs import ConfigError, dump, load
-from gosgd.launch.programs.load_config import read
-from gosgd.launch.tools.sweep.combinations import combinations
+from gosgd.launch.jobs.load_config import read
+from gosgd.launch.sweep.combinations import combinations
 from gosgd.trainers.config import Run
 
 pytestmark = pytest.mark.usefixtures("job")

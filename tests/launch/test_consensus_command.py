@@ -12,8 +12,8 @@ from launching import environment, job_directories, processes, until
 
 from gosgd.gossip.analysis.simulator import Settings
 from gosgd.launch.cli.main import main
+from gosgd.launch.consensus.live_workers import LiveWorker
 from gosgd.launch.errors import RunFailedError
-from gosgd.launch.tools.consensus.live_workers import LiveWorker
 from gosgd.launch.tools.worker_pool import WorkerPool
 from gosgd.utils.installed_packages import install_command
 

@@ -17,10 +17,10 @@ from gosgd.gossip.runtime.job import Job
 from gosgd.launch.cli import recipes
 from gosgd.launch.cli.main import main as run
 from gosgd.launch.errors import last_message, say
-from gosgd.launch.placement.torchrun_handshake import _answer, _plan_as_rank_0
-from gosgd.launch.programs.load_config import read
-from gosgd.launch.programs.yaml_plan import make_plan
-from gosgd.launch.programs.yaml_program import YamlProgram
+from gosgd.launch.jobs.load_config import read
+from gosgd.launch.jobs.yaml_plan import make_plan
+from gosgd.launch.jobs.yaml_program import YamlProgram
+from gosgd.launch.rendezvous.torchrun_handshake import _answer, _plan_as_rank_0
 from gosgd.launch.supervisor.progress import ProgressBar
 from gosgd.launch.supervisor.restart_policy import RestartPolicy
 

@@ -11,9 +11,9 @@ from gosgd.configs import load
 from gosgd.gossip.analysis import expected_error
 from gosgd.gossip.communication.membership.shm_directory import JobDirectory
 from gosgd.launch.cli.main import main
-from gosgd.launch.programs import memory_check
-from gosgd.launch.programs.load_config import exchanged_weights, read
-from gosgd.launch.programs.yaml_plan import make_plan
+from gosgd.launch.jobs import memory_check
+from gosgd.launch.jobs.load_config import exchanged_weights, read
+from gosgd.launch.jobs.yaml_plan import make_plan
 from gosgd.launch.tools import advice
 from gosgd.trainers import data
 from gosgd.trainers.config import Run
@@ -83,7 +83,7 @@ def test_memory_is_listed_by_component_and_a_job_that_does_not_fit_is_refused(jo
     blocks = explained(capsys, "exchange={method: gosgd, blocks: 8}", "run.eval_every=0")["memory"]
     assert (blocks["exchange"], blocks["evaluation"]) == (weights / 2, weights * 9 / 8), "reserved in every gossip job"
     available = sum(memory.values()) + 2 * weights + memory_check.LAUNCHER_BYTES + 60 * 10**6  # 1.5 processes
-    monkeypatch.setattr("gosgd.launch.programs.memory_check.available_memory", lambda: available)
+    monkeypatch.setattr("gosgd.launch.jobs.memory_check.available_memory", lambda: available)
     arguments = ["train", "small.yaml", "optimizer={name: adam, lr: 0.001}", "--dry-run", "--workers"]
     assert main([*arguments, "1"]) == 0
     assert main([*arguments, "2"]) == 2
@@ -145,7 +145,7 @@ def test_a_plan_without_memory_for_the_weights_has_the_right_sizes(recipe, monke
     run = load(recipe, [], Run).config
     samples = data.build(run.data)
     planned, _ = exchanged_weights(run, samples)
-    monkeypatch.setattr("gosgd.launch.programs.load_config.needs_check", lambda run: True)
+    monkeypatch.setattr("gosgd.launch.jobs.load_config.needs_check", lambda run: True)
     real, _ = exchanged_weights(run, samples)
     assert planned.vector.is_meta and not real.vector.is_meta
     assert (planned.dimension, planned.parameter_size) == (real.dimension, real.parameter_size)

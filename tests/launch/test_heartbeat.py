@@ -7,7 +7,7 @@ from launching import meanwhile
 from torch.distributed import HashStore
 
 from gosgd.gossip.communication.store.rendezvous import Hosts
-from gosgd.launch.placement import heartbeat
+from gosgd.launch.rendezvous import heartbeat
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from support.remote_objects import in_new_process, reaped
 from support.run_files import lines, summary_of
 
 from gosgd.gossip.communication.membership.shm_directory import JobDirectory, remove_stale
-from gosgd.launch.programs.load_config import read
+from gosgd.launch.jobs.load_config import read
 from gosgd.trainers.run_files import run_directory
 from gosgd.trainers.run_files.run_directory import RunDirectory
 

@@ -17,8 +17,8 @@ from test_launch_slurm import SCONTROL, SRUN
 
 from gosgd.launch.cli.main import main
 from gosgd.launch.cli.parser import parse
-from gosgd.launch.placement.address import Address
-from gosgd.launch.placement.tcp_store import serve
+from gosgd.launch.rendezvous.address import Address
+from gosgd.launch.rendezvous.tcp_store import serve
 from gosgd.launch.tools.status.job_status import JobStatus
 
 DEPLOYMENT = {name: STATEFUL_SET[name] for name in ("replicas", "selector", "template")} | {"strategy": {"type": str}}

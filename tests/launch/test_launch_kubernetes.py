@@ -19,7 +19,7 @@ from gosgd import configs
 from gosgd.gossip.runtime.lifecycle.shared_memory_space import shared_memory
 from gosgd.launch.cli.main import main
 from gosgd.launch.cluster.kubernetes import name_of, size
-from gosgd.launch.programs.yaml_plan import make_plan
+from gosgd.launch.jobs.yaml_plan import make_plan
 from gosgd.trainers.config import Run
 from gosgd.utils.atomic_files import write_atomically
 

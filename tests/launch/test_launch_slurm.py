@@ -16,7 +16,7 @@ from gosgd import configs
 from gosgd.launch.cli.main import main
 from gosgd.launch.cluster.slurm import seconds
 from gosgd.launch.cluster.yaml_job import check_job
-from gosgd.launch.programs.load_config import read
+from gosgd.launch.jobs.load_config import read
 from gosgd.trainers.config import Run
 from gosgd.trainers.run_files.run_directory import RunDirectory
 

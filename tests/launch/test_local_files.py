@@ -6,7 +6,7 @@ import pytest
 from support.hosts import why_no_nixl
 
 from gosgd.extras.run.config import Script
-from gosgd.launch.programs.local_files import LocalFiles
+from gosgd.launch.jobs.local_files import LocalFiles
 
 needs_nixl = pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())
 FILES = {

@@ -10,8 +10,8 @@ from support.stored_runs import STORED
 
 from gosgd.launch.cli import run
 from gosgd.launch.cli.parser import parse
-from gosgd.launch.placement.open_job import _record
-from gosgd.launch.programs.join_handshake import Proposal
+from gosgd.launch.jobs.join_handshake import Proposal
+from gosgd.launch.rendezvous.open_job import _record
 from gosgd.utils.errors import UserError
 
 BALANCED, GOSSIP = {"method": "balanced_sync"}, {"method": "gosgd"}

@@ -6,8 +6,8 @@ from support.run_files import lines
 from tqdm import tqdm
 
 from gosgd.gossip.communication.membership.shm_directory import JobDirectory
-from gosgd.launch.programs.load_config import read
-from gosgd.launch.programs.yaml_plan import make_plan
+from gosgd.launch.jobs.load_config import read
+from gosgd.launch.jobs.yaml_plan import make_plan
 from gosgd.launch.supervisor import progress
 from gosgd.trainers import data as datasets
 from gosgd.trainers import tasks

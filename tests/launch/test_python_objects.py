@@ -18,8 +18,8 @@ from gosgd.configs import import_object, load, stored_objects
 from gosgd.launch.cli.main import main
 from gosgd.launch.python_api.object_store import ObjectStore, digest
 from gosgd.launch.python_api.plain_config import plain, plain_overrides
-from gosgd.launch.tools.report.page import render
-from gosgd.launch.tools.report.run_reader import read_all
+from gosgd.launch.report.page import render
+from gosgd.launch.report.run_reader import read_all
 from gosgd.trainers.config import Run
 from gosgd.trainers.run_files.run_directory import RunDirectory
 

@@ -16,9 +16,9 @@ from support.commands import main
 
 from gosgd.configs.loader import flatten
 from gosgd.launch.cli.main import main as command_line
-from gosgd.launch.tools.report.groups import differing_keys, group_runs
-from gosgd.launch.tools.report.page import render
-from gosgd.launch.tools.report.run_reader import read_all
+from gosgd.launch.report.groups import differing_keys, group_runs
+from gosgd.launch.report.page import render
+from gosgd.launch.report.run_reader import read_all
 from gosgd.trainers.run_files.run_directory import RunDirectory, read_lines
 
 
@@ -136,7 +136,7 @@ def test_results_of_an_earlier_job_are_not_those_of_the_job_that_continues_the_r
 
 
 def test_a_worker_that_died_before_its_first_line_is_in_the_plot_of_faults(finished, tmp_path):
-    from gosgd.launch.tools.report import charts
+    from gosgd.launch.report import charts
 
     shutil.copytree(finished[1], tmp_path / "early")
     (tmp_path / "early/workers/1/metrics.jsonl").unlink()
@@ -159,7 +159,7 @@ def test_links_in_the_run_of_another_user_are_not_followed(finished, tmp_path, c
 @pytest.mark.slow
 def test_a_run_of_one_line_a_worker_shows_it_as_a_point(finished, tmp_path):
     pyplot = pytest.importorskip("matplotlib.pyplot")
-    from gosgd.launch.tools.report.charts import pictures
+    from gosgd.launch.report.charts import pictures
 
     shutil.copytree(finished[0], tmp_path / "short")
     for told in (tmp_path / "short/workers").glob("*/metrics.jsonl"):
@@ -224,7 +224,7 @@ def test_a_run_that_diverged_before_its_first_line_is_reported(finished, tmp_pat
 @pytest.mark.slow
 def test_the_split_of_a_batch_is_drawn_with_a_worker_that_has_no_samples(job):
     pytest.importorskip("matplotlib")
-    from gosgd.launch.tools.report import charts
+    from gosgd.launch.report import charts
 
     exchange = "exchange={method: balanced_sync, split: [9, 1, 0], batch_size: 10}"
     assert main(["train", "small.yaml", exchange, "--workers", "3"]) == 0

@@ -8,15 +8,15 @@ import numpy as np
 import pytest
 import yaml
 
-from gosgd.launch.tools.report import tables
-from gosgd.launch.tools.report.colors import color_of
-from gosgd.launch.tools.report.curves import band_of, evaluation_curve
-from gosgd.launch.tools.report.groups import group_runs
-from gosgd.launch.tools.report.latex_table import latex_table
-from gosgd.launch.tools.report.page import render, write_comparison
-from gosgd.launch.tools.report.run_reader import PlannedRun, read_all, read_planned
-from gosgd.launch.tools.report.target import Target
-from gosgd.launch.tools.sweep.comparison import read_runs
+from gosgd.launch.report import tables
+from gosgd.launch.report.colors import color_of
+from gosgd.launch.report.curves import band_of, evaluation_curve
+from gosgd.launch.report.groups import group_runs
+from gosgd.launch.report.latex_table import latex_table
+from gosgd.launch.report.page import render, write_comparison
+from gosgd.launch.report.run_reader import PlannedRun, read_all, read_planned
+from gosgd.launch.report.target import Target
+from gosgd.launch.sweep.comparison import read_runs
 
 GOSSIP = {"method": "gosgd", "rho": 0.1, "peers": "uniform"}
 PERSYN = {"method": "persyn", "rho": None, "tau": 10}
@@ -51,7 +51,7 @@ def rows_of(content):
 
 def figures(name, folder):
     pytest.importorskip("matplotlib")
-    from gosgd.launch.tools.report import charts
+    from gosgd.launch.report import charts
 
     return charts.figures(name, group_runs(read_all([folder])))
 

@@ -5,12 +5,12 @@ from support.run_files import lines
 from test_report_groups import figures, rows_of, write_lines, write_run
 
 from gosgd.launch.cli.main import main
-from gosgd.launch.tools.report import tables
-from gosgd.launch.tools.report.curves import evaluation_curve
-from gosgd.launch.tools.report.groups import group_runs
-from gosgd.launch.tools.report.target import Target
-from gosgd.launch.tools.sweep.combinations import combinations
-from gosgd.launch.tools.sweep.comparison import read_runs
+from gosgd.launch.report import tables
+from gosgd.launch.report.curves import evaluation_curve
+from gosgd.launch.report.groups import group_runs
+from gosgd.launch.report.target import Target
+from gosgd.launch.sweep.combinations import combinations
+from gosgd.launch.sweep.comparison import read_runs
 
 
 def write_simulated_run(path, deviations=(), **options):

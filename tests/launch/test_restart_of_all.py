@@ -11,8 +11,8 @@ from support.remote_objects import in_new_process, reaped
 from support.run_files import lines, summary_of
 
 from gosgd.configs import dump
-from gosgd.launch.programs.load_config import read
-from gosgd.launch.programs.yaml_plan import make_plan
+from gosgd.launch.jobs.load_config import read
+from gosgd.launch.jobs.yaml_plan import make_plan
 from gosgd.launch.supervisor.job_membership import JobMembership
 from gosgd.trainers.run_files.run_directory import RunDirectory
 

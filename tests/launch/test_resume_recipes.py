@@ -14,8 +14,8 @@ from support.tiny_pretrained import TEXTS, make_model, write_lines
 
 from benchmarks.common import synthetic_images
 from gosgd.configs.loader import recipe_path, recipes
-from gosgd.launch.programs.config_on_resume import with_stored_settings
-from gosgd.launch.programs.load_config import read
+from gosgd.launch.jobs.config_on_resume import with_stored_settings
+from gosgd.launch.jobs.load_config import read
 from gosgd.trainers.run_files.run_directory import RunDirectory
 
 pytestmark = pytest.mark.usefixtures("job")

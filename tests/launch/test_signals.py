@@ -24,8 +24,8 @@ from launching import (
 from support.commands import under_nohup, with_endless_imports
 from support.remote_objects import process_state
 
-from gosgd.launch.programs.load_config import read
-from gosgd.launch.programs.yaml_plan import make_plan
+from gosgd.launch.jobs.load_config import read
+from gosgd.launch.jobs.yaml_plan import make_plan
 from gosgd.launch.supervisor import fork_server, interruption, supervisor
 
 SLOW = ("train.steps=1500", "exchange={method: persyn, tau: 50}")

@@ -10,7 +10,7 @@ from support.commands import Command, gosgd, main
 from support.interpreters import python, unshare_mounts
 from support.run_files import lines
 
-from gosgd.launch.programs.memory_check import check_gpu_memory
+from gosgd.launch.jobs.memory_check import check_gpu_memory
 
 SMALL_SHARED_MEMORY = 64 << 20
 
@@ -133,7 +133,7 @@ def test_workers_that_do_not_fit_into_the_gpus_are_told_what_would(tmp_path, mon
 
 
 def test_a_model_that_is_too_large_for_one_gpu_is_told_to_be_sharded(tmp_path, monkeypatch):
-    monkeypatch.setattr("gosgd.launch.programs.memory_check._largest_gpu", lambda: 24 << 30)
+    monkeypatch.setattr("gosgd.launch.jobs.memory_check._largest_gpu", lambda: 24 << 30)
     with pytest.raises(ValueError, match=r"they do not fit on .*, so use --workers 4 train\.shard=2$"):
         check_gpu_memory({"weights": 40 << 30}, 8, 1, 8)
     with pytest.raises(ValueError, match=r"they do not fit on .*, so use a smaller model$"):

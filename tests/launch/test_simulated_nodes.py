@@ -10,7 +10,7 @@ from support.simulated_jobs import IRREGULAR, command, outcome, train
 
 from gosgd.configs import load
 from gosgd.launch.cli.main import main
-from gosgd.launch.programs.cluster_prediction import predict
+from gosgd.launch.jobs.cluster_prediction import predict
 from gosgd.launch.tools import cluster_view
 from gosgd.trainers.config import Run
 

@@ -11,8 +11,8 @@ from support.commands import Command, environment
 from support.interpreters import inside
 
 from benchmarks.common.network_namespaces import network, why_none
-from gosgd.launch.placement import tcp_store
-from gosgd.launch.placement.address import Address
+from gosgd.launch.rendezvous import tcp_store
+from gosgd.launch.rendezvous.address import Address
 
 LOOKUP_S = 1.1
 """The two lookups of the server take longer than torch waits for its first answer."""

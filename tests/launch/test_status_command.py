@@ -12,8 +12,8 @@ from support.hosts import why_no_nixl
 from support.ports import free_port
 
 from gosgd.launch.cli.main import main
-from gosgd.launch.placement.address import Address
-from gosgd.launch.placement.tcp_store import serve
+from gosgd.launch.rendezvous.address import Address
+from gosgd.launch.rendezvous.tcp_store import serve
 from gosgd.launch.tools.status import of_address
 from gosgd.trainers.run_files.run_directory import RunDirectory
 

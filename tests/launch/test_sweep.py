@@ -15,10 +15,10 @@ from safetensors.numpy import load_file
 from support.commands import Command, gosgd
 
 from gosgd.launch.cli.main import main
-from gosgd.launch.tools.sweep import attempt
-from gosgd.launch.tools.sweep.combinations import combinations
-from gosgd.launch.tools.sweep.comparison import read_runs
-from gosgd.launch.tools.sweep.folder import SweepFolder
+from gosgd.launch.sweep import attempt
+from gosgd.launch.sweep.combinations import combinations
+from gosgd.launch.sweep.comparison import read_runs
+from gosgd.launch.sweep.folder import SweepFolder
 
 ALONE = ["own.yaml", "run.workers=1", "exchange.method=none"]
 SHORT = [*ALONE, "train.steps=20"]

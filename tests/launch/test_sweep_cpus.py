@@ -2,8 +2,8 @@
 
 import pytest
 
-from gosgd.launch.programs.resources import Resources
-from gosgd.launch.tools.sweep.scheduler import Machine
+from gosgd.launch.jobs.resources import Resources
+from gosgd.launch.sweep.scheduler import Machine
 
 
 @pytest.mark.parametrize(

@@ -7,11 +7,11 @@ import pytest
 from launching import CONFIG
 
 from gosgd.launch.cli.main import main
-from gosgd.launch.programs.resources import Resources
-from gosgd.launch.tools.sweep.combinations import combinations, merged
-from gosgd.launch.tools.sweep.folder import SweepFolder
-from gosgd.launch.tools.sweep.scheduler import Machine
-from gosgd.launch.tools.sweep.values import parse_axis
+from gosgd.launch.jobs.resources import Resources
+from gosgd.launch.sweep.combinations import combinations, merged
+from gosgd.launch.sweep.folder import SweepFolder
+from gosgd.launch.sweep.scheduler import Machine
+from gosgd.launch.sweep.values import parse_axis
 
 VARIANTS = """\
 base: small.yaml

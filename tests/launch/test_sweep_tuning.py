@@ -10,10 +10,10 @@ from launching import kill_all, processes, until
 from test_sweep import rows, start_sweep, summary, sweep
 
 from gosgd.launch.cli.main import main
-from gosgd.launch.tools.report.run_reader import PlannedRun, RunData
-from gosgd.launch.tools.sweep.combinations import combinations
-from gosgd.launch.tools.sweep.folder import SweepFolder
-from gosgd.launch.tools.sweep.tuning import select, trials_of
+from gosgd.launch.report.run_reader import PlannedRun, RunData
+from gosgd.launch.sweep.combinations import combinations
+from gosgd.launch.sweep.folder import SweepFolder
+from gosgd.launch.sweep.tuning import select, trials_of
 from gosgd.utils.errors import UserError
 
 pytestmark = pytest.mark.usefixtures("job")

@@ -16,11 +16,11 @@ from support.commands import Command, main
 from support.run_files import lines
 
 from gosgd import configs
-from gosgd.launch.programs.load_config import read, run_folder
-from gosgd.launch.programs.yaml_plan import make_plan
+from gosgd.launch.jobs.load_config import read, run_folder
+from gosgd.launch.jobs.yaml_plan import make_plan
+from gosgd.launch.report.page import render
+from gosgd.launch.report.run_reader import read_all
 from gosgd.launch.supervisor.progress import format_evaluation, format_summary
-from gosgd.launch.tools.report.page import render
-from gosgd.launch.tools.report.run_reader import read_all
 from gosgd.trainers.config import Run
 from gosgd.trainers.run_files.run_directory import RunDirectory
 

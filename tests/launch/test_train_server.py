@@ -23,8 +23,8 @@ from support.run_files import lines, summary_of
 
 from gosgd.configs import load
 from gosgd.gossip.communication.parameter_server import snapshots
-from gosgd.launch.programs.load_config import read
-from gosgd.launch.programs.yaml_plan import make_plan
+from gosgd.launch.jobs.load_config import read
+from gosgd.launch.jobs.yaml_plan import make_plan
 from gosgd.launch.supervisor import fork_server, supervisor
 from gosgd.trainers.config import Run
 

@@ -9,7 +9,7 @@ from support.run_files import lines
 from support.stored_runs import RELEASES, RUNS, STORED, copy_of, json_of
 
 from gosgd.launch.cli.main import main
-from gosgd.launch.tools.report.run_reader import read_all
+from gosgd.launch.report.run_reader import read_all
 from gosgd.trainers.evaluation.completed_run import load_completed_run
 from gosgd.trainers.run_files.run_directory import RunDirectory
 

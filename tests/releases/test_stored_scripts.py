@@ -11,8 +11,8 @@ from support.commands import Command, environment, main
 from support.interpreters import torchrun
 from support.stored_runs import SCRIPT_RUNS, STORED, copy_of, json_of
 
-from gosgd.launch.tools.report.page import render
-from gosgd.launch.tools.report.run_reader import read_all
+from gosgd.launch.report.page import render
+from gosgd.launch.report.run_reader import read_all
 
 # `start` ends by merging the messages that have arrived. A worker that made steps meanwhile would change the weights.
 STEPS_WAIT_FOR_RANK_0 = """

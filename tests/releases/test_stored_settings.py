@@ -12,10 +12,10 @@ from gosgd.configs import loader
 from gosgd.configs.loader import dump, flatten
 from gosgd.launch.cli.main import main
 from gosgd.launch.cluster.yaml_job import check_job
-from gosgd.launch.programs.join_handshake import Proposal
-from gosgd.launch.programs.load_config import read
-from gosgd.launch.programs.yaml_plan import make_plan
-from gosgd.launch.programs.yaml_program import YamlProgram
+from gosgd.launch.jobs.join_handshake import Proposal
+from gosgd.launch.jobs.load_config import read
+from gosgd.launch.jobs.yaml_plan import make_plan
+from gosgd.launch.jobs.yaml_program import YamlProgram
 from gosgd.utils.errors import UserError
 
 pytestmark = pytest.mark.filterwarnings("ignore:server. sharded is deprecated")

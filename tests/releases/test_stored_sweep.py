@@ -8,9 +8,9 @@ from make_runs import COMMANDS
 from support.stored_runs import STORED, copy_of, json_of
 
 from gosgd.launch.cli.main import main
-from gosgd.launch.tools.report.groups import group_runs
-from gosgd.launch.tools.report.tables import groups_csv
-from gosgd.launch.tools.sweep.comparison import read_runs
+from gosgd.launch.report.groups import group_runs
+from gosgd.launch.report.tables import groups_csv
+from gosgd.launch.sweep.comparison import read_runs
 
 
 @pytest.fixture(params=["fe1f08b", "directory_8", "9dc2b88"])

@@ -15,7 +15,7 @@ from gosgd.gossip.simulation.options import SimulateConfig
 from gosgd.gossip.simulation.step_times import StepTimes
 from gosgd.launch.cli.main import main
 from gosgd.launch.diagnosis.patience import HANG_S, Patience
-from gosgd.launch.programs import memory_check
+from gosgd.launch.jobs import memory_check
 from gosgd.utils.usable_processors import CPUS, overload
 
 

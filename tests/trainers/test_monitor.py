@@ -10,8 +10,8 @@ from support.overshooting import held_out_loss, write_job
 
 import gosgd
 from gosgd.gossip.runtime.job import Job
-from gosgd.launch.programs.load_config import read
-from gosgd.launch.programs.yaml_plan import make_plan
+from gosgd.launch.jobs.load_config import read
+from gosgd.launch.jobs.yaml_plan import make_plan
 from gosgd.launch.supervisor.progress import format_summary
 from gosgd.trainers.trainer import Worker
 from gosgd.utils.errors import UserError
@@ -149,7 +149,7 @@ def test_an_evaluation_that_is_due_at_a_stop_counts(step, grace_s):
 def test_the_selection_starts_over_with_other_held_out_samples_of_the_same_count(has_digest, monkeypatch, caplog):
     with monkeypatch.context() as patch:
         if not has_digest:
-            patch.setattr("gosgd.launch.programs.yaml_plan.held_out_digest", lambda run, data: None)
+            patch.setattr("gosgd.launch.jobs.yaml_plan.held_out_digest", lambda run, data: None)
         first = train()
     assert plan().is_finished() and plan("data.eval_batch_size=3", "data.batch_size=4").is_finished()
     assert not plan("data.shift=-1").is_finished()

@@ -13,7 +13,7 @@ from gosgd import MuonAdamW
 from gosgd.configs import load
 from gosgd.gossip.weights import orthogonalization
 from gosgd.gossip.weights.hidden_matrices import hidden_matrices
-from gosgd.launch.programs.memory_check import _optimizer_state
+from gosgd.launch.jobs.memory_check import _optimizer_state
 from gosgd.trainers.config import Run
 from gosgd.trainers.models.gpt import Gpt, GptConfig
 from gosgd.trainers.optim.muon import MuonConfig

@@ -11,7 +11,7 @@ import torch
 from torch.optim import Optimizer
 
 from gosgd.configs import load
-from gosgd.launch.programs.memory_check import _optimizer_state
+from gosgd.launch.jobs.memory_check import _optimizer_state
 from gosgd.trainers.config import Run
 from gosgd.utils.errors import UserError
 from gosgd.utils.patches import warn_if_missing, when_imported, wrap

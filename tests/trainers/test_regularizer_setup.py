@@ -9,7 +9,7 @@ from torch import nn
 from torch.utils.data import TensorDataset, default_collate
 
 from gosgd.configs import dump, load
-from gosgd.launch.programs.load_config import read
+from gosgd.launch.jobs.load_config import read
 from gosgd.regularizers import Regularizer
 from gosgd.regularizers.base import RegularizerConfig
 from gosgd.trainers import data as datasets

@@ -13,8 +13,8 @@ from gosgd.gossip.communication.membership.shm_directory import JobDirectory
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.runtime.lifecycle.gathering import gather
 from gosgd.launch.cli.main import main
-from gosgd.launch.programs.load_config import read
-from gosgd.launch.programs.yaml_plan import make_plan
+from gosgd.launch.jobs.load_config import read
+from gosgd.launch.jobs.yaml_plan import make_plan
 from gosgd.launch.supervisor.shard_results import format_shards
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.utils.errors import UserError

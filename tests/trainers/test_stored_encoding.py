@@ -13,10 +13,10 @@ from torch.utils.data import ConcatDataset, DataLoader, RandomSampler, Subset, T
 import gosgd
 from gosgd.gossip.runtime.job import Job
 from gosgd.launch.cli.main import main
-from gosgd.launch.placement.open_job import _record
-from gosgd.launch.programs.config_on_join import plan_with_host_settings
-from gosgd.launch.programs.load_config import read
-from gosgd.launch.programs.yaml_plan import make_plan
+from gosgd.launch.jobs.config_on_join import plan_with_host_settings
+from gosgd.launch.jobs.load_config import read
+from gosgd.launch.jobs.yaml_plan import make_plan
+from gosgd.launch.rendezvous.open_job import _record
 from gosgd.trainers.data import build
 from gosgd.trainers.data.base import CustomData
 from gosgd.trainers.trainer import Worker

@@ -12,8 +12,8 @@ from support.single_worker import train
 from torch import nn
 
 from gosgd.configs import load
-from gosgd.launch.programs.config_on_resume import with_stored_settings
-from gosgd.launch.programs.yaml_plan import make_plan
+from gosgd.launch.jobs.config_on_resume import with_stored_settings
+from gosgd.launch.jobs.yaml_plan import make_plan
 from gosgd.trainers.checkpoints.final_model import save_model
 from gosgd.trainers.checkpoints.warm_start import WarmStart
 from gosgd.trainers.config import Run

@@ -18,9 +18,9 @@ from pathlib import Path
 from gosgd.configs import Loaded
 from gosgd.gossip.methods import METHODS
 from gosgd.launch.errors import DONE, FAILED, RunFailedError, say
+from gosgd.launch.jobs.load_config import method_kind_of, read
+from gosgd.launch.jobs.yaml_plan import YamlPlan, make_plan
 from gosgd.launch.output import complete_or_removed
-from gosgd.launch.programs.load_config import method_kind_of, read
-from gosgd.launch.programs.yaml_plan import YamlPlan, make_plan
 from gosgd.launch.supervisor.fork_server import ForkServer
 from gosgd.launch.supervisor.supervised_process import WorkerProcess
 from gosgd.launch.supervisor.supervisor import Supervisor

@@ -7,7 +7,7 @@ from typing import Literal
 from pydantic import BaseModel, Field, computed_field
 
 from gosgd.launch.diagnosis.rank_state import RankState
-from gosgd.launch.placement.host_status import HostStatus, WorkerStatus
+from gosgd.launch.rendezvous.host_status import HostStatus, WorkerStatus
 
 JobState = Literal["waiting", "starting", "running", "ending", "silent", "finished", "stopped", "failed"]
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import time
 
-from gosgd.launch.placement.address import Address
-from gosgd.launch.placement.host_status import HostStatus
-from gosgd.launch.placement.job_address import JobAddress
-from gosgd.launch.placement.tcp_store import StoreClient
+from gosgd.launch.rendezvous.address import Address
+from gosgd.launch.rendezvous.host_status import HostStatus
+from gosgd.launch.rendezvous.job_address import JobAddress
+from gosgd.launch.rendezvous.tcp_store import StoreClient
 from gosgd.launch.tools.status.job_status import Host, JobStatus, WorkerRow, clear_outdated_parts, running_host
 
 _SILENT_S = 5.0

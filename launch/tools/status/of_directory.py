@@ -11,9 +11,9 @@ from gosgd.gossip.communication.membership.job_view import JobView
 from gosgd.gossip.communication.membership.shm_directory import JobDirectory
 from gosgd.launch.diagnosis.rank_state import DiagnosisFiles
 from gosgd.launch.output import figure_format
-from gosgd.launch.placement.address import Address
-from gosgd.launch.placement.host_status import HostStatus, WorkerWatch
-from gosgd.launch.placement.tcp_store import StoreLostError
+from gosgd.launch.rendezvous.address import Address
+from gosgd.launch.rendezvous.host_status import HostStatus, WorkerWatch
+from gosgd.launch.rendezvous.tcp_store import StoreLostError
 from gosgd.launch.tools.status.job_status import Host, JobState, JobStatus, clear_outdated_parts, running_host
 from gosgd.launch.tools.status.of_address import status_of_address
 from gosgd.launch.tools.status.recorded_workers import RecordedWorker, last_failure, recorded_workers

@@ -13,7 +13,7 @@ from gosgd.extras.run.launcher.script_method import method_kind_of, with_method
 from gosgd.extras.run.launcher.script_plan import OPTIONS, check_script, stored_method
 from gosgd.launch.cluster.control_characters import refuse_control_characters
 from gosgd.launch.cluster.node_job import NodeJob, check_count
-from gosgd.launch.programs.resources import CPUS_PER_GPU
+from gosgd.launch.jobs.resources import CPUS_PER_GPU
 from gosgd.launch.supervisor.job_spec import limits_of
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.utils.errors import UserError

@@ -10,7 +10,7 @@ from gosgd.gossip.methods import METHODS
 from gosgd.gossip.methods.balanced_sync.exchange import BalancedSyncConfig
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.runtime.kinds.base import Kind
-from gosgd.launch.programs.imported_modules import uses_gosgd
+from gosgd.launch.jobs.imported_modules import uses_gosgd
 from gosgd.utils.errors import UserError
 
 GOSSIP = "gosgd"

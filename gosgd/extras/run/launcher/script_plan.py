@@ -18,8 +18,8 @@ from gosgd.extras.run.config import HOST_MEMORY, Script, ScriptRun, SharedSettin
 from gosgd.extras.run.launcher.script_method import GOSSIP, method_kind_of, method_of
 from gosgd.extras.run.ranks.running_ranks import RunningRanks
 from gosgd.gossip.communication.membership.shm_directory import JobDirectory
-from gosgd.launch.programs.local_files import LocalFiles
-from gosgd.launch.programs.program import ProgramPlan, fallback_to_host_memory
+from gosgd.launch.jobs.local_files import LocalFiles
+from gosgd.launch.jobs.program import ProgramPlan, fallback_to_host_memory
 from gosgd.launch.supervisor.job_spec import Command, Fallback, limits_of
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.utils.errors import UserError

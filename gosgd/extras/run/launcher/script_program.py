@@ -18,8 +18,8 @@ from gosgd.gossip.communication.membership.shm_directory import JobDirectory
 from gosgd.gossip.runtime.devices.device_assignment import find_accelerators
 from gosgd.gossip.runtime.job import Job
 from gosgd.launch.argument_parser import NOT_RESUMED
-from gosgd.launch.programs.join_handshake import JobDescription, Proposal
-from gosgd.launch.programs.program import Program
+from gosgd.launch.jobs.join_handshake import JobDescription, Proposal
+from gosgd.launch.jobs.program import Program
 from gosgd.launch.supervisor.fork_server import ForkServer
 from gosgd.launch.supervisor.job_membership import JobMembership
 from gosgd.launch.supervisor.job_spec import JobSpec

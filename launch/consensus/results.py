@@ -1,0 +1,125 @@
+"""Results of `gosgd consensus` as a table and as JSON."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from gosgd.gossip.analysis.simulator import Settings
+from gosgd.gossip.methods.gosgd.automatic_rate import AUTO
+from gosgd.launch.consensus.cases import Case
+from gosgd.launch.consensus.convergence import has_converged
+from gosgd.launch.consensus.curve import Curve, since
+from gosgd.launch.output import table
+
+
+def describe_experiment(settings: Settings) -> str:
+    """Return the heading of the table and the plot."""
+    text = f"consensus error of {settings.workers} workers"
+    if settings.slow > 1:
+        text += f", one of them {settings.slow} times slower"
+    if settings.delivery == "queued":
+        text += ", with messages merged at the next step"
+    return text
+
+
+def convergence_warning(curves: list[Curve], settings: Settings) -> str | None:
+    """Name the levels that depend on `--steps`. Without communication, more steps would not help."""
+    cases = [curve.case for curve in curves if curve.reported_messages != 0 and not has_converged(curve, settings)]
+    if not cases:
+        return None
+    names = [f"{case.method} (rho {_rate_of(case)})" if case.rho else case.method for case in cases]
+    return (
+        f"the level has not converged in {settings.steps:,} steps for {', '.join(names)}; try --steps"
+        f" {5 * settings.steps}, with a smaller --dim to save time"
+    )
+
+
+def document(curves: list[Curve], live: list[Curve], settings: Settings) -> dict[str, Any]:
+    """The results for `--json`."""
+    return {
+        "runs": [_run(curve, settings, 1 if curve.case.code else settings.repeats) for curve in curves],
+        **({"live": [_run(curve, settings, 1) for curve in live]} if live else {}),
+    }
+
+
+def _run(curve: Curve, settings: Settings, repeats: int) -> dict[str, Any]:
+    return {
+        "method": curve.case.method,
+        "rho": curve.case.rho,
+        "assumption": curve.case.config.assumption(),
+        "note": curve.case.note(),
+        "workers": settings.workers,
+        "dim": settings.dimension,
+        "clock": settings.clock,
+        "delivery": settings.delivery,
+        "variance": settings.variance,
+        "repeats": repeats,
+        "slow": settings.slow,
+        "messages": curve.reported_messages,
+        "sent": curve.messages,
+        "effective_workers": curve.effective,
+        "level": curve.level,
+        "converged": has_converged(curve, settings),
+        "level_sem": curve.level_sem,
+        "steps": curve.steps.tolist(),
+        "mean": curve.mean.tolist(),
+        "sem": [None] * len(curve.steps) if curve.sem is None else curve.sem.tolist(),
+        "theory": None if curve.theory is None else curve.theory.tolist(),
+    }
+
+
+def _rate_of(case: Case) -> str:
+    if case.rho is None:
+        return ""
+    return AUTO if case.config.assumption() else f"{case.rho:g}"
+
+
+def _rounded(value: float, digits: int = 4) -> str:
+    """Round to significant digits, and write 100 instead of 1e+02."""
+    return format(float(f"{value:.{digits}g}"), "g")
+
+
+def report(curves: list[Curve], live: list[Curve], settings: Settings) -> str:
+    """The table that the command prints; levels are divided by dimension and variance."""
+    scale = settings.dimension * settings.variance
+    measured = {id(curve.case): curve for curve in live}
+    header = ["method", "rho", "messages", "level", "+-", "theory", "effective workers"]
+    rows = [[*header, *(["live level", "messages", "effective workers"] if live else [])]]
+    for curve in curves:
+        late = curve.steps >= since(settings)
+        rows.append(
+            [
+                curve.case.method,
+                _rate_of(curve.case),
+                "-" if curve.reported_messages is None else f"{curve.reported_messages:.4g}",
+                _rounded(curve.level / scale),
+                "" if curve.level_sem is None else _rounded(curve.level_sem / scale, 2),
+                "-" if curve.theory is None else _rounded(curve.theory[late].mean() / scale),
+                f"{curve.effective:.2f}",
+            ]
+        )
+        if live:
+            one = measured[id(curve.case)]
+            sent = "-" if one.messages is None else f"{one.messages:.4g}"
+            rows[-1] += [_rounded(one.level / scale), sent, f"{one.effective:.2f}"]
+    marks = ["", *("" if has_converged(curve, settings) else "  not converged" for curve in curves)]
+    unit = "steps per worker" if settings.clock == "round" else "steps of one random worker each"
+    runs = 1 if all(curve.case.code for curve in curves) else settings.repeats
+    lines = [
+        describe_experiment(settings),
+        f"{settings.dimension:,} parameters, random updates of variance {settings.variance:g}, {settings.steps:,}"
+        f" {unit}, {'one run' if runs == 1 else f'mean of {runs} runs'}",
+        "",
+        *(line + mark for line, mark in zip(table(rows).splitlines(), marks, strict=True)),
+        "",
+        f"level: mean error from step {since(settings):,} on, divided by parameters x variance",
+        "messages: model copies sent per worker and step",
+    ]
+    assumptions = {(curve.case.method, curve.case.config.assumption()) for curve in curves}
+    assumptions |= {(curve.case.method, curve.case.note()) for curve in curves}
+    lines += [f"{method}: {assumption}" for method, assumption in sorted(assumptions) if assumption]
+    if live:
+        lines.append(f"live: one run on {settings.workers} real worker processes")
+    notes = {curve.case.method: curve.case.config.live_difference for curve in live}
+    lines += [f"{method}: {note}" for method, note in notes.items() if note]
+    return "\n".join(lines)

@@ -1,0 +1,146 @@
+"""Simulates the consensus error of methods and compares it with theory (`gosgd consensus`)."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+from pathlib import Path
+
+from gosgd.gossip.analysis import expected_error
+from gosgd.gossip.analysis.simulator import Settings, compare
+from gosgd.gossip.methods.matrix.options import MatrixConfig
+from gosgd.launch.consensus import live_workers
+from gosgd.launch.consensus.cases import Case, cases
+from gosgd.launch.consensus.curve import Curve, since
+from gosgd.launch.consensus.results import convergence_warning, document, report
+from gosgd.launch.errors import DONE, say
+from gosgd.launch.output import check_plot_file, check_writable, complete_or_removed
+from gosgd.launch.process_setup import add_working_directory_to_path
+from gosgd.utils.byte_sizes import size
+from gosgd.utils.errors import UserError
+from gosgd.utils.usable_memory import available_memory
+
+_POINTS = 2000
+"""Largest number of measurements: one takes as long as a round."""
+_PRIMES = [2, 3, 5, 7, 11, 13]
+_VARIANCES = (1e-20, 1e20)
+
+
+def run(given: argparse.Namespace) -> int:
+    """Simulate, print the table, write figures and plot.
+
+    Raises:
+        UserError: an argument is wrong, a file cannot be written, or matplotlib is missing.
+        RunFailedError: a live process failed.
+    """
+    add_working_directory_to_path()
+    settings = _settings(given)
+    chosen = cases(given)
+    if given.slow > 1:
+        for case in chosen:
+            if case.live:
+                case.method_kind().check_unequal_speeds()
+    if given.plot is not None:
+        check_plot_file(Path(given.plot))
+    if given.json not in (None, "-"):
+        check_writable(Path(given.json))
+    executed = [case for case in chosen if given.real or case.code]
+    if executed:
+        live_workers.check(
+            executed, settings, "--real" if given.real else f"{executed[0].code} needs real worker processes"
+        )
+    _check_memory(settings, len(chosen))
+    for case in {case.method: case for case in chosen}.values():
+        unapplied = case.config.option_warnings() if isinstance(case.config, MatrixConfig) else []
+        for warning in [*unapplied, *case.config.warnings(settings.workers)]:
+            say(f"warning: {warning}")
+    simulated = iter(_simulated([case for case in chosen if not case.code], settings))
+    measured = live_workers.measure(executed, settings) if executed else []
+    of_code = (curve for curve in measured if curve.case.code)
+    curves = [next(of_code if case.code else simulated) for case in chosen]
+    live = measured if given.real else []
+    print(report(curves, live, settings), file=sys.stderr if given.json == "-" else sys.stdout, flush=True)
+    if unconverged := convergence_warning(curves, settings):
+        say(f"warning: {unconverged}")
+    if given.json is not None:
+        text = json.dumps(document(curves, live, settings), allow_nan=False)
+        if given.json == "-":
+            print(text)
+        else:
+            with complete_or_removed(Path(given.json)):
+                Path(given.json).write_text(text + "\n")
+    if given.plot is not None:
+        from gosgd.launch.consensus.plot import draw
+
+        with complete_or_removed(Path(given.plot)):
+            draw(Path(given.plot), curves, live, settings)
+    return DONE
+
+
+def _settings(given: argparse.Namespace) -> Settings:
+    for name in ("workers", "dim", "steps", "repeats", "slow"):
+        if getattr(given, name) < 1:
+            raise UserError(f"--{name}: got {getattr(given, name)}, expected at least 1")
+    if given.seed < 0:
+        raise UserError(f"--seed: got {given.seed}, expected 0 or more")
+    low, high = _VARIANCES
+    if not low <= given.variance <= high:
+        raise UserError(f"--variance: got {given.variance:g}, expected {low:g} to {high:g}")
+    return Settings(
+        given.workers,
+        given.dim,
+        given.steps,
+        clock=given.clock,
+        delivery=given.delivery,
+        variance=given.variance,
+        repeats=given.repeats,
+        seed=given.seed,
+        slow=given.slow,
+    )
+
+
+def _check_memory(settings: Settings, methods: int) -> None:
+    # Updates; for each method the weights, the messages and the measurement.
+    needed = 4 * settings.repeats * settings.workers * settings.dimension * (3 + 2 * methods)
+    there = available_memory()
+    if needed > 0.8 * there:
+        raise UserError(
+            f"the simulation needs {size(needed)} for {settings.repeats} repeats of {settings.workers} workers with"
+            f" {settings.dimension} weights each, which is more than 80% of the available RAM ({size(there)}); lower"
+            " --repeats or --dim"
+        )
+
+
+def _measured(chosen: list[Case], settings: Settings) -> range:
+    """Every step, or with many steps every p-th, where the prime p divides no method's period."""
+    stride = settings.steps // _POINTS + 1
+    periods = [settings.workers, *(round(1 / case.rho) for case in chosen if case.rho)]
+    while stride > 1 and (
+        any(stride % prime == 0 for prime in _PRIMES if prime < stride)
+        or any(period % stride == 0 for period in periods)
+    ):
+        stride += 1
+    return range(settings.steps, 0, -stride)[::-1]
+
+
+def _simulated(chosen: list[Case], settings: Settings) -> list[Curve]:
+    if not chosen:
+        return []
+    measured = _measured(chosen, settings)
+    results = compare([case.config for case in chosen], settings, measured)
+    curves = []
+    for case, result in zip(chosen, results, strict=True):
+        exact = None
+        if settings.slow == 1:
+            exact = expected_error.expected(
+                case.config, settings.workers, settings.dimension, settings.steps, settings.clock, settings.variance
+            )
+            exact = None if exact is None else exact[result.steps - 1]
+        level, level_sem = result.level(since(settings))
+        curves.append(
+            Curve(
+                case, result.steps, result.mean, result.sem, exact, level, level_sem, result.messages, result.effective
+            )
+        )
+    return curves

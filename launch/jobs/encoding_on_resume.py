@@ -1,0 +1,57 @@
+"""The encoding with which a resumed run reads its data."""
+
+from __future__ import annotations
+
+import contextlib
+
+from gosgd.launch.errors import say
+from gosgd.launch.jobs.load_config import stored_config
+from gosgd.trainers.checkpoints.final_model import weights_file
+from gosgd.trainers.checkpoints.model_inputs import stored_inputs
+from gosgd.trainers.config import Run
+from gosgd.trainers.data.images.image_folder import ImageFolderConfig
+from gosgd.trainers.data.preprocessing import FITTED_OPTIONS, Encoding
+from gosgd.trainers.data.tables.options import TableConfig
+from gosgd.trainers.run_data import data_of_run, stored_encoding
+from gosgd.trainers.run_files.run_directory import RunDirectory
+from gosgd.utils.errors import UserError
+
+
+def encoding_to_resume(run: Run, directory: RunDirectory) -> Encoding | None:
+    """Return the encoding of the checkpoints; None if there are none, so that it can be fitted again.
+
+    Raises:
+        UserError: an option asks for another encoding.
+    """
+    stored = stored_config(directory)
+    if stored is None or not any(directory.checkpoints.rglob("*.safetensors")):
+        return None
+    for option in FITTED_OPTIONS:
+        if all(option in type(one.data).model_fields for one in (run, stored)):
+            now, before = getattr(run.data, option), getattr(stored.data, option)
+            if now != before:
+                raise UserError(
+                    f"--resume: got data.{option} {now}, expected {before}, with which the model was trained; to change"
+                    " it, start a new run with train.init_from"
+                )
+    if run.train.keep_encoding and not stored.train.keep_encoding:
+        raise UserError(
+            "--resume: got train.keep_encoding true, expected false, because the run has fitted its own encoding; to"
+            " change it, start a new run"
+        )
+    return stored_encoding(directory) or _of_earlier_release(stored, directory)
+
+
+def _of_earlier_release(stored: Run, directory: RunDirectory) -> Encoding | None:
+    """Recover the encoding. gosgd 0.6 stored it only with the final model, and earlier releases not at all."""
+    with contextlib.suppress(UserError):
+        if (inputs := stored_inputs(weights_file(directory.final))) is not None:
+            return inputs
+    if isinstance(stored.data, TableConfig | ImageFolderConfig):
+        say(
+            f"warning: {directory.path} is from an earlier gosgd release that did not save the data preprocessing, so"
+            " the preprocessing is fitted again; the data must still have the same classes and categories"
+        )
+        with contextlib.suppress(UserError):  # the files have moved
+            return data_of_run(stored).encoding()
+    return None

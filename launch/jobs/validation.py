@@ -1,0 +1,76 @@
+"""`gosgd validate`: the checks of `gosgd train` that do not depend on the host."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Sequence
+from pathlib import Path
+
+from gosgd.configs import ConfigError, Loaded, load
+from gosgd.configs.loader import RECIPES
+from gosgd.launch.errors import say
+from gosgd.launch.jobs.yaml_plan import (
+    build_components,
+    check_settings,
+    report_components,
+    report_settings,
+    visible_gpus,
+)
+from gosgd.regularizers import Regularizer
+from gosgd.trainers.config import Run
+from gosgd.trainers.data.base import FilesConfig
+from gosgd.trainers.data.files.downloads import MissingFilesError
+
+
+def validate(loaded: Loaded[Run], skip_data: bool) -> None:
+    """Check a job, and print its warnings and its regularized layers.
+
+    Raises:
+        UserError: `gosgd train` would reject the job on any host that has the same files.
+    """
+    run = loaded.config
+    reason = "--skip-data" if skip_data else _missing_data_of_recipe(loaded)
+    if reason is None:
+        try:
+            components = build_components(_without_download(loaded), accelerators=visible_gpus(run) > 0)
+        except ConfigError as error:
+            if not isinstance(error.__cause__, MissingFilesError):
+                raise
+            reason = error.__cause__.sought
+        else:
+            report_components(run, components)
+            report_settings(loaded, components.exchange)
+            _print_regularized_layers(run, components.regularizers)
+            return
+    _, exchange = check_settings(loaded)
+    report_settings(loaded, exchange)
+    say(f"warning: the data and the model were not checked ({reason})")
+
+
+def _missing_data_of_recipe(loaded: Loaded[Run]) -> str | None:
+    """Describe the placeholder for the user's data in a recipe, if it has been neither created nor overridden."""
+    if loaded.path.parent != RECIPES:
+        return None
+    original = load(loaded.path, [], Run).config.data
+    for key in ("path", "root"):
+        path = getattr(loaded.config.data, key, None)
+        if path is not None and path == getattr(original, key, None) and not Path(path).exists():
+            return f"the recipe's data.{key}, {path!r}, does not exist yet"
+    return None
+
+
+def _without_download(loaded: Loaded[Run]) -> Loaded[Run]:
+    run = loaded.config
+    if not isinstance(run.data, FilesConfig):
+        return loaded
+    data = run.data.model_copy(update={"download": False})
+    return dataclasses.replace(loaded, config=run.model_copy(update={"data": data}))
+
+
+def _print_regularized_layers(run: Run, regularizers: Sequence[Regularizer]) -> None:
+    for config, regularizer in zip(run.regularizers, regularizers, strict=True):
+        layers = regularizer.describe_layers()
+        longest = max(map(len, layers), default=0)
+        print(f"{config.name} regularizes {len(layers)} layer{'' if len(layers) == 1 else 's'}:")
+        for name, text in layers.items():
+            print(f"  {name:<{longest}}  {text}")

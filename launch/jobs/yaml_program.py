@@ -1,0 +1,136 @@
+"""The program of `gosgd train`: the training that a YAML file or a recipe describes."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+
+from gosgd.configs import Loaded, load
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.methods import METHODS
+from gosgd.gossip.runtime.job import Job
+from gosgd.gossip.runtime.lifecycle.shared_memory_space import make_room
+from gosgd.launch.argument_parser import NOT_RESUMED
+from gosgd.launch.jobs.config_on_join import plan_with_host_settings
+from gosgd.launch.jobs.config_on_resume import assignment
+from gosgd.launch.jobs.join_handshake import JobDescription, Proposal
+from gosgd.launch.jobs.load_config import method_kind_of, read, run_folder
+from gosgd.launch.jobs.program import Program, with_directory
+from gosgd.launch.jobs.yaml_plan import YamlPlan, files_of, make_plan
+from gosgd.launch.process_setup import add_working_directory_to_path, is_child_of_torchrun
+from gosgd.launch.supervisor.fork_server import ForkServer
+from gosgd.launch.supervisor.job_membership import JobMembership
+from gosgd.launch.supervisor.job_spec import JobSpec
+from gosgd.launch.supervisor.log_echo import LogEcho, PrintedText
+from gosgd.launch.supervisor.supervisor import Supervisor, SupervisorCallback
+from gosgd.launch.workers.yaml_worker import train_under_torchrun
+from gosgd.trainers.config import Run
+from gosgd.trainers.run_data import store_encoding, stored_encoding
+from gosgd.trainers.run_files.run_directory import RunDirectory
+from gosgd.utils.errors import UserError
+
+
+@dataclass(frozen=True, kw_only=True)
+class YamlProgram(Program):
+    """The command line of `gosgd train`.
+
+    Attributes:
+        config: a YAML file or a recipe; None with `--join`.
+        overrides: `key=value` each.
+        callback: runs beside the supervisor. By default the warnings of the workers are shown.
+    """
+
+    command = "train"
+    config: str | None
+    overrides: Sequence[str]
+    callback: SupervisorCallback | None = None
+    _printed: PrintedText = field(default_factory=PrintedText, compare=False, repr=False)
+
+    def read(self) -> Loaded[Run]:
+        """Load the configuration of the command line."""
+        assert self.config is not None
+        with self._printed.recording():
+            return read(self.config, self.overrides, self.workers, self.resume)
+
+    def plan_new(self, job: Job | None = None) -> YamlPlan:
+        if job is None:
+            loaded = self.read()
+            with self._printed.recording():
+                return make_plan(loaded, self.resume)
+        plan = make_plan(self.read(), self.resume, here=len(job.local_ranks), job=job.directory)
+        make_room(plan.shared_memory, job.directory)  # the job may have no supervisor that does
+        return plan
+
+    def plan_to_add(self, directory: RunDirectory, job: JobDirectory, workers: int) -> YamlPlan:
+        loaded = read(str(directory.resolved), [assignment("run.dir", str(directory.path))])
+        here = len(job.ranks_in_use()) + workers
+        plan = make_plan(
+            loaded, str(directory.path), workers=workers, here=here, job=job, encoding=stored_encoding(directory)
+        )
+        if reason := plan.method_kind.why_none_can_join():
+            expected = METHODS.listed(lambda kind: not kind.why_none_can_join())
+            raise UserError(
+                f"--join: got a job with exchange.method {plan.method_kind.method}, which cannot be joined because"
+                f" {reason}; expected {expected}"
+            )
+        return replace(plan, resume=False)
+
+    def plan_to_join(self, job: JobDescription) -> tuple[YamlPlan, int]:
+        whole, workers = None, self.workers or 1
+        if self.config is not None:
+            loaded = self.read()
+            whole = with_directory(loaded.config, str(run_folder(loaded, self.resume)))
+            workers = whole.run.workers
+        with self._printed.recording():
+            return plan_with_host_settings(job, self.overrides, workers, whole), workers
+
+    def prepare_other_host(self, proposal: Proposal) -> RunDirectory:
+        """The run directory has the same path on all hosts."""
+        directory = RunDirectory(proposal.directory)
+        if proposal.resume:  # as on worker 0's host, the keys that are not set have their stored values
+            overrides = [*self.overrides, assignment("run.dir", proposal.directory)]
+            loaded = replace(self, overrides=overrides, resume="auto").read()
+        else:
+            loaded = replace(self, resume=NOT_RESUMED).read()
+        method_kind_of(loaded).check_network()
+        proposal.check_settings(loaded.config, str(loaded.path))
+        files_of(loaded.config).warn_of_differences(proposal.files)
+        if directory.resolved.is_file() and directory.resolved.read_text() == proposal.config:
+            directory.check_owner()
+        else:
+            directory.check(proposal.resume)
+            directory.prepare(loaded, loaded.config.run.workers)
+        if proposal.encoding is not None:
+            store_encoding(directory, proposal.encoding)
+        return directory
+
+    def plan_prepared(self, directory: RunDirectory, resume: bool, job: Job) -> YamlPlan:
+        here, encoding = len(job.local_ranks), stored_encoding(directory)
+        plan = make_plan(_stored(directory), str(directory.path), here=here, job=job.directory, encoding=encoding)
+        plan.record_held_out_digest()
+        return replace(plan, resume=resume)
+
+    def train_unsupervised(
+        self, directory: RunDirectory, resume: bool, job: Job, plan: JobSpec | None, fork_server: ForkServer | None
+    ) -> int | None:
+        """Only a job that survives the loss of any worker gains from a supervisor. torchrun restarts the others."""
+        loaded = _stored(directory)
+        if is_child_of_torchrun() and method_kind_of(loaded).survives_any_loss:
+            return None
+        if fork_server is not None:
+            fork_server.close()
+        if isinstance(plan, YamlPlan):
+            plan.dataset.release()
+        return train_under_torchrun(loaded.config, directory, job, resume, plan)
+
+    def supervise(self, plan: JobSpec, fork_server: ForkServer, membership: JobMembership) -> int:
+        callback = self.callback or LogEcho(everything=False, printed=self._printed.text)
+        assert isinstance(plan, YamlPlan)
+        with plan.dataset.serve() as environment:
+            plan = replace(plan, environment={**plan.environment, **environment})
+            return Supervisor(plan, fork_server, callback, membership).run()
+
+
+def _stored(directory: RunDirectory) -> Loaded[Run]:
+    add_working_directory_to_path()
+    return load(directory.resolved, [assignment("run.dir", str(directory.path))], Run)

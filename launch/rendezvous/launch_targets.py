@@ -1,0 +1,70 @@
+"""Launches a program in one of the four places in which a job can start.
+
+Modules are imported late, so that the fork server starts early and imports torch's compiler while the job is checked.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+
+from gosgd.launch.errors import DONE
+from gosgd.launch.process_setup import import_torch, signals_blocked
+from gosgd.launch.rendezvous.address import Address
+from gosgd.launch.workers.worker_main import run_as_worker
+
+if TYPE_CHECKING:
+    from gosgd.launch.jobs.program import Program
+
+
+class Place(NamedTuple):
+    """Where a job starts. With the defaults it is a new job on this host.
+
+    Attributes:
+        running_in: the run directory of a job on this host, to which workers are added.
+        address: that of a job which hosts join and leave.
+        listens: whether this host begins the job at `address` if it is not running yet.
+        torchrun: whether torchrun, or a launcher that sets the same variables, has started this process.
+    """
+
+    running_in: str | None = None
+    address: Address | None = None
+    listens: bool = False
+    torchrun: bool = False
+
+
+def launch(make_program: Callable[[], Program], place: Place) -> int:
+    """Check the job of a program, run this launcher's part of it, and return the exit code.
+
+    Raises:
+        UserError: the job cannot start.
+        RunFailedError: it cannot continue.
+    """
+    if place.torchrun:
+        run_as_worker(lambda: _launch_under_torchrun(make_program), Path())
+    import_torch()
+    from gosgd.launch.supervisor.fork_server import ForkServer
+
+    with ForkServer() as fork_server:
+        from gosgd.launch.rendezvous import open_job
+        from gosgd.launch.rendezvous.same_host import plan_on_this_host
+
+        program = make_program()
+        if place.address is not None:
+            take_part = open_job.listen if place.listens else open_job.join
+            return take_part(place.address, program, fork_server)
+        plan, membership = plan_on_this_host(program, place.running_in)
+        if finished := plan.describe_if_finished():
+            print(finished)
+            return DONE
+        return program.supervise(plan, fork_server, membership)
+
+
+def _launch_under_torchrun(make_program: Callable[[], Program]) -> int:
+    with signals_blocked():
+        import_torch()
+        from gosgd.launch.rendezvous.torchrun_handshake import run_child
+
+        program = make_program()
+    return run_child(program)

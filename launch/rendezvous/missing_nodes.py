@@ -1,0 +1,50 @@
+"""Says for which nodes torchrun's rendezvous waits, which is silent for up to a quarter of an hour."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+from argparse import Namespace
+from collections.abc import Iterator
+
+from gosgd.launch.diagnosis.local_ranks import children_of
+from gosgd.launch.diagnosis.patience import Patience
+from gosgd.launch.errors import say
+from gosgd.launch.rendezvous.address import Address
+from gosgd.launch.rendezvous.tcp_store import StoreClient, StoreLostError
+
+
+@contextlib.contextmanager
+def naming_missing_nodes(options: Namespace) -> Iterator[None]:
+    """Print a line if torchrun, which runs in the block with these options, takes long to start its children."""
+    seconds = Patience.from_environment().seconds
+
+    def explain() -> None:
+        if not children_of(os.getpid()):
+            say(f"the job has not started after {seconds:.0f} s; {_describe_wait(options)}")
+
+    timer = threading.Timer(seconds, explain)
+    timer.daemon = True
+    timer.start()
+    try:
+        yield
+    finally:
+        timer.cancel()
+
+
+def _describe_wait(options: Namespace) -> str:
+    from torch.distributed.elastic.rendezvous.utils import parse_rendezvous_endpoint
+    from torch.distributed.run import get_rdzv_endpoint, parse_min_max_nnodes
+
+    address = Address(*parse_rendezvous_endpoint(get_rdzv_endpoint(options), default_port=29400))  # type: ignore[no-untyped-call]
+    nodes, _ = parse_min_max_nnodes(options.nnodes)
+    # A node with --node-rank writes its key when it has connected. Node 0 has the store.
+    keys = {node: f"{options.rdzv_id}/torchelastic/role_info/{node}" for node in range(1, nodes)}
+    try:
+        missing = StoreClient(address).use(lambda store: [node for node in keys if not store.check([keys[node]])])
+    except StoreLostError:
+        return f"it waits for the first node, which does not answer at {address}"
+    if options.rdzv_backend == "static" and missing:
+        return f"it waits for the node with --node-rank {', '.join(map(str, missing))} to connect to {address}"
+    return f"it waits until {nodes} nodes have connected to {address} with --rdzv-id {options.rdzv_id}"

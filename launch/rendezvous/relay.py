@@ -1,0 +1,322 @@
+"""The thread with which a supervisor keeps its host in the store, and passes records between store and workers.
+
+Each host writes all that it owns again if the store lacks it. So the store may be lost and come back empty.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import secrets
+import socket
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from torch._C._distributed_c10d import Store
+
+from gosgd.gossip.communication.membership.host_members import JobMembers
+from gosgd.gossip.communication.membership.job_history import JobHistory
+from gosgd.gossip.communication.membership.job_view import JobView
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.store.relayed_store import RelayedStore
+from gosgd.gossip.communication.store.signed_records import Records
+from gosgd.launch.diagnosis.rank_state import DiagnosisFiles, HostDiagnosis
+from gosgd.launch.rendezvous.host_status import HostStatus, WorkerWatch
+from gosgd.launch.rendezvous.host_table import Roster
+from gosgd.launch.rendezvous.tcp_store import StoreClient, StoreLostError
+from gosgd.launch.supervisor.exit_message import describe_ranks
+from gosgd.launch.supervisor.job_spec import LivenessReports
+
+ROSTER = "roster"
+CHALLENGES = "challenges"
+"""Record with the random numbers of hosts that want to join, which every host repeats in its status."""
+LEASE_S = 60.0
+"""Time after which a silent host is removed from the roster, so that other hosts can get its ranks."""
+_PERIOD_S = 0.5
+_PERIOD_PER_HOST_S = 0.03
+"""Every host reads the status of every other, so a large job has a longer period."""
+_FAREWELL_S = 3.0
+_SILENT_S = 8.0
+"""Time without a new status after which the places of a host's ranks count as unknown."""
+
+
+def status_record(host: str) -> str:
+    """Return the name of the record with the `HostStatus` of a host."""
+    return f"status/{host}"
+
+
+def _relayed_record(host: str) -> str:
+    return f"records/{host}"
+
+
+@dataclass
+class _OtherHost:
+    """What is known of another host.
+
+    Attributes:
+        heard_at: time of the last change of its status, on the monotonic clock.
+        read_at: the same, but it stays behind while the store is lost.
+        edition: of `records`, which its workers have written.
+    """
+
+    description: str
+    heard_at: float
+    read_at: float = 0.0
+    status: HostStatus | None = None
+    edition: int = -1
+    records: dict[str, str] = field(default_factory=dict)
+
+
+class Relay:
+    """Connects one host with the store of its job.
+
+    Args:
+        records_in: returns the records of the job in a store.
+        length: returns `HostStatus.length`.
+
+    Attributes:
+        host: id of this host in the roster.
+        roster: the newest known one.
+        news: lines for the user, oldest first.
+        replaced: whether the ranks of this host have been given to another one.
+    """
+
+    def __init__(
+        self, client: StoreClient, records_in: Callable[[Store], Records], length: Callable[[], int] = lambda: 0
+    ) -> None:
+        self._client = client
+        self._length = length
+        self._records_in = records_in
+        self.host = secrets.token_hex(8)
+        self._name = socket.gethostname()
+        self.roster = Roster()
+        self.news: deque[str] = deque()
+        self.replaced = False
+        self._ranks: Sequence[int] = ()
+        self._others: dict[str, _OtherHost] = {}
+        self._own_records: dict[str, str] = {}
+        self._generations: dict[int, int] = {}
+        self._edition = 0
+        self._beat = 0
+        self._lost = False
+        self._finished = False
+        self._leaving = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="gosgd-relay", daemon=True)
+
+    # ---- called by the supervisor
+
+    def claim(self, choose: Callable[[Roster], Sequence[int]]) -> Sequence[int]:
+        """Enter this host into the roster, and return its ranks.
+
+        Args:
+            choose: returns the ranks for the present roster.
+
+        Raises:
+            StoreLostError: the store does not answer.
+        """
+
+        def add(roster: Roster) -> None:
+            roster.add(self.host, self._name, choose(roster))
+
+        self.roster = self._client.use(lambda store: self._change_roster(self._records_in(store), add))
+        self._ranks = self.roster.ranks_of(self.host)
+        return self._ranks
+
+    def start(self, directory: JobDirectory, liveness: LivenessReports | None = None) -> None:
+        """Begin to pass on the records of the workers in a job directory."""
+        self._directory = directory
+        self._members = JobMembers(directory)
+        self._view = JobView(self._members, directory)
+        self._watch = WorkerWatch(self._members, self._view)
+        self._files = RelayedStore(directory)
+        self._liveness = liveness
+        self._thread.start()
+
+    def ranks_elsewhere(self) -> list[int]:
+        """Return the ranks of the other hosts, as far as they are known to be in the job."""
+        roster = self.roster
+        if roster.finished:
+            return []
+        return sorted(rank for host in roster.hosts if host != self.host for rank in roster.ranks_of(host))
+
+    def diagnoses(self) -> list[HostDiagnosis]:
+        """Return where the ranks of each other host are."""
+        now = time.monotonic()
+        return [
+            other.status.diagnosis if now - other.read_at < _SILENT_S else other.status.diagnosis.fallen_silent()
+            for other in [*self._others.values()]
+            if other.status is not None
+        ]
+
+    def leave(self, finished: bool) -> None:
+        """Give the ranks of this host back. This takes some seconds at most, also without the store.
+
+        Args:
+            finished: whether the job has made all its steps.
+        """
+        self._finished = finished
+        self._leaving.set()
+        if self._thread.is_alive():
+            self._thread.join(_FAREWELL_S)
+
+    # ---- the thread
+
+    def _run(self) -> None:
+        pause = 0.0
+        while not self._leaving.wait(pause) and not self.replaced:
+            self._round()
+            pause = max(_PERIOD_S, _PERIOD_PER_HOST_S * len(self.roster.hosts))
+        with contextlib.suppress(StoreLostError):
+            self._use(self._say_farewell)
+        self._members.close()
+
+    def _use(self, operations: Callable[[Records], None]) -> None:
+        self._client.use(lambda store: operations(self._records_in(store)))
+
+    def _round(self) -> None:
+        status = self._status()
+        try:
+            self._use(lambda records: self._exchange(records, status))
+        except StoreLostError as error:
+            if not (self._lost or status.ending or self._leaving.is_set()):
+                self.news.append(
+                    f"the rendezvous store at {self._client.address} is lost ({error}): training continues, and no"
+                    " host can join until it is back"
+                )
+                self._lost = True
+            for other in [*self._others.values()]:  # this host may be the one that is cut off
+                other.heard_at = time.monotonic()
+            return
+        if self._lost:
+            self.news.append(f"the rendezvous store at {self._client.address} is back: hosts can join again")
+            self._lost = False
+        others = [*self._others.values()]
+        self._files.deliver({key: value for other in others for key, value in other.records.items()})
+        if self._liveness is not None:
+            self._liveness.write_remote(
+                {name: one.read_at for one in others if one.status for name in one.status.running}
+            )
+        with contextlib.suppress(FileNotFoundError):  # the job has ended
+            for other_status in (other.status for other in others if other.status):
+                self._tell_workers(other_status)
+
+    def _tell_workers(self, other: HostStatus) -> None:
+        """Write to the job directory what another host knows about the start of the job."""
+        for rank in other.given_up:
+            self._directory.give_up(rank)
+        if other.training_s:
+            self._directory.record_beginning(time.time() - other.training_s)
+
+    def _status(self) -> HostStatus:
+        own_records = self._files.own_records()
+        if own_records != self._own_records:
+            self._own_records = own_records
+            self._edition += 1
+        self._beat += 1
+        history = JobHistory.read(self._directory)
+        # A worker that was restarted while the store was lost may be known only to the workers of other hosts.
+        self._generations = history.generations()
+        began_at = self._directory.began_at()
+        return HostStatus(
+            beat=self._beat,
+            time=time.time(),
+            edition=self._edition,
+            answers=[],
+            job_steps=self._view.position(),
+            length=self._length(),
+            training_s=0.0 if began_at is None else time.time() - began_at,
+            given_up=[rank for rank in self._ranks if self._directory.given_up(rank)],
+            ending=self._view.is_ending(),
+            workers=self._watch.statuses(),
+            diagnosis=DiagnosisFiles(self._directory).diagnoses().get(min(self._ranks), HostDiagnosis()),
+            running=[] if self._liveness is None else self._liveness.find_local(),
+        )
+
+    def _exchange(self, records: Records, status: HostStatus) -> None:
+        """Write the records of this host, and read those of the others."""
+        before = self.roster
+        self.roster = self._change_roster(records, lambda roster: self._keep_place(roster, status))
+        if self.roster.ranks_of(self.host) != self._ranks:
+            self.replaced = True
+            return
+        stored = records.read(status_record(self.host))
+        if stored is None or stored["edition"] != status.edition:
+            records.put(_relayed_record(self.host), {"edition": status.edition, "records": self._own_records})
+        status.answers = records.read(CHALLENGES) or []
+        records.put(status_record(self.host), status.model_dump(mode="json"))
+        for host in self._others.keys() - self.roster.hosts.keys():
+            self._forget(records, host, quietly=status.ending)
+        for host in self.roster.hosts.keys() - {self.host}:
+            self._read(records, host, is_new=host not in before.hosts)
+
+    def _change_roster(self, records: Records, change: Callable[[Roster], None]) -> Roster:
+        def changed(stored: Any) -> Any:
+            known = [self.roster] if stored is None else [Roster.model_validate(stored), self.roster]
+            newest = max(known, key=lambda roster: roster.version)
+            roster = newest.model_copy(deep=True)
+            change(roster)
+            if roster != newest:
+                roster.version += 1
+            return roster.model_dump(mode="json")
+
+        return Roster.model_validate(records.update(ROSTER, changed))
+
+    def _keep_place(self, roster: Roster, status: HostStatus) -> None:
+        """Keep this host in the roster unless another one has got its ranks, and remove silent hosts."""
+        last_users = {roster.ranks[rank].host for rank in self._ranks if rank in roster.ranks}
+        if last_users - {self.host}:
+            return
+        roster.add(self.host, self._name, self._ranks)
+        roster.count_generations(self._generations)
+        roster.count_generations({worker.rank: worker.generation + 1 for worker in status.workers})
+        for host, other in self._others.items():
+            if time.monotonic() - other.heard_at > LEASE_S:
+                roster.remove(host)
+
+    def _read(self, records: Records, host: str, is_new: bool) -> None:
+        if host not in self._others:
+            description = f"{self.roster.hosts[host]} ({describe_ranks(self.roster.ranks_of(host))})"
+            self._others[host] = _OtherHost(description, time.monotonic())
+            if is_new:
+                self.news.append(f"host {description} has joined")
+        other = self._others[host]
+        stored = records.read(status_record(host))
+        if stored is None:
+            return
+        status = HostStatus.model_validate(stored)
+        if other.status is None or status.beat > other.status.beat:
+            other.status = status
+            other.heard_at = other.read_at = time.monotonic()
+        if status.edition > other.edition and (relayed := records.read(_relayed_record(host))):
+            other.edition = relayed["edition"]
+            other.records = relayed["records"]
+
+    def _forget(self, records: Records, host: str, quietly: bool) -> None:
+        other = self._others.pop(host)
+        silent_s = time.monotonic() - other.heard_at
+        if silent_s > LEASE_S:
+            self.news.append(
+                f"host {other.description} has not responded for {silent_s:.0f} s; its ranks can be reassigned"
+            )
+        elif not quietly:
+            self.news.append(f"host {other.description} has left")
+        _delete_records(records, host)
+
+    def _say_farewell(self, records: Records) -> None:
+        generations = {member.rank: member.generation + 1 for member in self._view.members()}
+
+        def remove(roster: Roster) -> None:
+            roster.count_generations(generations)
+            roster.remove(self.host)
+            roster.finished |= self._finished
+
+        self.roster = self._change_roster(records, remove)
+        _delete_records(records, self.host)
+
+
+def _delete_records(records: Records, host: str) -> None:
+    records.delete(status_record(host))
+    records.delete(_relayed_record(host))

@@ -1,0 +1,182 @@
+"""A supervisor under torchrun, which ends all its children when one of them fails.
+
+The child with local rank 0 supervises the workers of its node. The other children wait for it, and end as it does. So
+torchrun sees no failure when a worker dies. A supervisor in each child would need no waiting, but could not decide for
+the node: whether a worker is left to write the final model, and which of several equal errors is shown.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import json
+import os
+import signal
+import time
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from types import FrameType
+from typing import TextIO
+
+from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.store.signed_records import Records
+from gosgd.gossip.runtime.job import Job
+from gosgd.launch.errors import FAILED, RunFailedError, report
+from gosgd.launch.process_setup import SIGNALS, may_have_own_gpu
+from gosgd.launch.rendezvous.address import Address
+from gosgd.launch.rendezvous.host_membership import HostMembership
+from gosgd.launch.rendezvous.relay import Relay
+from gosgd.launch.rendezvous.tcp_store import StoreClient, StoreLostError
+from gosgd.launch.supervisor.job_membership import JobMembership, Placement
+from gosgd.launch.supervisor.job_spec import JobSpec
+from gosgd.utils.atomic_files import write_atomically
+
+_OWN_VARIABLES = ("LOCAL_RANK", "CUDA_VISIBLE_DEVICES")
+"""Variables of the environment that torchrun may set differently for the children of one node."""
+_POLL_S = 0.01
+_CHILDREN_S = 300.0
+
+
+def node_ranks() -> range:
+    """Return the ranks of the children of this torchrun."""
+    first = int(os.environ["RANK"]) - _index_on_node()
+    return range(first, first + int(os.environ["LOCAL_WORLD_SIZE"]))
+
+
+def _index_on_node() -> int:
+    """Return the true local rank. With torchrun's `--virtual-local-rank`, LOCAL_RANK is 0 in every child."""
+    if not may_have_own_gpu():
+        return int(os.environ["LOCAL_RANK"])
+    log_folder = Path(os.environ.get("TORCHELASTIC_ERROR_FILE", "")).parent.name
+    if log_folder.isdecimal():
+        return int(log_folder)
+    return int(os.environ["RANK"]) % int(os.environ["LOCAL_WORLD_SIZE"])  # without logs; right for equal nodes
+
+
+def is_first_of_node() -> bool:
+    """Return whether this child of torchrun is the one that supervises."""
+    return _index_on_node() == 0
+
+
+def _start_file(job: Job, name: str, rank: int) -> Path:
+    """Return the path of a file of one child. The job directory may outlive a restart of all children."""
+    return job.directory.path / f"{name}-{os.getppid()}-{os.environ.get('TORCHELASTIC_RESTART_COUNT', '0')}-{rank}"
+
+
+class TorchrunMembership(HostMembership):
+    """The ranks that torchrun has given to one node. The run directory and the job directory exist already."""
+
+    def __init__(self, plan: JobSpec, job: Job) -> None:
+        relay = None
+        if job.hosts is not None:
+            client = StoreClient(Address(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])))
+            relay = Relay(client, partial(Records, key=job.hosts.key, prefix=f"{job.hosts.prefix}/supervisors"))
+        super().__init__(plan, relay)
+        self._of_torchrun = job
+        self._running = job.directory  # another torchrun on this machine may share it
+        self.ranks = node_ranks()
+        self._placements: dict[int, Placement] = {}
+
+    def enter(self) -> JobDirectory:
+        """Wait for the other children of torchrun, and connect this host with the others.
+
+        Raises:
+            RunFailedError: a child or torchrun's store is missing.
+        """
+        job = self._of_torchrun
+        self._job = job.directory
+        self._placements = {rank: self._placement_of_child(rank) for rank in self.ranks[1:]}
+        self._placements[job.rank] = _own_placement()
+        if job.hosts is not None and self._relay is not None:
+            try:
+                self._relay.claim(lambda roster: self.ranks)
+            except StoreLostError as error:
+                raise RunFailedError(
+                    f"the connection to torchrun's store was lost before the workers started ({error})"
+                ) from None
+            job.hosts.mark_running()
+            self._connect(job.directory, job.hosts.key, elastic=False, interface=None)
+        return job.directory
+
+    def _placement_of_child(self, rank: int) -> Placement:
+        path = _start_file(self._of_torchrun, "child", rank)
+        deadline = time.monotonic() + _CHILDREN_S
+        while not path.exists():
+            if time.monotonic() > deadline:
+                raise RunFailedError(f"torchrun's process with rank {rank} has not started within {_CHILDREN_S:.0f} s")
+            time.sleep(_POLL_S)
+        return Placement(*json.loads(path.read_text()))
+
+    def placement(self, rank: int) -> Placement:
+        """Return the devices and processors that torchrun has given to its child with this rank."""
+        return self._placements[rank]
+
+    def leave(self) -> list[int]:
+        """Leave the job. Return the ranks of other nodes, one of which may write the final model."""
+        others = super().leave()
+        directory = self._plan.directory
+        if directory.read_summary() is None:  # they may have written it to a run directory that is not shared
+            return [rank for rank in range(self._plan.workers) if rank not in self.ranks]
+        return others
+
+
+def _own_placement() -> Placement:
+    environment = {name: os.environ[name] for name in _OWN_VARIABLES if name in os.environ}
+    return Placement(environment, sorted(os.sched_getaffinity(0)))
+
+
+def supervise_node(plan: JobSpec, job: Job, supervise: Callable[[JobMembership], int]) -> int:
+    """Run the workers of this node, in the first child of torchrun. Return the exit code of all children.
+
+    Args:
+        plan: the job, whose run directory has been prepared.
+        supervise: runs a `Supervisor`.
+    """
+    with contextlib.ExitStack() as stack:
+
+        def lock_and_write(draft: Path) -> TextIO:
+            file = stack.enter_context(draft.open("w"))
+            fcntl.lockf(file, fcntl.LOCK_EX)
+            print(os.getpid(), file=file, flush=True)
+            return file
+
+        path = _start_file(job, "supervisor", job.rank)
+        file = write_atomically(path, lock_and_write, flush=False, create_folder=False)
+        try:
+            code = supervise(TorchrunMembership(plan, job))
+        except Exception as error:
+            code = report(error)
+        print(code, file=file, flush=True)
+    return code
+
+
+def wait_for_supervisor(job: Job) -> int:
+    """Wait in another child of torchrun for the end of the supervisor, and return its exit code.
+
+    A stop signal is passed on to the supervisor.
+    """
+    path = _start_file(job, "supervisor", node_ranks()[0])
+    while not path.exists():  # if the first child fails before, torchrun ends this one
+        if not job.directory.path.exists():
+            return FAILED
+        time.sleep(_POLL_S)
+    with path.open() as file:  # it stays readable when the job directory is removed
+        _pass_signals_to(int(file.readline()))
+        placement = json.dumps(_own_placement())
+        write_atomically(_start_file(job, "child", job.rank), lambda draft: draft.write_text(placement), flush=False)
+        job.directory.release()
+        fcntl.lockf(file, fcntl.LOCK_SH)
+        return int(file.readline() or FAILED)
+
+
+def _pass_signals_to(supervisor: int) -> None:
+    def pass_on(number: int, frame: FrameType | None) -> None:
+        for other in SIGNALS:  # the supervisor would take a second signal as a request to kill the workers
+            signal.signal(other, signal.SIG_IGN)
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(supervisor, number)
+
+    for number in SIGNALS:
+        if signal.getsignal(number) is not signal.SIG_IGN:  # as under nohup
+            signal.signal(number, pass_on)

@@ -1,0 +1,89 @@
+"""Panels, scales and legends that the plots of a report share. No legend lies inside a panel."""
+
+from __future__ import annotations
+
+import textwrap
+from collections.abc import Iterable
+from typing import Any
+
+import matplotlib.figure
+import numpy as np
+from matplotlib.ticker import NullFormatter, PercentFormatter
+
+from gosgd.launch.report.run_reader import RunData
+
+Axes = Any
+Figure = Any
+STEPS = "global step"
+TIME = "seconds of training"
+SIMULATED_TIME = "simulated seconds"
+_WIDTH = 11
+_COLUMN_WIDTH = 3.25
+"""Inches of one column in a two-column paper."""
+_LOG_FROM = 20
+"""Ratio of the largest value to the smallest from which an axis is logarithmic."""
+_LEGEND_ROWS = 11
+_MOST_TICKS = 6
+
+
+def panels(rows: int, columns: int, height: float, **options: Any) -> tuple[Figure, Any]:
+    """Return a figure whose rows have this height in inches, and its axes [rows, columns]."""
+    figure = matplotlib.figure.Figure(figsize=(_WIDTH, 0.5 + rows * height))
+    return figure, figure.subplots(rows, columns, squeeze=False, **options)
+
+
+def single_panel(height: float = 2.1) -> tuple[Figure, Axes]:
+    """Return a figure that is as wide as a column of a paper, and its only panel."""
+    figure = matplotlib.figure.Figure(figsize=(_COLUMN_WIDTH, height))
+    return figure, figure.subplots()
+
+
+def wrapped(text: str, width: int) -> str:
+    """Break a name into a few lines, so that it leaves room for the panels."""
+    return textwrap.fill(text.encode(errors="backslashreplace").decode(), width, max_lines=4, placeholder="…")
+
+
+def legend_beside(axis: Axes) -> None:
+    """Put the legend of a panel on its right."""
+    if labels := axis.get_legend_handles_labels()[1]:
+        axis.legend(loc="upper left", bbox_to_anchor=(1.0, 1.02), ncols=-(-len(labels) // _LEGEND_ROWS))
+
+
+def mark_failures(axis: Axes, run: RunData, color: str = "#c0392b") -> None:
+    """Draw a vertical line at each failure."""
+    for event in run.events:
+        if event["event"] == "failure":
+            axis.axvline(run.seconds([event])[0], color=color, alpha=0.35, linewidth=1, zorder=0)
+
+
+def scale_for(axis: Axes, name: str, values: Iterable[Any]) -> None:
+    """Choose the vertical scale for arrays of a metric. Accuracies are in percent."""
+    if name.endswith("accuracy"):
+        axis.yaxis.set_major_formatter(PercentFormatter(1.0))
+    elif use_log_scale(axis, "y", values):
+        axis.yaxis.set_major_formatter("{x:g}")
+
+
+def use_log_scale(axis: Axes, direction: str, values: Iterable[Any]) -> bool:
+    """Make the axis `x` or `y` logarithmic if these arrays have a wide range, and return whether they have.
+
+    If they contain 0, the axis is linear near 0, so that no curve disappears.
+    """
+    found = np.concatenate([[], *values])
+    positive = found[found > 0]
+    if not len(positive) or (found < 0).any() or positive.max() <= _LOG_FROM * positive.min():
+        return False
+    set_scale, ticks = (axis.set_xscale, axis.xaxis) if direction == "x" else (axis.set_yscale, axis.yaxis)
+    highest = 2 * positive.max()
+    if (found == 0).any():
+        powers = 10 ** np.arange(np.floor(np.log10(positive.min())), np.log10(highest))
+        set_scale("symlog", linthresh=powers[0], linscale=len(powers) / 5)
+        ticks.set_ticks([0, *powers[:: -(-len(powers) // _MOST_TICKS)]])
+        ticks.set_ticks([], minor=True)
+        lowest = -0.3 * powers[0]
+    else:
+        set_scale("log")
+        ticks.set_minor_formatter(NullFormatter())
+        lowest = positive.min() / 2
+    axis.set(**{f"{direction}lim": (lowest, highest)})
+    return True

@@ -1,0 +1,95 @@
+"""Draws all plots of a report, as PNG and as PDF."""
+
+from __future__ import annotations
+
+import io
+import re
+import warnings
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+import matplotlib
+
+from gosgd.launch.report import group_charts, worker_charts
+from gosgd.launch.report.axes import Figure
+from gosgd.launch.report.groups import Group, group_runs
+from gosgd.launch.report.run_reader import RunData
+
+_STYLE: Any = {
+    "axes.edgecolor": "#8a8f98",
+    "axes.grid": True,
+    "axes.spines.right": False,
+    "axes.spines.top": False,
+    "axes.titlesize": 11,
+    "figure.constrained_layout.use": True,
+    "font.size": 10,
+    "grid.alpha": 0.25,
+    "legend.fontsize": 9,
+    "legend.frameon": False,
+    "pdf.fonttype": 42,  # publishers refuse the default, Type 3
+    "text.usetex": False,
+    "text.parse_math": False,
+}
+_PAPER_STYLE: Any = _STYLE | {"font.size": 8, "legend.fontsize": 7.5, "lines.linewidth": 1.1}
+_DPI = 120
+_CHARTS: dict[str, Callable[[Sequence[Group]], Iterable[Figure]]] = {
+    "final": group_charts.final_results,
+    "consensus-model": group_charts.consensus_model,
+    "local-models": group_charts.local_models,
+    "losses": group_charts.losses,
+    "training": group_charts.training,
+    "consensus-error": group_charts.consensus_error,
+    **{name: chart.figures for name, chart in worker_charts.CHARTS.items()},
+}
+
+
+class Picture(NamedTuple):
+    """The files of one figure."""
+
+    png: bytes
+    pdf: bytes
+
+
+def figures(name: str, groups: Sequence[Group]) -> list[Figure]:
+    """Draw a plot, which has no figure if the runs lack its data, and several if there are many groups."""
+    with matplotlib.rc_context(_STYLE):
+        drawn = list(_CHARTS[name](groups))
+    for line in (line for figure in drawn for axis in figure.axes for line in axis.get_lines()):
+        if len(line.get_xdata()) == 1 and line.get_marker() == "None":
+            line.set(marker="o", markersize=2.5)  # a line of one point is invisible
+    return drawn
+
+
+def pictures(runs: Sequence[RunData]) -> Iterator[tuple[str, list[Picture]]]:
+    """Yield the name and the files of each plot for which the runs have data; page.html explains them."""
+    groups = group_runs(runs)
+    for name in _CHARTS:
+        if drawn := figures(name, groups):
+            yield name, [Picture(*_save(figure, _STYLE, "png", "pdf")) for figure in drawn]
+
+
+def paper_figures(groups: Sequence[Group]) -> dict[str, bytes]:
+    """Return each panel that compares the groups as a PDF, by its file name."""
+    files = {}
+    counts: Counter[str] = Counter()
+    with matplotlib.rc_context(_PAPER_STYLE):
+        for title, figure in group_charts.single_panels(groups):
+            name = re.sub(r"\W+", "-", title)
+            counts[name] += 1
+            number = f"-{counts[name]}" if counts[name] > 1 else ""
+            (files[f"{name}{number}.pdf"],) = _save(figure, _PAPER_STYLE, "pdf")
+    return files
+
+
+def _save(figure: Figure, style: Any, *formats: str) -> list[bytes]:
+    files = {name: io.BytesIO() for name in formats}
+    with matplotlib.rc_context(style), warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "Glyph .* missing")  # the table has the same name beside its colour
+        # The layout takes most of the time. With an engine, each file would compute it again in an extra pass.
+        figure.get_layout_engine().execute(figure)
+        with matplotlib.rc_context({"figure.constrained_layout.use": False, "figure.autolayout": False}):
+            figure.set_layout_engine(None)
+            for name, file in files.items():
+                figure.savefig(file, format=name, dpi=_DPI if name == "png" else 2 * _DPI)
+    return [file.getvalue() for file in files.values()]

@@ -1,0 +1,37 @@
+"""Keeps runs apart that have trained with different versions of the user's code or data."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import replace
+
+from gosgd.launch.jobs.file_digests import CHANGED_TO
+from gosgd.launch.report.run_reader import RunData
+
+FILES = "changed files"
+"""The setting that tells such runs apart."""
+
+
+def changed_files(runs: Sequence[RunData]) -> dict[str, list[str]]:
+    """Return the digests of each file of which the runs have used several versions, oldest first."""
+    versions: defaultdict[str, list[str]] = defaultdict(list)
+    for run in sorted(runs, key=lambda run: run.began):
+        for name, digests in run.files.items():
+            versions[name] = list(dict.fromkeys([*versions[name], *digests.split(CHANGED_TO)]))
+    return {name: digests for name, digests in sorted(versions.items()) if len(digests) > 1}
+
+
+def with_file_versions(runs: Sequence[RunData]) -> list[RunData]:
+    """Add a setting such as `model.py v2`, with which the versions form groups of their own."""
+    changed = changed_files(runs)
+
+    def version(run: RunData, name: str) -> str:
+        numbers = [changed[name].index(digest) + 1 for digest in run.files[name].split(CHANGED_TO)]
+        return f"{name} {' then '.join(f'v{number}' for number in numbers)}"
+
+    labels = [", ".join(version(run, name) for name in changed if name in run.files) for run in runs]
+    return [
+        replace(run, config=run.config | {FILES: label}) if label else run
+        for run, label in zip(runs, labels, strict=True)
+    ]

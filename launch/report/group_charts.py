@@ -1,0 +1,307 @@
+"""The plots that compare groups: their final results, and their curves with bands."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+import matplotlib
+import numpy as np
+from matplotlib.lines import Line2D
+from matplotlib.ticker import EngFormatter, PercentFormatter
+
+from gosgd.launch.report import axes, tables
+from gosgd.launch.report.axes import Axes, Figure
+from gosgd.launch.report.colors import DISTINCT, color_of
+from gosgd.launch.report.curves import Band, Curve, band_of, curve_of, evaluation_curve, worker_curve
+from gosgd.launch.report.groups import Group, split_of
+from gosgd.launch.report.local_models import LOCAL
+from gosgd.launch.report.run_reader import RunData
+
+_CHARACTER_EM = 0.62
+_MARKERS = "os^vDP<>X*"
+"""They tell the groups apart in greyscale print."""
+_MOST_MARKERS = 30
+
+
+class _Column(NamedTuple):
+    """A column of panels: the field of `Curve` on its horizontal axis, and the numbers of its groups."""
+
+    field: str
+    title: str
+    groups: set[int]
+
+
+def _columns(groups: Sequence[Group]) -> list[_Column]:
+    """Return the columns, with bytes last. Simulated and wall-clock time never share an axis."""
+    every = {group.number for group in groups}
+    simulated = {group.number for group in groups if group.is_simulated}
+    columns = [
+        _Column("steps", axes.STEPS, every),
+        _Column("seconds", axes.SIMULATED_TIME, simulated),
+        _Column("seconds", "wall-clock seconds" if simulated else axes.TIME, every - simulated),
+        _Column("sent_bytes", "bytes sent per worker", every),
+    ]
+    return [column for column in columns if column.groups]
+
+
+class _Row(NamedTuple):
+    """A row of panels, with the band of each group that has the metric, by the group's number."""
+
+    key: str
+    title: str
+    bands: dict[int, Band]
+    target: float | None
+
+
+def final_results(groups: Sequence[Group]) -> Iterator[Figure]:
+    """Draw the metrics of the final models: each run, and the mean and deviation of each group."""
+    if columns := _final_columns(groups):
+        labels, height = _group_ticks(groups, 50)
+        figure, (row,) = axes.panels(1, len(columns), height, sharey=True)
+        for axis, column in zip(row, columns, strict=True):
+            _draw_final(axis, groups, labels, column)
+        yield figure
+
+
+def consensus_model(groups: Sequence[Group]) -> Iterator[Figure]:
+    """Draw the evaluations on held-out data."""
+    return _figures(groups, _held_out_rows(groups, "", tables.CONSENSUS_MODEL))
+
+
+def local_models(groups: Sequence[Group]) -> Iterator[Figure]:
+    """Draw the mean over the local models on held-out data."""
+    return _figures(groups, _held_out_rows(groups, LOCAL, tables.LOCAL_MODELS))
+
+
+def losses(groups: Sequence[Group]) -> Iterator[Figure]:
+    """Draw the training loss and the held-out loss in one panel, in which overfitting shows as a growing gap."""
+    rows = _loss_rows(groups)
+    for shown in _in_tens(groups, rows[:1]):
+        figure, ((axis,),) = axes.panels(1, 1, 3.5)
+        _draw_losses(axis, rows, shown)
+        axes.legend_beside(axis)
+        _legend_below(figure, shown)
+        yield figure
+
+
+def training(groups: Sequence[Group]) -> Iterator[Figure]:
+    """Draw the metrics of the training batches. A report of one run also shows each worker."""
+    rows = [row for row in _training_rows(groups) if row.bands]
+    run, *other_runs = (run for group in groups for run in group.runs)
+    for figure in _figures(groups, rows):
+        if not other_runs:
+            for panels, row in zip(np.reshape(figure.axes, (len(rows), -1)), rows, strict=True):
+                _draw_workers(panels, _columns(groups), run, row.key)
+        yield figure
+
+
+def consensus_error(groups: Sequence[Group]) -> Iterator[Figure]:
+    """Draw the consensus error at the evaluations, without the 0 before the first step."""
+    return _figures(groups, _error_rows(groups))
+
+
+def single_panels(groups: Sequence[Group]) -> Iterator[tuple[str, Figure]]:
+    """Yield each panel of the plots above as a figure for a paper. A name repeats for every ten groups."""
+    for result in _final_columns(groups):
+        labels, height = _group_ticks(groups, 20)
+        figure, axis = axes.single_panel(height)
+        _draw_final(axis, groups, labels, result)
+        yield f"final {result.title}", figure
+    rows = _loss_rows(groups)
+    for shown in _in_tens(groups, rows[:1]):
+        figure, axis = axes.single_panel(2.4)
+        _draw_losses(axis, rows, shown)
+        axis.legend(loc="lower center", bbox_to_anchor=(0.5, 1))
+        _legend_below(figure, shown)
+        yield "losses", figure
+    rows = [*_held_out_rows(groups, "", tables.CONSENSUS_MODEL), *_held_out_rows(groups, LOCAL, tables.LOCAL_MODELS)]
+    for row in [*rows, *_training_rows(groups), *_error_rows(groups)]:
+        for column in _columns_with_data(groups, [row]):
+            for shown in _in_tens([group for group in groups if group.number in column.groups], [row]):
+                figure, axis = axes.single_panel()
+                _draw_row([axis], [column], row, shown)
+                _label_column(axis, column, [row])
+                _legend_below(figure, shown)
+                yield f"{row.title} by {column.title}", figure
+
+
+def _final_columns(groups: Sequence[Group]) -> list[tables.Column]:
+    return tables.task_columns(groups, 2) if any(len(group.finished) > 1 for group in groups) else []
+
+
+def _group_ticks(groups: Sequence[Group], width: int) -> tuple[list[str], float]:
+    """Return the labels of a vertical axis of groups, and the inches that its panel needs."""
+    labels = [axes.wrapped(_legend_label(group), width) for group in groups]
+    lines = 1 + max(label.count("\n") for label in labels)
+    return labels, 0.6 + (0.08 + 0.16 * lines) * len(groups)
+
+
+def _draw_final(axis: Axes, groups: Sequence[Group], labels: Sequence[str], column: tables.Column) -> None:
+    values = [tables.values(group, column.key) for group in groups]
+    for group, own in zip(groups, values, strict=True):
+        mean, std, count = tables.statistic(group, column.key)
+        if count:
+            color = color_of(group.number)
+            axis.plot(own, [group.number] * count, "o", color=color, alpha=0.35, markersize=4)
+            axis.errorbar(mean, group.number, xerr=std, marker="D", markersize=5, capsize=3, color=color)
+    axis.set_xlabel(_on_two_lines(column.title))
+    axis.locator_params("x", nbins=4)
+    if column.key.endswith("accuracy"):
+        axis.xaxis.set_major_formatter(PercentFormatter(1.0))
+    elif axes.use_log_scale(axis, "x", values):
+        axis.xaxis.set_major_formatter("{x:g}")
+    axis.set_yticks(range(len(groups)), labels)
+    axis.set_ylim(len(groups) - 0.4, -0.6)
+
+
+def _draw_losses(axis: Axes, rows: Sequence[_Row], shown: Sequence[Group]) -> None:
+    for row, linestyle in zip(rows, ("-", "--"), strict=True):
+        axis.plot([], [], color="#5b6675", label=row.title, linestyle=linestyle)
+        for group in shown:
+            if band := row.bands.get(group.number):
+                steps = band.mean.steps
+                axis.plot(steps, band.mean.values, linestyle=linestyle, **_style(group.number, len(steps)))
+    axis.set(xlabel=axes.STEPS, ylabel="loss")
+    axes.scale_for(axis, "loss", [band.mean.values for row in rows for band in row.bands.values()])
+
+
+def _style(number: int, points: int = 1) -> dict[str, Any]:
+    every = 1 + points // _MOST_MARKERS
+    return {"color": color_of(number), "marker": _MARKERS[number % DISTINCT], "markersize": 2.5, "markevery": every}
+
+
+def _on_two_lines(title: str) -> str:
+    return title.replace(": ", ":\n")
+
+
+def _held_out_rows(groups: Sequence[Group], prefix: str, model: str) -> list[_Row]:
+    names = dict.fromkeys(["accuracy", "mae", "loss", *tables.metric_names(groups, 2)])
+    split = split_of(groups)
+    return [_row(groups, f"{model}: {split} {name}", evaluation_curve, f"test_{prefix}{name}") for name in names]
+
+
+def _loss_rows(groups: Sequence[Group]) -> list[_Row]:
+    return [
+        _row(groups, f"{tables.CONSENSUS_MODEL}: {split_of(groups)}", evaluation_curve, "test_loss"),
+        _row(groups, f"{tables.LOCAL_MODELS}: training", worker_curve, "loss"),
+    ]
+
+
+def _training_rows(groups: Sequence[Group]) -> list[_Row]:
+    return [_row(groups, f"{tables.LOCAL_MODELS}: training {key}", worker_curve, key) for key in ("loss", "accuracy")]
+
+
+def _error_rows(groups: Sequence[Group]) -> list[_Row]:
+    def read(run: RunData, key: str) -> Curve | None:
+        return curve_of(run, [line for line in run.evaluations if line["step"]], key)
+
+    after = _row(groups, "consensus error: after the exchange", read, "consensus_error_after_exchange")
+    if not any((band.mean.values > 0).any() for band in after.bands.values()):
+        return [_row(groups, "consensus error", read, "consensus_error")]
+    # The last local step dominates the error before an exchange, so only the error after it ranks graphs.
+    return [_row(groups, "consensus error: before the exchange", read, "consensus_error"), after]
+
+
+def _row(groups: Sequence[Group], title: str, read: Callable[[RunData, str], Curve | None], key: str) -> _Row:
+    bands = {}
+    has_results = any(group.finished for group in groups)
+    for group in groups:
+        # The values of a diverged run would flatten all other curves.
+        runs = [run for run in group.plotted if not (has_results and run.state == "diverged")]
+        if curves := [curve for run in runs if (curve := read(run, key)) is not None]:
+            bands[group.number] = band_of(curves, are_complete=bool(group.finished))
+    target = groups[0].runs[0].target
+    return _Row(key, title, bands, target.value if target and target.key == key else None)
+
+
+def _figures(groups: Sequence[Group], rows: Sequence[_Row]) -> Iterator[Figure]:
+    """Yield a figure for every ten groups. Each has the others in grey."""
+    rows = [row for row in rows if row.bands]
+    columns = _columns_with_data(groups, rows)
+    for shown in _in_tens(groups, rows):
+        figure, grid = axes.panels(len(rows), len(columns), 3.0, sharex="col", sharey="row")
+        for panels, row in zip(grid, rows, strict=True):
+            _draw_row(panels, columns, row, shown)
+        for axis, column in zip(grid[-1], columns, strict=True):
+            _label_column(axis, column, rows)
+        _legend_below(figure, shown)
+        yield figure
+
+
+def _in_tens(groups: Sequence[Group], rows: Sequence[_Row]) -> Iterator[list[Group]]:
+    """Yield the groups that have curves, in sets with distinct colours."""
+    with_curves = [group for group in groups if any(group.number in row.bands for row in rows)]
+    for _, shown in itertools.groupby(with_curves, lambda group: group.number // DISTINCT):
+        yield list(shown)
+
+
+def _columns_with_data(groups: Sequence[Group], rows: Sequence[_Row]) -> list[_Column]:
+    has_bytes = any((band.mean.sent_bytes > 0).any() for row in rows for band in row.bands.values())
+    return _columns(groups) if has_bytes else _columns(groups)[:-1]
+
+
+def _label_column(axis: Axes, column: _Column, rows: Sequence[_Row]) -> None:
+    axis.set_xlabel(column.title)
+    if column.field == "sent_bytes":
+        sent = [band.mean.sent_bytes for row in rows for band in row.bands.values()]
+        if len(column.groups) == 1 or not axes.use_log_scale(axis, "x", sent):
+            axis.locator_params("x", nbins=5)
+        axis.xaxis.set_major_formatter(EngFormatter(sep=""))
+
+
+def _draw_row(panels: Sequence[Axes], columns: Sequence[_Column], row: _Row, shown: Sequence[Group]) -> None:
+    numbers = {group.number for group in shown}
+    opacity = min(0.18, 0.7 / len(shown))  # bands that overlap must not hide the curves
+    for axis, column in zip(panels, columns, strict=True):
+        for number, (mean, deviation) in row.bands.items():
+            if number not in column.groups:
+                continue
+            x, y = getattr(mean, column.field), mean.values
+            if number not in numbers:
+                axis.plot(x, y, color="#dde1e6", linewidth=0.7, zorder=0.5)
+                continue
+            color = color_of(number)
+            axis.plot(x, y, **_style(number, len(x)))
+            if deviation is not None and len(x) == 1:
+                axis.errorbar(x, y, deviation, color=color, capsize=3)
+            elif deviation is not None:
+                axis.fill_between(x, y - deviation, y + deviation, color=color, alpha=opacity, linewidth=0)
+        if row.target is not None:
+            axis.axhline(row.target, color="#5b6675", linestyle=":", linewidth=1)
+            axis.text(0.01, row.target, "target", transform=axis.get_yaxis_transform(), va="bottom", fontsize=8)
+        for group in shown:
+            if column.field == "seconds" and group.number in column.groups:
+                for run in group.plotted:
+                    axes.mark_failures(axis, run, color_of(group.number))
+    panels[0].set_ylabel(_on_two_lines(row.title))
+    axes.scale_for(panels[0], row.title, [band.mean.values for band in row.bands.values()])
+
+
+def _draw_workers(panels: Sequence[Axes], columns: Sequence[_Column], run: RunData, key: str) -> None:
+    for lines in run.workers.values():
+        if (curve := curve_of(run, lines, key)) is not None:
+            for axis, column in zip(panels, columns, strict=False):
+                axis.plot(getattr(curve, column.field), curve.values, color=color_of(0), alpha=0.25, linewidth=0.8)
+
+
+def _legend_below(figure: Figure, groups: Sequence[Group]) -> None:
+    characters = int(figure.get_figwidth() * 72 / (_CHARACTER_EM * matplotlib.rcParams["legend.fontsize"]))
+    labels = [axes.wrapped(_legend_label(group), min(60, characters - 8)) for group in groups]
+    handles = [Line2D([], [], **_style(group.number) | {"markersize": 5}) for group in groups]
+    longest = max(len(line) for label in labels for line in label.split("\n"))
+    columns = min(5, characters // (longest + 8))
+    legend = figure.legend(handles, ["?"] * len(labels), loc="outside lower center", ncols=columns)
+    for text, label in zip(legend.get_texts(), labels, strict=True):
+        text.set_text(label)  # matplotlib before 3.10 omits entries whose labels begin with an underscore
+    lines = sum(label.count("\n") + 1 for label in labels)
+    figure.set_figheight(figure.get_figheight() + 0.2 * -(-lines // columns))
+
+
+def _legend_label(group: Group) -> str:
+    if len(group.finished) == len(group.runs):
+        return group.label
+    if group.finished:
+        return f"{group.label} ({len(group.finished)} of {len(group.runs)} runs)"
+    return f"{group.label} ({', '.join(dict.fromkeys(run.state for run in group.plotted))})"

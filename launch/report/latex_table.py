@@ -1,0 +1,69 @@
+"""The comparison of the groups as a LaTeX table."""
+
+from __future__ import annotations
+
+import itertools
+import unicodedata
+from collections.abc import Sequence
+
+from gosgd.launch.report import tables
+from gosgd.launch.report.groups import Group
+from gosgd.launch.report.notes import notes
+
+_MOST_COLUMNS = 7
+"""As many as fit across a page. A wider table keeps only the first metric and that of the target."""
+# pdfLaTeX cannot typeset Greek letters in text, and names such as "ρ=0.1" are common.
+_GREEK = {
+    letter: unicodedata.name(letter).split()[-1].replace("LAMDA", "LAMBDA")
+    for letter in "αβγδεζηθικλμνξπρστυφχψωΓΔΘΛΞΠΣΦΨΩ"
+}
+_ESCAPES = {
+    **{letter: rf"$\{name.lower() if letter.islower() else name.title()}$" for letter, name in _GREEK.items()},
+    **{character: rf"\{character}" for character in "&%$#_{}"},
+    **{character: f"{{{character}}}" for character in "[]*"},  # at the start of a row, \\ would read them as options
+    **{character: f"${character}$" for character in "<>|"},
+    "\\": r"\textbackslash{}",
+    "~": r"\textasciitilde{}",
+    "^": r"\textasciicircum{}",
+    "±": r"$\pm$",
+    "≤": r"$\leq$",
+    "≥": r"$\geq$",
+    "∞": r"$\infty$",
+}
+
+
+def escape(text: str) -> str:
+    """Return LaTeX that prints a text literally."""
+    return "".join(_ESCAPES.get(character, character) for character in text)
+
+
+def latex_table(groups: Sequence[Group]) -> bytes:
+    """Return the table of the terminal as a `tabular`, with its notes as comments for the caption."""
+    headings, titles, *rows = tables.summary_rows(groups)
+    if len(titles) > _MOST_COLUMNS:
+        headings, titles, *rows = tables.summary_rows(groups, metrics=1)
+    spans, rules = [], []
+    first = 1
+    for heading, columns in itertools.groupby(headings):
+        count = len(list(columns))
+        spans.append(rf"\multicolumn{{{count}}}{{c}}{{{escape(heading)}}}")
+        if heading:
+            rules.append(rf"\cmidrule(lr){{{first}-{first + count - 1}}}")
+        first += count
+    lines = [
+        r"% Needs \usepackage{booktabs}. Cells are the mean and the sample standard deviation over the runs.",
+        *(f"% {tables.printable(note)}" for note in notes(groups)),
+        rf"\begin{{tabular}}{{l{'r' * (len(titles) - 1)}}}",
+        r"\toprule",
+        " & ".join(spans) + r" \\ " + " ".join(rules),
+        _row(["", *titles[1:]]),
+        r"\midrule",
+        *map(_row, rows),
+        r"\bottomrule",
+        r"\end{tabular}",
+    ]
+    return "".join(f"{line}\n" for line in lines).encode(errors="replace")
+
+
+def _row(cells: Sequence[str]) -> str:
+    return " & ".join(map(escape, cells)).replace(r" $\pm$ ", r"\,$\pm$\,") + r" \\"

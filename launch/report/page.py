@@ -1,0 +1,142 @@
+"""Results of runs as one self-contained HTML page, with its tables and plots as files beside it.
+
+The page includes its plots, has no scripts, and its content policy forbids external content.
+"""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from gosgd.launch.errors import DONE
+from gosgd.launch.output import fill_template, load_pyplot, write_here
+from gosgd.launch.report import tables
+from gosgd.launch.report.class_tables import class_table, pooled
+from gosgd.launch.report.colors import color_of
+from gosgd.launch.report.groups import as_text, group_runs, split_of
+from gosgd.launch.report.latex_table import latex_table
+from gosgd.launch.report.notes import notes
+from gosgd.launch.report.run_reader import FIGURES, Line, RunData
+from gosgd.trainers.data.summary_line import counted
+from gosgd.utils.errors import UserError
+
+if TYPE_CHECKING:
+    from gosgd.launch.report.charts import Picture
+
+_CAUSES = (("signal", "signal"), ("exit code", "exit_code"))
+
+
+def write_report(runs: Sequence[RunData], page: Path) -> int:
+    """Write the files of `gosgd report`, and print the table of the groups.
+
+    Raises:
+        UserError: the page cannot be written, or matplotlib is missing.
+    """
+    if page.suffix != ".html":
+        raise UserError(f"--out: got {page}, expected a name that ends in .html")
+    if not page.parent.is_dir():
+        raise UserError(f"--out: got {page}, whose folder does not exist; create it first")
+    load_pyplot("gosgd report")
+    count = _write_files(runs, page, f"{page.stem}-", why_no_plots="")
+    if len(runs) > 1 or runs[0].target is not None:
+        print(tables.terminal_table(group_runs(runs)))
+    print(f"{page} (and beside it tables as CSV and LaTeX, {counted(count, 'plot')} as PNG and PDF)")
+    return DONE
+
+
+def write_comparison(runs: Sequence[RunData], folder: Path, plots: bool = True) -> str:
+    """Write report.html, the tables and the plots of a sweep, and return the table of its groups.
+
+    Raises:
+        UserError: the files cannot be written.
+    """
+    why_no_plots = "" if plots else f"gosgd report {folder} adds the plots."
+    if plots:
+        try:
+            load_pyplot("This page has no plots")
+        except UserError as error:
+            why_no_plots = str(error)
+    _write_files(runs, folder / "report.html", "", why_no_plots)
+    return tables.terminal_table(group_runs(runs))
+
+
+def _write_files(runs: Sequence[RunData], page: Path, table_prefix: str, why_no_plots: str) -> int:
+    """Write the tables, which take no time, and then the plots and the page. Return the number of figures."""
+
+    def write(name: str, content: bytes) -> None:
+        try:
+            write_here(page.parent / name, content)
+        except OSError as error:
+            raise UserError(f"--out: got {page.parent / name}, which cannot be written: {error.strerror}") from None
+
+    groups = group_runs(runs)
+    write(f"{table_prefix}runs.csv", tables.runs_csv(runs))
+    write(f"{table_prefix}groups.csv", tables.groups_csv(groups))
+    write(f"{table_prefix}curves.csv", tables.curves_csv(runs))
+    write(f"{table_prefix}table.tex", latex_table(groups))
+    plots = {}
+    if not why_no_plots:
+        from gosgd.launch.report.charts import paper_figures, pictures
+
+        plots = dict(pictures(runs))
+        if len(runs) > 1 or runs[0].planned:
+            folder = page.with_name(page.stem + FIGURES)
+            if folder.is_symlink() or folder.is_file():  # the run may belong to another user
+                raise UserError(f"--out: got {folder}, which is a link or a file; expected a folder for the figures")
+            folder.mkdir(exist_ok=True)
+            for name, content in paper_figures(groups).items():
+                write(f"{folder.name}/{name}", content)
+    for name, figures in plots.items():
+        for number, picture in enumerate(figures, start=1):
+            stem = f"{page.stem}-{name}" if number == 1 else f"{page.stem}-{name}-{number}"
+            write(f"{stem}.png", picture.png)
+            write(f"{stem}.pdf", picture.pdf)
+    write(page.name, render(runs, plots.items(), why_no_plots).encode(errors="backslashreplace"))
+    return sum(map(len, plots.values()))
+
+
+def render(runs: Sequence[RunData], plots: Iterable[tuple[str, list[Picture]]], why_no_plots: str = "") -> str:
+    """Return the page as HTML."""
+    groups = group_runs(runs)
+    matrices = [(group, pooled([run.confusion for run in group.finished])) for group in groups]
+    return fill_template(
+        Path(__file__).with_name("page.html"),
+        runs=runs,
+        groups=groups,
+        summary=_summary(runs),
+        split=split_of(groups),
+        notes=list(notes(groups)),
+        group_rows=tables.group_rows(groups),
+        group_colors=[color_of(group.number) for group in groups],
+        run_rows=tables.run_rows(groups),
+        run_colors=[color_of(group.number) for group in groups for _ in group.runs],
+        pictures={name: [base64.b64encode(one.png).decode() for one in figures] for name, figures in plots},
+        class_tables=[(group, class_table(matrix)) for group, matrix in matrices if matrix is not None],
+        why_no_plots=why_no_plots,
+        events=[_event(run, event) for run in runs for event in run.events],
+        shown=as_text,
+    )
+
+
+def _summary(runs: Sequence[RunData]) -> str:
+    methods = dict.fromkeys(run.method for run in runs)
+    workers = dict.fromkeys(run.environment.get("workers", run.config.get("run.workers", 1)) for run in runs)
+    sizes = " or ".join(counted(count, "worker") for count in workers)
+    return f"{', '.join(methods)} with {sizes}, {'; '.join(dict.fromkeys(map(_subject, runs)))}"
+
+
+def _subject(run: RunData) -> str:
+    if "script.path" in run.config:
+        return f"script {run.config['script.path']}"
+    return f"{run.config.get('model.name')} on {run.config.get('data.name')}"
+
+
+def _event(run: RunData, event: Line) -> list[str]:
+    """Row of the table of events."""
+    process = f"worker {event['worker']}" if "worker" in event else "server"
+    cause = "".join(f"{name} {event[key]}" for name, key in _CAUSES if key in event)
+    kind, attempt = event["event"].replace("_", " "), str(event.get("attempt", ""))
+    when = f"{run.seconds([event])[0]:.1f}{' (simulated)' if run.is_simulated else ''}"
+    return [run.name, when, process, kind, cause, attempt]

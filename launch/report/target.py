@@ -1,0 +1,73 @@
+"""The quality that `--target` asks for, and the first evaluation of a run that reaches it."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Iterable, Mapping
+from typing import Any, NamedTuple
+
+from gosgd.launch.report.local_models import LOCAL
+from gosgd.trainers.monitor_options import usual_mode
+from gosgd.utils.errors import UserError, describe
+
+_FORM = re.compile(r"\s*(?:test_)?([^<>=\s]+)\s*(>=|<=|=)\s*(\S+?)\s*(%?)\s*")
+
+
+class Target(NamedTuple):
+    """A value that a metric has to reach on held-out data; `local_NAME` is the mean over the local models."""
+
+    metric: str
+    value: float
+    is_maximized: bool
+
+    @classmethod
+    def parse(cls, text: str) -> Target:
+        """Read `accuracy=0.9`, `accuracy=90%`, `loss=0.3`, or `METRIC>=VALUE` and `METRIC<=VALUE` for any metric.
+
+        Raises:
+            UserError: the text has another form, or the better direction of the metric is unknown.
+        """
+        match = _FORM.fullmatch(text)
+        try:
+            value = float(match[3]) / (100 if match[4] else 1) if match else math.nan
+        except ValueError:
+            value = math.nan
+        if match is None or not math.isfinite(value):
+            raise UserError(f"--target: got {describe(text)}, expected METRIC=VALUE, such as accuracy=0.9 or loss=0.3")
+        metric, relation = match[1], match[2]
+        if relation != "=":
+            return cls(metric, value, relation == ">=")
+        mode = usual_mode(metric.removeprefix(LOCAL))
+        if metric.endswith("accuracy") and value > 1:
+            raise UserError(f"--target: got {text}, expected an accuracy of at most 1, such as 0.9 or 90%")
+        if mode is None:
+            raise UserError(
+                f"--target: got the metric {metric}, expected a built-in one such as accuracy or loss; for a custom"
+                f" one, give its direction: '{metric}>={value:g}' or '{metric}<={value:g}'"
+            )
+        return cls(metric, value, mode == "max")
+
+    def __str__(self) -> str:
+        return f"{self.metric}{'>=' if self.is_maximized else '<='}{self.value:.15g}"
+
+    @property
+    def key(self) -> str:
+        """The name of the metric in an evaluation."""
+        return f"test_{self.metric}"
+
+    def first_reaching(self, evaluations: Iterable[dict[str, Any]]) -> dict[str, Any] | None:
+        """Return the first evaluation that is at least as good as the target."""
+        return next(filter(self._is_reached, evaluations), None)
+
+    def _is_reached(self, evaluation: Mapping[str, Any]) -> bool:
+        value = evaluation.get(self.key)
+        return value is not None and (value >= self.value if self.is_maximized else value <= self.value)
+
+    def check(self, evaluations: Iterable[Mapping[str, Any]]) -> None:
+        """Raise a `UserError` if there are evaluations, and none has the metric."""
+        known = {key.removeprefix("test_") for line in evaluations for key in line if key.startswith("test_")}
+        if known and self.metric not in known:
+            is_local = self.metric.removeprefix(LOCAL) in known
+            hint = "; train with run.eval_local=true to evaluate the local models" if is_local else ""
+            raise UserError(f"--target: got the metric {self.metric}, expected one of {', '.join(sorted(known))}{hint}")

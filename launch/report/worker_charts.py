@@ -1,0 +1,229 @@
+"""The plots of single workers. Each function draws one run into a row of panels."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import matplotlib
+import numpy as np
+from matplotlib.ticker import MaxNLocator, PercentFormatter
+
+from gosgd.launch.report import axes
+from gosgd.launch.report.axes import Axes, Figure
+from gosgd.launch.report.curves import curve_of, evaluation_curve
+from gosgd.launch.report.groups import Group
+from gosgd.launch.report.run_reader import Line, RunData, value_of
+from gosgd.launch.report.timeline_chart import draw_timeline
+
+_MOST_RUNS = 6
+_MOST_NAMES = 20
+"""Workers in a legend, and classes on an axis."""
+_EVENT_STYLES = {
+    "failure": ("x", "#c0392b"),
+    "restart": ("^", "#1e8449"),
+    "restart_all": ("^", "#1e8449"),
+    "leave": ("s", "#555"),
+}
+
+
+class WorkerChart(NamedTuple):
+    """A plot with a row of panels for each run that has its data."""
+
+    draw: Callable[..., None]
+    has_data: Callable[[RunData], object]
+    columns: int = 1
+
+    def figures(self, groups: Sequence[Group]) -> list[Figure]:
+        """Draw all runs. Of many runs, draw the first one of the first groups."""
+        by_group = [[run for run in group.runs if self.has_data(run)] for group in groups]
+        runs = [run for own in by_group for run in own]
+        if not runs:
+            return []
+        shown = runs if len(runs) <= _MOST_RUNS else [own[0] for own in by_group if own][:_MOST_RUNS]
+        figure, grid = axes.panels(len(shown), self.columns, 2.7)
+        if len(shown) < len(runs):
+            figure.suptitle(f"{len(shown)} of {len(runs)} runs; gosgd report RUN_DIR shows any other", fontsize=10)
+        for panels, run in zip(grid, shown, strict=True):
+            panels[0].set_title(axes.wrapped(run.name, 100), loc="left")
+            self.draw(run, *panels)
+            axes.legend_beside(panels[-1])
+        return [figure]
+
+
+def _shards(run: RunData, classes: Axes, shares: Axes) -> None:
+    shards = run.shards["shards"]
+    _draw_classes(classes, [shard.get("classes") or [] for shard in shards], run.shards.get("class_names", []))
+    samples = np.array([shard.get("samples") for shard in shards], float)
+    if not np.isnan(samples).any():
+        shares.bar(np.arange(len(shards)) - 0.2, samples / samples.sum(), 0.4, color="#b4bcc6", label="of the samples")
+    if steps := next((line["step_shares"] for line in reversed(run.evaluations) if line.get("step_shares")), None):
+        shares.bar(np.arange(len(steps)) + 0.2, steps, 0.4, color="#44505f", label="of the steps")
+    shares.set_ylabel("share")
+    shares.yaxis.set_major_formatter(PercentFormatter(1.0))
+    for axis in (classes, shares):
+        axis.set(xlabel="worker", xlim=(-0.5, len(shards) - 0.5))
+        axis.xaxis.set_major_locator(MaxNLocator(10, integer=True, min_n_ticks=1))
+
+
+def _draw_classes(axis: Axes, counts: Sequence[Sequence[int]], names: Sequence[str]) -> None:
+    classes = max(map(len, counts))
+    if not classes:
+        axis.text(0.5, 0.5, "The classes of the shards are unknown.", ha="center", transform=axis.transAxes)
+        axis.set_axis_off()
+        return
+    table = np.full((classes, len(counts)), np.nan)
+    for rank, own in enumerate(counts):
+        table[: len(own), rank] = own
+    image = axis.imshow(table, aspect="auto", cmap="Blues", vmin=0, interpolation="nearest")
+    axis.figure.colorbar(image, label="samples")
+    axis.grid(False)
+    axis.set_ylabel("class")
+    if classes <= _MOST_NAMES:
+        labels = names if len(names) == classes else range(classes)
+        axis.set_yticks(range(classes), [axes.wrapped(str(label)[:20], 20) for label in labels], fontsize=8)
+
+
+def _own_models(run: RunData, axis: Axes) -> None:
+    name = "accuracy" if _having("test_accuracy")(run) else "loss"
+    for rank, lines in run.workers.items():
+        if curve := curve_of(run, lines, f"test_{name}"):
+            axis.plot(curve.steps, curve.values, linewidth=1, **_style(run, rank))
+    if curve := evaluation_curve(run, f"test_{name}"):
+        axis.plot(curve.steps, curve.values, color="black", linewidth=2.2, label="consensus")
+    axis.set(xlabel=axes.STEPS, ylabel=f"{run.split} {name}")
+    axes.scale_for(axis, name, [line.get_ydata() for line in axis.get_lines()])
+
+
+def _split(run: RunData, parts: Axes, speeds: Axes, waits: Axes) -> None:
+    _stack_parts(parts, run)
+    _by_time(parts, run, "samples per step")
+    _plot_workers(speeds, run, "exchange.speed")
+    _by_time(speeds, run, "samples/s while computing")
+    speeds.set_ylim(bottom=0)
+    if run.is_simulated:  # `waited_s` is wall-clock time, and the timeline has the simulated waits
+        waits.set_axis_off()
+        axes.legend_beside(speeds)
+        return
+    for rank, lines in run.workers.items():
+        waits.plot(run.seconds(lines[1:]), [*map(_waiting_share, lines, lines[1:])], **_style(run, rank))
+    _by_time(waits, run, "time spent waiting")
+    waits.set_ylim(0, 1)
+    waits.yaxis.set_major_formatter(PercentFormatter(1.0))
+
+
+def _stack_parts(axis: Axes, run: RunData) -> None:
+    """Stack the parts of the steps that have lines of metrics. A worker without a line took no part in that step."""
+    steps: dict[int, dict[int, Line]] = defaultdict(dict)
+    for rank, lines in run.workers.items():
+        for line in lines:
+            if value_of(line, "exchange.part") is not None:
+                steps[line["step"]][rank] = line
+    # The last line of a worker that leaves lies between those of the others.
+    regular = [lines for step, lines in steps.items() if step % run.config.get("run.log_every", 1) == 0]
+    shown = sorted(regular or steps.values(), key=lambda lines: min(run.seconds(lines.values())))
+    times = [0.0, *(min(run.seconds(lines.values())) for lines in shown)]
+    parts = [
+        [lines[rank]["exchange"]["part"] if rank in lines else 0 for lines in [shown[0], *shown]]
+        for rank in run.workers
+    ]
+    axis.stackplot(times, parts, colors=[_style(run, rank)["color"] for rank in run.workers], alpha=0.7, step="pre")
+
+
+def _waiting_share(before: Line, after: Line) -> float:
+    """The fraction of the time between two lines in which a worker waited for sums; NaN across a restart."""
+    waited = [value_of(line, "exchange.waited_s") for line in (before, after)]
+    if None in waited or waited[1] < waited[0] or after["time"] == before["time"]:
+        return math.nan
+    return float((waited[1] - waited[0]) / (after["time"] - before["time"]))
+
+
+def _mass(run: RunData, axis: Axes) -> None:
+    _plot_workers(axis, run, "exchange.mass")
+    for key, style, label in (("ledger.in_flight", "k:", "in flight"), ("ledger.lost", "r-", "lost")):
+        if lines := [line for line in run.evaluations if value_of(line, key)]:
+            axis.plot(run.seconds(lines), [value_of(line, key) for line in lines], style, label=label)
+    _by_time(axis, run, "mass")
+
+
+def _rate(run: RunData, axis: Axes) -> None:
+    _plot_workers(axis, run, "exchange.rho")
+    _plot_workers(axis, run, "exchange.rho_between_hosts", alpha=0.3, label=None)
+    axis.set_ylim(0, 1.1 * axis.get_ylim()[1])
+    _by_time(axis, run, "messages per step")
+
+
+def _period(run: RunData, axis: Axes) -> None:
+    _plot_workers(axis, run, "exchange.period")
+    axis.set_ylim(0, 1.1 * axis.get_ylim()[1])
+    _by_time(axis, run, "period (steps)")
+
+
+def _staleness(run: RunData, axis: Axes) -> None:
+    _plot_workers(axis, run, "exchange.staleness_mean")
+    _plot_workers(axis, run, "exchange.staleness_max", alpha=0.3, label=None)
+    _by_time(axis, run, "staleness (steps)")
+
+
+def _pace(run: RunData, speeds: Axes, exchanges: Axes) -> None:
+    _plot_workers(speeds, run, "samples_per_second")
+    speeds.set_ylim(bottom=0)
+    _by_time(speeds, run, "samples/s of a worker")
+    _plot_workers(exchanges, run, "exchange.longest_ms")
+    axes.scale_for(exchanges, "time", [line.get_ydata() for line in exchanges.get_lines()])
+    _by_time(exchanges, run, "longest exchange (ms)")
+
+
+def _faults(run: RunData, axis: Axes) -> None:
+    for rank, lines in run.workers.items():
+        axis.plot(run.seconds(lines), [rank] * len(lines), "|", color="#9aa5b1", markersize=7)
+    for kind, (marker, color) in _EVENT_STYLES.items():
+        if events := [event for event in run.events if event["event"] == kind]:
+            rows = [event.get("worker", -1) for event in events]
+            axis.plot(run.seconds(events), rows, marker, color=color, markersize=8, label=kind.replace("_", " "))
+    ranks = sorted({event.get("worker", -1) for event in run.events} | {*run.workers})
+    axis.set_yticks(ranks, ["server" if rank < 0 else f"worker {rank}" for rank in ranks])
+    axis.set_ylim(max(ranks) + 0.6, min(ranks) - 0.6)
+    _by_time(axis, run, "")
+
+
+def _by_time(axis: Axes, run: RunData, label: str) -> None:
+    axis.set(xlabel=axes.SIMULATED_TIME if run.is_simulated else axes.TIME, ylabel=label)
+    axes.mark_failures(axis, run)
+
+
+def _style(run: RunData, rank: int) -> dict[str, Any]:
+    """Return the colour and label of a worker. No two workers have one colour, and none has that of a group."""
+    index, count = list(run.workers).index(rank), len(run.workers)
+    few = matplotlib.colormaps["Dark2"]
+    color = few(index) if count <= few.N else matplotlib.colormaps["turbo"]((index + 1) / count)
+    is_named = index % math.ceil(count / _MOST_NAMES) == 0
+    return {"color": color, "label": f"worker {rank}" if is_named else None}
+
+
+def _plot_workers(axis: Axes, run: RunData, key: str, **style: Any) -> None:
+    """Draw a value of each worker by time."""
+    for rank, lines in run.workers.items():
+        kept = [line for line in lines if value_of(line, key) is not None]
+        axis.plot(run.seconds(kept), [value_of(line, key) for line in kept], **_style(run, rank) | style)
+
+
+def _having(key: str) -> Callable[[RunData], bool]:
+    """Return the test whether the metrics of a run's workers contain a key."""
+    return lambda run: any(value_of(line, key) is not None for line in run.worker_lines)
+
+
+CHARTS = {
+    "timeline": WorkerChart(draw_timeline, lambda run: run.timelines),
+    "shards": WorkerChart(_shards, lambda run: run.shards.get("shards"), columns=2),
+    "own-models": WorkerChart(_own_models, _having("test_loss")),
+    "split": WorkerChart(_split, _having("exchange.part"), columns=3),
+    "mass": WorkerChart(_mass, _having("exchange.mass")),
+    "rate": WorkerChart(_rate, _having("exchange.rho")),
+    "period": WorkerChart(_period, _having("exchange.period")),
+    "staleness": WorkerChart(_staleness, _having("exchange.staleness_mean")),
+    "pace": WorkerChart(_pace, lambda run: run.workers and not run.is_simulated, columns=2),
+    "faults": WorkerChart(_faults, lambda run: run.events),
+}

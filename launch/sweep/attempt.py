@@ -1,0 +1,68 @@
+"""The process that trains one run of a sweep, as `gosgd train` does, and records how that has ended.
+
+Its arguments are the folder, the name of the run, and the process id of the sweep. A task of a job array has no such
+process, and updates the comparison itself.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+from gosgd.launch.errors import DONE, FAILED, RunDivergedError, RunFailedError, report
+from gosgd.launch.jobs.yaml_program import YamlProgram
+from gosgd.launch.process_setup import PR_SET_PDEATHSIG, prctl, restore_python_path
+from gosgd.launch.rendezvous.launch_targets import Place, launch
+from gosgd.launch.sweep.runs import State, SweepRun, locked
+from gosgd.utils.errors import UserError
+
+_POLL_S = 0.1
+_EXIT_CODES = {State.FINISHED: DONE, State.DIVERGED: FAILED, State.FAILED: FAILED}
+
+
+def main(arguments: Sequence[str]) -> int:
+    """Train the run unless it has a result. The exit code is EX_TEMPFAIL if it was interrupted."""
+    folder, name, *sweep_pid = arguments
+    restore_python_path()
+    run = SweepRun(Path(folder), name)
+    if sweep_pid:
+        prctl(PR_SET_PDEATHSIG, signal.SIGTERM)  # the workers save and end if the sweep is killed
+        if os.getppid() != int(sweep_pid[0]):
+            return os.EX_TEMPFAIL
+        _append_output_to(run.log)
+    with locked(run.lock):
+        while run.directory.locked() or run.directory.running() is not None:  # a job of an earlier command
+            time.sleep(_POLL_S)
+        if not run.state().is_final:
+            _train(run)
+    state = run.state()
+    if not sweep_pid and state in _EXIT_CODES:
+        from gosgd.launch.sweep.comparison import update_comparison
+
+        update_comparison(run.folder)
+    return _EXIT_CODES.get(state, os.EX_TEMPFAIL)
+
+
+def _train(run: SweepRun) -> None:
+    sys.argv = ["gosgd", "train", str(run.job_file), "--resume", "auto"]  # env.json records how to repeat the run
+    try:
+        run.record_start()
+        launch(lambda: YamlProgram(config=str(run.job_file), overrides=[], workers=None, resume="auto"), Place())
+    except Exception as error:
+        report(error)
+        reason = str(error) if isinstance(error, UserError | RunFailedError) else repr(error)
+        run.record_failure(reason, diverged=isinstance(error, RunDivergedError))
+
+
+def _append_output_to(log: Path) -> None:
+    with log.open("a") as file:
+        for descriptor in (1, 2):
+            os.dup2(file.fileno(), descriptor)
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,356 @@
+"""Expands a YAML file and a command line to the configurations of a sweep.
+
+The file is that of a job, with five additional keys. `base` names a job that the file changes, `variants` has named
+changes, and `sweep` has a list of values for each key. They apply in this order, and the command line comes last.
+`target` is the default of `--target`. `tune`, in the file or in a variant, has the values to search on validation data.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import itertools
+import math
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from gosgd.configs.inheritance import merged as merged
+from gosgd.configs.loader import Loaded, bundled_sweeps, dump_value, flatten, read_document, validate
+from gosgd.configs.overrides import override
+from gosgd.configs.yaml_document import Document, parse
+from gosgd.launch.process_setup import add_working_directory_to_path
+from gosgd.launch.report.local_models import LOCAL
+from gosgd.launch.report.run_reader import Tuning
+from gosgd.launch.report.target import Target
+from gosgd.launch.sweep.values import MOST_RUNS, Axis, parse_axis
+from gosgd.trainers.config import Run, evaluates_local_models
+from gosgd.trainers.torch_settings.rng_state import seed_all
+from gosgd.utils.errors import ConfigError, KeyPath, UserError, describe, dotted, suggestion
+
+Settings = dict[str, Any]
+_Point = list[tuple[Axis, str]]
+
+_VARIANT = "variant"
+_TUNE = "tune"
+_SEED = "seed"
+_SPLIT = "data.held_out"
+_SWEEP_KEYS = ("base", "variants", "sweep", "target", _TUNE)
+_LONGEST_PART = 40
+_LONGEST_NAME = 120
+
+
+@dataclass(frozen=True)
+class Combination:
+    """The configuration of one run.
+
+    Attributes:
+        name: proposed for its run directory.
+        settings: the swept keys with their values.
+        target: of the command line or the file.
+        lacks_eval_every: whether the sweep may choose `run.eval_every`.
+        tests_best_model: whether the sweep evaluates the model of `train.monitor` on test data after the training.
+        search: for the values of `tune`. Until it has ended, `loaded` has the first ones.
+        alternatives: the configuration with each candidate of the search.
+        tuning: the result of the search.
+    """
+
+    name: str
+    loaded: Loaded[Run]
+    settings: Settings = field(default_factory=dict)
+    variant: str | None = None
+    target: Target | None = None
+    lacks_eval_every: bool = False
+    tests_best_model: bool = False
+    search: Search | None = None
+    alternatives: Sequence[Loaded[Run]] = ()
+    tuning: Tuning = field(default_factory=Tuning)
+
+
+class Candidate(NamedTuple):
+    """A point of a `tune` grid, with a run on validation data for each tuning seed."""
+
+    values: Settings
+    trials: list[Combination]
+
+
+@dataclass(frozen=True, eq=False)
+class Search:
+    """The grid search that all seeds of a variant share. Each combination of other swept values has its own."""
+
+    name: str
+    candidates: list[Candidate]
+
+
+def combinations(config: str, words: Sequence[str], target: Target | None = None) -> list[Combination]:
+    """Return all combinations. As in nested loops, the last key changes fastest.
+
+    Args:
+        config: a YAML file or the name of a recipe.
+        words: `key=a,b` each.
+        target: replaces that of the file.
+
+    Raises:
+        UserError: the file, a word or a combination is invalid, or two combinations are equal.
+    """
+    add_working_directory_to_path()
+    seed_all(0)  # an override imports the component that it names
+    file = _SweepFile(config, target)
+    by_key = file.axes() | _axes_of(words)
+    if "run.dir" in by_key:
+        raise UserError("run.dir cannot be set in a sweep; use --out DIR, in which each run gets its own directory")
+    variants = file.variants(by_key.pop(_VARIANT, None))
+    axes = sorted(by_key.values(), key=lambda axis: axis.place is None)
+    grids = {variant: file.grid(variant, by_key) for variant in variants}
+    count = sum(math.prod(len(axis.values) for axis in [*axes, *grids[variant]]) for variant in variants)
+    if count > MOST_RUNS:
+        raise UserError(f"got {count:,} combinations, expected at most {MOST_RUNS:,}; sweep over fewer keys or values")
+    found = [one for variant in variants for one in _of_variant(file, variant, axes, grids[variant])]
+    _check_distinct(found)
+    return found
+
+
+def _points(axes: Sequence[Axis]) -> list[_Point]:
+    return [list(zip(axes, values, strict=True)) for values in itertools.product(*(axis.values for axis in axes))]
+
+
+def _swept(point: _Point) -> Settings:
+    return {axis.key: parse(value, str).data for axis, value in point if axis.swept}
+
+
+def _of_variant(
+    file: _SweepFile, variant: str | None, axes: Sequence[Axis], grid: Sequence[Axis]
+) -> Iterator[Combination]:
+    tuned = [axis for axis in grid if axis.key != _SEED]
+    seeds = _points([axis for axis in grid if axis.key == _SEED])
+    searches: dict[str, Search] = {}
+    for point in _points(axes):
+        if not tuned:
+            yield file.combination(variant, point)
+            continue
+        shared = [(axis, value) for axis, value in point if axis.key != _SEED]
+        if repr(shared) not in searches:
+            candidates = []
+            for own in _points(tuned):
+                trials = [file.combination(variant, _with_tuned(shared, own + seed), is_trial=True) for seed in seeds]
+                candidates.append(Candidate(_swept(own), trials))
+            _check_distinct([trial for candidate in candidates for trial in candidate.trials])
+            searches[repr(shared)] = Search(_name(variant, _swept(shared)), candidates)
+        unnamed = _points([axis._replace(swept=False) for axis in tuned])
+        runs = [file.combination(variant, _with_tuned(point, own)) for own in unnamed]
+        yield replace(runs[0], search=searches[repr(shared)], alternatives=[run.loaded for run in runs])
+
+
+def _with_tuned(point: _Point, tuned: _Point) -> _Point:
+    """Add tuned values so that a whole section never replaces a value inside it."""
+    sections = tuple(f"{axis.key}." for axis, _ in tuned)
+    return sorted([*point, *tuned], key=lambda setting: setting[0].key.startswith(sections))
+
+
+def _check_distinct(runs: Sequence[Combination]) -> None:
+    found: dict[tuple[str, ...], Combination] = {}
+    for combination in runs:
+        configs = tuple(loaded.config.model_dump_json() for loaded in combination.alternatives or [combination.loaded])
+        first = found.setdefault(configs, combination)
+        if first is not combination:
+            raise UserError(
+                f"got the same configuration for the runs {first.name} and {combination.name}, expected different"
+                " ones; remove a repeated value, or the setting that overrides their difference"
+            )
+
+
+@contextlib.contextmanager
+def errors_of_run(name: str) -> Iterator[None]:
+    """Add the name of a run to the message of a mistake."""
+    try:
+        yield
+    except UserError as error:
+        raise UserError(f"run {name}: {error}") from error
+
+
+def _axes_of(words: Sequence[str]) -> dict[str, Axis]:
+    axes: dict[str, Axis] = {}
+    for axis in map(parse_axis, words):
+        earlier = axes.pop(axis.key, None)
+        if earlier is not None and earlier.swept:
+            raise UserError(f"got {axis.key} twice, expected all its values in one list: {axis.key}=a,b,c")
+        axes[axis.key] = axis
+    return axes
+
+
+class _SweepFile:
+    """The YAML file or the recipe of a sweep."""
+
+    def __init__(self, source: str, target: Target | None) -> None:
+        file = source if Path(source).is_file() else bundled_sweeps().get(source, source)
+        self._path, self._text, self._document = read_document(file, Run)
+        self._target = target or self._read_target()
+        self._job = self._base()
+        own = {key: value for key, value in self._document.data.items() if key not in _SWEEP_KEYS}
+        for key in own:
+            if key.partition(".")[0] not in Run.model_fields:
+                known = [*_SWEEP_KEYS, *Run.model_fields]
+                hint = suggestion(key, known) or f", expected one of {', '.join(known)}"
+                raise ConfigError(f"{self._place((key,))}: {key}: got an unknown key{hint}")
+        self._change(self._job, own, ())
+        self._tunes = any(self.grid(variant, {}) for variant in self.variants(None))
+
+    def axes(self) -> dict[str, Axis]:
+        """Return the lists under `sweep`."""
+        lists = self._mapping(("sweep",), "a list for each key, as in seed: [0, 1]")
+        return {key: self._axis(("sweep",), key, values, "seed: [0, 1]") for key, values in lists.items()}
+
+    def grid(self, variant: str | None, given: dict[str, Axis]) -> list[Axis]:
+        """Return the lists under `tune` for a variant, except the keys that the command line sets.
+
+        Args:
+            given: the axes of the section `sweep` and of the command line.
+        """
+        example = "optimizer.lr: [0.03, 0.1]"
+        sections: list[KeyPath] = [(_TUNE,)]
+        if variant is not None and _TUNE in self._variant(variant):
+            sections.append(("variants", variant, _TUNE))
+        axes: dict[str, Axis] = {}
+        for section in sections:
+            for key, values in self._mapping(section, f"a list for each key, as in {example}").items():
+                if values is None and key in axes:
+                    del axes[key]
+                else:
+                    axes[key] = self._axis(section, key, values, example)
+        for key, axis in axes.items():
+            if key in (_SPLIT, "run.dir", "train.monitor", "train.monitor.metric", "train.monitor.mode"):
+                raise ConfigError(f"{axis.place}: tune: got {key}, expected a hyperparameter; remove it from tune")
+            if key != _SEED and key in given and given[key].place is not None:
+                raise ConfigError(f"{axis.place}: got {key} in both tune and sweep, expected it in one of them")
+        return [axis for key, axis in axes.items() if key == _SEED or key not in given]
+
+    def _axis(self, section: KeyPath, key: str, values: Any, example: str) -> Axis:
+        if not isinstance(values, list) or not values:
+            raise self._error((*section, key), values, f"a list of values, as in {example}")
+        return Axis(key, [dump_value(value) for value in values], place=self._place((*section, key)))
+
+    def _variant(self, name: str) -> Settings:
+        return self._mapping(("variants", name), "settings, as in {optimizer.lr: 0.01}")
+
+    def variants(self, chosen: Axis | None) -> Sequence[str | None]:
+        """Return the names of all variants or of the chosen ones. A file without variants has one without a name."""
+        names = list(self._mapping(("variants",), "overrides for each variant name, as in slow: {optimizer.lr: 0.01}"))
+        if chosen is None:
+            return names if names else [None]
+        wanted = [value.strip("'\"") for value in chosen.values]
+        for name in wanted:
+            if name not in names:
+                expected = f"one of {', '.join(names)}" if names else "a file with `variants`"
+                raise ConfigError(f"{_VARIANT}: got {describe(name)}, expected {expected}")
+        return wanted
+
+    def combination(self, variant: str | None, values: _Point, is_trial: bool = False) -> Combination:
+        """Return the job with the change of a variant and one value for each key."""
+        job = _copy(self._job)
+        if variant is not None:
+            change = {key: value for key, value in self._variant(variant).items() if key != _TUNE}
+            self._change(job, change, ("variants", variant))
+        for axis, value in values:
+            _assign(job, axis.key, value, axis.place)
+        settings = _swept(values)
+        name = _name(variant, settings)
+        asks_for_validation = any(axis.key == _SPLIT and "validation" in value for axis, value in values)
+        reports_test = self._tunes and not is_trial and not asks_for_validation
+        with errors_of_run(name):
+            loaded = validate(self._path, self._text, job, Run)
+            run = loaded.config
+            tests_best_model = reports_test and run.train.monitor is not None
+            implied = self._implied_by_target(run, is_trial)
+            if is_trial or tests_best_model:  # neither `tune` nor `train.monitor` may select on test data
+                implied[_SPLIT] = "validation"
+            elif reports_test:
+                implied[_SPLIT] = "test"
+            for key, value in implied.items():
+                _assign(job, key, value, str(self._path))
+                loaded = validate(self._path, self._text, job, Run)
+        lacks_eval_every = "eval_every" not in run.run.model_fields_set
+        return Combination(name, loaded, settings, variant, self._target, lacks_eval_every, tests_best_model)
+
+    def _implied_by_target(self, run: Run, is_trial: bool) -> dict[str, str]:
+        if self._target is None or not self._target.metric.startswith(LOCAL):
+            # Evaluating every local model can cost more than the training, and cannot change the selection.
+            return {"run.eval_local": "null"} if is_trial and run.run.eval_local else {}
+        if evaluates_local_models(run):
+            return {}
+        if run.run.eval_local is False:
+            raise UserError(f"run.eval_local: got false, expected true for the target {self._target}")
+        return {"run.eval_local": "true"}
+
+    def _read_target(self) -> Target | None:
+        text = self._document.data.get("target")
+        try:
+            return None if text is None else Target.parse(str(text))
+        except UserError as error:
+            raise ConfigError(f"{self._place(('target',))}: {str(error).removeprefix('--')}") from None
+
+    def _base(self) -> Document:
+        base = self._document.data.get("base")
+        if base is None:
+            return Document({})
+        if not isinstance(base, str):
+            raise self._error(("base",), base, "a YAML file or the name of a recipe")
+        beside = self._path.parent / base
+        try:
+            return read_document(beside if beside.is_file() else base, Run)[2]
+        except ConfigError as error:
+            raise ConfigError(f"{self._place(('base',))}: base: {error}") from None
+
+    def _change(self, job: Document, change: Settings, at: KeyPath) -> None:
+        """Apply the change that stands at a path of this file. Keys with dots work as on the command line."""
+        sections = {key: value for key, value in change.items() if "." not in key}
+        job.data = merged(job.data, copy.deepcopy(sections))
+        for path, place in self._document.places.items():
+            if path[: len(at)] == at:
+                job.set_place(path[len(at) :], place)
+        for key, value in change.items():
+            if key not in sections:
+                _assign(job, key, dump_value(value), self._place((*at, key)))
+
+    def _mapping(self, path: KeyPath, expected: str) -> Settings:
+        value = self._document.data
+        for key in path:
+            value = value.get(key)
+        if value is not None and not isinstance(value, dict):
+            raise self._error(path, value, expected)
+        return value or {}
+
+    def _place(self, path: KeyPath) -> str:
+        return self._document.place(path)[1]
+
+    def _error(self, path: KeyPath, value: Any, expected: str) -> ConfigError:
+        return ConfigError(f"{self._place(path)}: {dotted(path)}: got {describe(value)}, expected {expected}")
+
+
+def _copy(document: Document) -> Document:
+    copied = Document(copy.deepcopy(document.data))
+    for path, place in document.places.items():
+        copied.set_place(path, place)
+    return copied
+
+
+def _assign(job: Document, key: str, value: str, place: str | None) -> None:
+    """Apply an override. If it comes from a file, errors name its line."""
+    before = dict(job.places)
+    override(job, f"{key}={value}", Run)
+    if place is not None:
+        for path, _ in job.places.items() - before.items():
+            job.set_place(path, place)
+
+
+def _name(variant: str | None, settings: Settings) -> str:
+    """Return a name such as `persyn_lr-0.1_seed-0`. Only values that do not begin with a word need their key."""
+    parts = [variant] if variant else []
+    for key, value in settings.items():
+        leaves = list(flatten(value).values())
+        if not isinstance(leaves[0], str):
+            leaves.insert(0, key.rpartition(".")[2])
+        parts.append("-".join(map(str, leaves)).replace("e+", "e"))  # 1e+30 must not become 1e-30
+    words = [re.sub(r"[^\w.]+", "-", part, flags=re.ASCII)[:_LONGEST_PART].strip("-.") for part in parts]
+    return "_".join(filter(None, words))[:_LONGEST_NAME] or "base"

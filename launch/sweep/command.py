@@ -1,0 +1,143 @@
+"""The steps of `gosgd sweep`, and its messages."""
+
+from __future__ import annotations
+
+from argparse import Namespace
+from collections import Counter
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from gosgd.launch.errors import DONE, FAILED, say
+from gosgd.launch.output import table
+from gosgd.launch.report.target import Target
+from gosgd.launch.supervisor.fork_server import ForkServer
+from gosgd.launch.sweep.checks import CheckedRun, check_runs
+from gosgd.launch.sweep.combinations import Combination, combinations
+from gosgd.launch.sweep.comparison import read_runs, update_comparison
+from gosgd.launch.sweep.evaluations import evaluate_best_on_test
+from gosgd.launch.sweep.folder import SweepEntry, SweepFolder
+from gosgd.launch.sweep.runs import State
+from gosgd.launch.sweep.scheduler import Machine, Scheduler
+from gosgd.launch.sweep.tuning import select, trials_of
+from gosgd.trainers.data.summary_line import counted, listed
+from gosgd.utils.errors import UserError
+
+Check = Callable[[Sequence[SweepEntry]], list[CheckedRun]]
+Train = Callable[[SweepFolder, Sequence[SweepEntry], Sequence[CheckedRun]], int | None]
+"""Trains runs and returns the signal that has interrupted them or 0. It returns None if it leaves them to SLURM."""
+
+
+def run_here(given: Namespace) -> int:
+    """Check and train the runs that have no result, compare all, and return the exit code."""
+    with ForkServer() as fork_server:
+        folder, wanted = plan(given)
+        machine = Machine.here()
+        gpus = given.gpus_per_run or len(machine.gpus)
+        if gpus > len(machine.gpus):
+            raise UserError(
+                f"--gpus-per-run: got {gpus}, expected at most {len(machine.gpus)}, the number of GPUs on this machine"
+            )
+
+        def train(place: SweepFolder, entries: Sequence[SweepEntry], runs: Sequence[CheckedRun]) -> int:
+            say(_describe(place, entries))
+            return Scheduler(fork_server, machine, given.parallel).train(runs, len(entries))
+
+        return run_sweep(folder, wanted, lambda entries: check_runs(entries, gpus), train, given.dry_run)
+
+
+def plan(given: Namespace) -> tuple[SweepFolder, list[Combination]]:
+    """Return the folder and the combinations of a command line."""
+    workers = [] if given.workers is None else [f"run.workers={given.workers}"]
+    target = None if given.target is None else Target.parse(given.target)
+    wanted = combinations(given.config, [*given.overrides, *workers], target)
+    folder = SweepFolder(given.out or Path("runs", f"{Path(given.config).stem}-sweep"))
+    folder.target = wanted[0].target
+    folder.ignore_changed_files = given.ignore_changed_files
+    folder.tuning_failures = []
+    return folder, wanted
+
+
+def run_sweep(folder: SweepFolder, wanted: Sequence[Combination], check: Check, train: Train, dry_run: bool) -> int:
+    """Train the trials of `tune` if there are any, then the runs of the comparison. Return the exit code."""
+    if trials := trials_of(wanted):
+        tuning = folder.of_trials()
+        entries = tuning.assign(trials, folder.ignore_changed_files)
+        if runs := check(entries):  # a mistake in the later runs must not wait for the trials
+            check(folder.assign(wanted, ignore_changed_files=True))
+        following = f"{counted(len(wanted), 'run')} with the selected values"
+        if dry_run:
+            list_runs(tuning, entries)
+            print(f"after these trials: {following}")
+            return DONE
+        folder.create()
+        with tuning.prepared(entries):
+            interrupted = train(tuning, entries, runs) if runs else 0
+            if interrupted is None:
+                say(f"these are the trials of tune; when they have ended, run the same command again for {following}")
+                return DONE
+            update_comparison(tuning.path, plots=False)
+            if interrupted:
+                say("run the same command again to continue the sweep")
+                return 128 + interrupted
+            wanted, folder.tuning_failures = select(wanted, read_runs([tuning.path]))
+        say(_describe(tuning, entries))
+        for failure in folder.tuning_failures:
+            say(failure)
+        if not wanted:
+            if folder.listed_runs():
+                say(f"the tables in {folder.path} are still those of an earlier command")
+            return FAILED
+    return _train_and_compare(folder, wanted, check, train, dry_run)
+
+
+def _train_and_compare(
+    folder: SweepFolder, wanted: Sequence[Combination], check: Check, train: Train, dry_run: bool
+) -> int:
+    entries = folder.assign(wanted, folder.ignore_changed_files)
+    runs = check(entries)
+    if dry_run:
+        return list_runs(folder, entries)
+    monitored = [entry.run for entry in entries if entry.combination.tests_best_model]
+    with folder.prepared(entries):
+        interrupted = train(folder, entries, runs) if runs else 0
+        if interrupted is None:
+            if monitored:
+                say("when the runs have ended, run the same command again to evaluate their best models on test data")
+            return DONE
+        if not interrupted:
+            for run in monitored:
+                evaluate_best_on_test(run)
+        code = compare(folder, entries)
+    return 128 + interrupted if interrupted else code
+
+
+def list_runs(folder: SweepFolder, entries: Sequence[SweepEntry]) -> int:
+    """Print each run with its state."""
+    print(table([(entry.run.name, entry.run.state().value) for entry in entries], left=2))
+    print(_describe(folder, entries))
+    return DONE
+
+
+def compare(folder: SweepFolder, entries: Sequence[SweepEntry]) -> int:
+    """Write and print the comparison. The exit code is 0 only if every run has finished."""
+    print(update_comparison(folder.path))
+    files = [folder.path / name for name in ("runs.csv", "curves.csv", "table.tex", "report-figures", "report.html")]
+    print("", _describe(folder, entries), *filter(Path.exists, files), sep="\n", flush=True)
+    states = {entry.run.name: entry.run.state() for entry in entries}
+    if others := [run.name for run in folder.runs() if run.name not in states and run.has_begun]:
+        say(
+            f"the comparison leaves out {counted(len(others), 'run')} that an earlier sweep command started in this"
+            f" directory ({listed(others)})"
+        )
+    for state in (State.DIVERGED, State.FAILED):
+        if names := [name for name in states if states[name] is state]:
+            say(f"{state.value}: {listed(names)}")
+    if not all(state.is_final for state in states.values()):
+        say("run the same command again to continue the sweep")
+    return DONE if set(states.values()) == {State.FINISHED} and not folder.tuning_failures else FAILED
+
+
+def _describe(folder: SweepFolder, entries: Sequence[SweepEntry]) -> str:
+    counts = Counter(entry.run.state() for entry in entries)
+    states = ", ".join(f"{counts[state]} {state.value}" for state in State if counts[state])
+    return f"{counted(len(entries), 'run')} in {folder.path}: {states}"

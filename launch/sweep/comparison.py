@@ -1,0 +1,55 @@
+"""Writes the tables and the page that compare the runs of a sweep."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from gosgd.launch.report.file_versions import with_file_versions
+from gosgd.launch.report.page import write_comparison
+from gosgd.launch.report.run_reader import PlannedRun, RunData, read_all, read_planned
+from gosgd.launch.report.target import Target
+from gosgd.launch.sweep.folder import ListedRun, SweepFolder, is_sweep
+from gosgd.launch.sweep.runs import JOBS, State, locked
+
+
+def update_comparison(path: Path, plots: bool = True) -> str:
+    """Write the comparison of the runs of the last command, and return its table.
+
+    Plots take seconds, so they are drawn only when all runs have ended.
+    """
+    with locked(path / JOBS / "comparison-lock"):  # tasks of a job array may end at the same time
+        listed = SweepFolder(path).listed_runs()
+        has_ended = not any(one.run.state() in (State.UNFINISHED, State.PENDING) for one in listed)
+        return write_comparison(read_runs([path]), path, plots=plots and has_ended)
+
+
+def read_runs(paths: Sequence[Path], target: Target | None = None, ignore_changed_files: bool = False) -> list[RunData]:
+    """Read the runs for `gosgd report`. A sweep alone stands for its last command, with variants and failures."""
+    if len(paths) == 1 and is_sweep(paths[0]):
+        folder = SweepFolder(paths[0])
+        runs = read_planned([_planned(listed, folder.tuning_failures) for listed in folder.listed_runs()])
+        target = target or folder.target
+        ignore_changed_files |= folder.ignore_changed_files
+    else:  # the pattern DIR/* also matches the folder of a sweep's logs
+        runs = read_all([path for path in paths if not (path.name == JOBS and is_sweep(path.parent))] or paths)
+    if not ignore_changed_files:
+        runs = with_file_versions(runs)
+    return [replace(run, target=target) for run in runs]
+
+
+def _planned(listed: ListedRun, failures: Sequence[str]) -> PlannedRun:
+    state = listed.run.state()
+    known_only_here = None if state in (State.FINISHED, State.UNFINISHED) else state.value
+    return PlannedRun(
+        listed.run.directory.path,
+        listed.config,
+        listed.settings,
+        listed.variant,
+        known_only_here,
+        listed.run.files(),
+        listed.tuning,
+        listed.run.best_on_test(),
+        [f"warning: {failure}" for failure in failures],
+    )

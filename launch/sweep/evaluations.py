@@ -1,0 +1,56 @@
+"""The evaluations that a sweep adds to its runs: for learning curves, and of monitored models on test data."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from gosgd.configs.loader import Loaded
+from gosgd.gossip.communication.membership.member import Member
+from gosgd.launch.errors import say
+from gosgd.launch.jobs.load_config import import_custom_components, locate_errors
+from gosgd.launch.sweep.combinations import Combination, errors_of_run
+from gosgd.launch.sweep.runs import State, SweepRun
+from gosgd.trainers.config import Run
+from gosgd.trainers.evaluation.final_evaluation import evaluate_final_model
+from gosgd.trainers.evaluation.trained_model import TrainedModel
+from gosgd.trainers.local_step.train_step import step_count, training_batches
+from gosgd.trainers.run_data import data_of_run
+
+_EVALUATIONS = 20
+
+
+def with_learning_curves(combinations: Sequence[Combination]) -> list[Combination]:
+    """Give `run.eval_every` a value in the combinations that lack one."""
+    steps: dict[str, int] = {}
+    completed = []
+    for one in combinations:
+        if not one.lacks_eval_every:
+            completed.append(one)
+            continue
+        run = one.loaded.config
+        duration = run.model_dump_json(include={"data": True, "train": True, "run": {"workers"}})
+        if duration not in steps:
+            with errors_of_run(one.name):
+                steps[duration] = run.train.steps or _steps_of_epochs(one.loaded)
+        options = run.run.model_copy(update={"eval_every": max(1, steps[duration] // _EVALUATIONS)})
+        completed.append(replace(one, loaded=replace(one.loaded, config=run.model_copy(update={"run": options}))))
+    return completed
+
+
+def _steps_of_epochs(loaded: Loaded[Run]) -> int:
+    run = loaded.config
+    import_custom_components(loaded)
+    with locate_errors(loaded, "data"):
+        return step_count(run, training_batches(run, data_of_run(run, None), Member(0, 0), run.run.workers))
+
+
+def evaluate_best_on_test(run: SweepRun) -> None:
+    """Record the test metrics of the model that `train.monitor` has selected, unless they are known."""
+    if run.state() is not State.FINISHED or not run.directory.stored_summary().get("best") or run.best_on_test():
+        return
+    with errors_of_run(run.name):
+        result = evaluate_final_model(TrainedModel(run.directory, best=True), ["data.held_out=test"])
+    for warning in result.warnings:
+        say(f"warning: {run.name}: {warning}")
+    run.record_best_on_test(result.metrics)

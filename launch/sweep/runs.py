@@ -1,0 +1,157 @@
+"""One run of a sweep: its files and its state."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import json
+import os
+from collections.abc import Iterator
+from enum import Enum
+from pathlib import Path
+from typing import Any
+
+from gosgd.configs.loader import load
+from gosgd.launch.jobs.file_digests import recorded_digests, with_changes
+from gosgd.launch.jobs.load_config import stored_config
+from gosgd.trainers.config import Run
+from gosgd.trainers.run_files.run_directory import RunDirectory, read_object
+from gosgd.utils.atomic_files import open_to_append, to_json, write_atomically
+
+JOBS = "jobs"
+
+
+class State(Enum):
+    """How far a run has come. `UNFINISHED` is a run that has been interrupted or is still running."""
+
+    FINISHED = "finished"
+    DIVERGED = "diverged"
+    FAILED = "failed"
+    UNFINISHED = "unfinished"
+    PENDING = "pending"
+
+    @property
+    def is_final(self) -> bool:
+        """Whether a further attempt would not change the result."""
+        return self in (State.FINISHED, State.DIVERGED)
+
+
+class SweepRun:
+    """The files of a run in the folder of a sweep.
+
+    Attributes:
+        job_file: the configuration for `gosgd train`.
+        log: the output of all attempts.
+        lock: is held during an attempt.
+    """
+
+    def __init__(self, folder: Path, name: str) -> None:
+        self.folder = folder
+        self.name = name
+        self.directory = RunDirectory(folder / name)
+        self.job_file = folder / JOBS / f"{name}.yaml"
+        self.log = folder / JOBS / f"{name}.log"
+        self.lock = folder / JOBS / f"{name}.lock"
+        self._record = folder / JOBS / f"{name}.json"
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether a job has used the run directory."""
+        return self.directory.resolved.is_file()
+
+    def config(self) -> Run:
+        """Return the configuration with which the run has trained, or will train.
+
+        Raises:
+            UserError: it is invalid, or a later release wrote the run.
+        """
+        return stored_config(self.directory) or load(self.job_file, [], Run).config
+
+    def may_have_changed_midway(self) -> bool:
+        """Return whether `gosgd train` may have resumed the run with other settings. It then stands for neither."""
+        if not self.has_begun:
+            return False
+        if not self.job_file.is_file():
+            return self.directory.job_number() > 0
+        planned, stored = (identity(load(path, [], Run).config) for path in (self.job_file, self.directory.resolved))
+        # Only `config` gives the keys that an earlier release lacked their values of that time.
+        return planned != stored and planned != identity(self.config())
+
+    def state(self) -> State:
+        """Read the state from the summary, or else from the record of the last attempt."""
+        summary = self.directory.summary_of_last_job()
+        if summary.get("interrupted") is False:
+            return State.DIVERGED if summary.get("diverged") else State.FINISHED
+        if failure := self._failure():
+            return State.DIVERGED if failure["diverged"] else State.FAILED
+        return State.UNFINISHED if self.has_begun else State.PENDING
+
+    def reason(self) -> str:
+        """Return the error that has ended the last attempt, or an empty text."""
+        return str(self._failure().get("reason", ""))
+
+    def _failure(self) -> dict[str, Any]:
+        """Return the recorded failure, unless the run directory has been deleted or resumed since."""
+        failure: dict[str, Any] = read_object(self._record).get("failure") or {}
+        return failure if failure.get("job") == self.directory.job_number() else {}
+
+    def files(self) -> dict[str, str]:
+        """Return the digests of the user's files with which the run has trained. Format 1 has them in the record."""
+        if not self._has_trained():
+            return {}
+        return with_changes(read_object(self._record).get("files", {}), recorded_digests(self.directory))
+
+    def changed_files(self, present: dict[str, str]) -> list[str]:
+        """Return the user's files whose digests differ from those with which the run has trained."""
+        return sorted(name for name, digest in self.files().items() if present.get(name, digest) != digest)
+
+    def _has_trained(self) -> bool:
+        return self.state().is_final or any(self.directory.checkpoints.glob("*/step-*"))
+
+    def record_start(self) -> None:
+        """Forget the last failure, and the digests of format 1 if the training starts from the beginning."""
+        kept = read_object(self._record) if self._has_trained() else {}
+        write_text(self._record, to_json(kept | {"failure": None}, indent=2) + "\n")
+
+    def record_failure(self, reason: str, diverged: bool = False) -> None:
+        """Record why an attempt has ended without a result."""
+        self._update(failure={"reason": reason, "diverged": diverged, "job": self.directory.job_number()})
+
+    def best_on_test(self) -> dict[str, float | None]:
+        """Return the test metrics of the best model, if the sweep has evaluated it."""
+        return dict(read_object(self._record).get("best_on_test", {}))
+
+    def record_best_on_test(self, metrics: dict[str, float]) -> None:
+        """Record the test metrics of the best model."""
+        self._update(best_on_test=metrics)
+
+    def _update(self, **entries: Any) -> None:
+        write_text(self._record, to_json(read_object(self._record) | entries, indent=2) + "\n")
+
+
+def identity(config: Run) -> str:
+    """Return a text that is equal for equal configurations. The folder may have been moved."""
+    return json.dumps(config.model_dump(mode="json", exclude={"run": {"dir"}}), sort_keys=True)
+
+
+def write_text(path: Path, text: str) -> None:
+    """Replace a file atomically."""
+    write_atomically(path, lambda draft: draft.write_text(text))
+
+
+@contextlib.contextmanager
+def locked(path: Path, wait: bool = True) -> Iterator[bool]:
+    """Hold the lock of a file, which forked children do not inherit. Yield False if another process has it."""
+    descriptor = open_to_append(path)
+    try:
+        yield _lock(descriptor, wait)
+    finally:
+        os.close(descriptor)
+
+
+def _lock(descriptor: int, wait: bool) -> bool:
+    try:
+        fcntl.lockf(descriptor, fcntl.LOCK_EX if wait else fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError as error:  # other errors come from file systems without locks, of which each run warns
+        return not isinstance(error, BlockingIOError | PermissionError)
+    return True

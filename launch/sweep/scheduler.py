@@ -1,0 +1,149 @@
+"""Trains the runs of a sweep on this machine, side by side as far as its GPUs, CPUs and memory allow."""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from collections import deque
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from gosgd.gossip.runtime.devices.device_assignment import find_accelerators
+from gosgd.launch.jobs.resources import Resources
+from gosgd.launch.supervisor.exit_message import describe_exit
+from gosgd.launch.supervisor.fork_server import ForkServer, ProcessSpec
+from gosgd.launch.supervisor.interruption import Interruption
+from gosgd.launch.sweep import attempt
+from gosgd.launch.sweep.checks import CheckedRun
+from gosgd.launch.sweep.progress import SweepProgress
+from gosgd.launch.sweep.runs import State, SweepRun
+from gosgd.utils.usable_memory import free_memory
+from gosgd.utils.usable_processors import CPUS, usable_processors
+
+_POLL_S = 0.05
+_VISIBLE = "CUDA_VISIBLE_DEVICES"
+
+
+class Machine(NamedTuple):
+    """What the runs share.
+
+    Attributes:
+        gpus: as CUDA_VISIBLE_DEVICES names them.
+        divisible: False for other accelerators, all of which every run sees.
+    """
+
+    cpus: int
+    memory: int
+    gpus: Sequence[str] = ()
+    divisible: bool = True
+
+    @classmethod
+    def here(cls) -> Machine:
+        """Describe this machine. This initialises CUDA, so the fork server must exist already."""
+        found = find_accelerators()
+        visible = os.environ.get(_VISIBLE) if found.kind == "cuda" else None
+        gpus = [visible.split(",")[index].strip() if visible else str(index) for index in found.names]
+        return cls(usable_processors(), free_memory(), gpus, divisible=found.kind in ("cpu", "cuda"))
+
+    def has_room_for(self, runs: Sequence[Resources]) -> bool:
+        """Return whether runs can train at the same time. A GPU counts as one CPU, so that it is rarely left idle."""
+        return (
+            self.divisible
+            and sum(run.gpus for run in runs) <= len(self.gpus)
+            and sum(run.gpus or run.cpus for run in runs) <= self.cpus
+            and sum(run.memory for run in runs) <= self.memory
+        )
+
+    def cpu_share(self, needs: Resources, most_runs: int) -> int:
+        """Return the CPUs of a run if the machine is filled with up to `most_runs` runs of its size."""
+        runs = 1
+        while runs < most_runs and self.has_room_for([needs] * (runs + 1)):
+            runs += 1
+        return self.cpus // runs
+
+
+class _Running(NamedTuple):
+    run: SweepRun
+    needs: Resources
+    gpus: list[str]
+
+
+class Scheduler:
+    """Starts each run as a process of its own.
+
+    Args:
+        fork_server: saves each run the imports. It must be older than the first import of the user's code.
+        parallel: the largest number of runs at a time, or None for as many as fit.
+    """
+
+    def __init__(self, fork_server: ForkServer, machine: Machine, parallel: int | None = None) -> None:
+        self._fork_server = fork_server
+        self._machine = machine
+        self._parallel = parallel
+        self._running: dict[int, _Running] = {}
+        if machine.gpus:
+            fork_server.close()  # drivers do not survive a fork
+
+    def train(self, runs: Sequence[CheckedRun], total: int) -> int:
+        """Make one attempt at each run. Return the signal that has interrupted this, or 0.
+
+        Args:
+            total: number of runs in the sweep, including those that have a result.
+        """
+        waiting = deque(runs)
+        most_runs = min(len(runs), self._parallel or len(runs))
+        with Interruption() as interruption, SweepProgress(total - len(runs), total) as progress:
+            try:
+                while (waiting or self._running) and not interruption.signal:
+                    while waiting and self._can_start(waiting[0].needs):
+                        self._start(waiting.popleft(), most_runs, progress)
+                    time.sleep(_POLL_S)
+                    self._collect(progress, interruption)
+                    progress.update()
+            finally:
+                self._stop(progress, interruption)
+        return interruption.signal
+
+    def _can_start(self, needs: Resources) -> bool:
+        if not self._fork_server.ready or len(self._running) == self._parallel:
+            return False
+        others = [running.needs for running in self._running.values()]
+        return not others or self._machine.has_room_for([*others, needs])
+
+    def _start(self, checked: CheckedRun, most_runs: int, progress: SweepProgress) -> None:
+        run, needs = checked
+        used = {gpu for running in self._running.values() for gpu in running.gpus}
+        gpus = [gpu for gpu in self._machine.gpus if gpu not in used][: needs.gpus]
+        environment = {_VISIBLE: ",".join(gpus)} if gpus else {}
+        environment[CPUS] = str(self._machine.cpu_share(needs, most_runs))
+        arguments = [str(run.folder.absolute()), run.name, str(os.getpid())]
+        nowhere = Path(os.devnull)  # the process appends to its log
+        progress.started(run, gpus)
+        spec = ProcessSpec("gosgd-train", attempt.__name__, arguments, environment, nowhere, nowhere)
+        self._running[self._fork_server.start(spec)] = _Running(run, needs, gpus)
+
+    def _collect(self, progress: SweepProgress, interruption: Interruption) -> None:
+        for pid in list(self._running):
+            has_ended, status = os.waitpid(pid, os.WNOHANG)
+            if not has_ended:
+                continue
+            run = self._running.pop(pid).run
+            code = os.waitstatus_to_exitcode(status)
+            was_stopped = interruption.signal or code == os.EX_TEMPFAIL
+            if not was_stopped and run.state() in (State.UNFINISHED, State.PENDING):
+                run.record_failure(f"its launcher {describe_exit(code)}")
+            progress.ended(run)
+
+    def _stop(self, progress: SweepProgress, interruption: Interruption) -> None:
+        """Let the runs save and end. A further signal is passed on too, and ends their workers at once."""
+        passed_on = None
+        while self._running:
+            if passed_on != interruption.repeated:
+                passed_on = interruption.repeated
+                for pid in self._running:
+                    os.kill(pid, signal.SIGTERM)
+                    os.kill(pid, signal.SIGCONT)  # a stopped process handles no signal
+            time.sleep(_POLL_S)
+            self._collect(progress, interruption)
