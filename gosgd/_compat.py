@@ -104,6 +104,7 @@ MOVED = {
     "gossip.runtime.kinds.legacy:GossipSupervision": "Pushing",
     "gossip.runtime.kinds.legacy:RejoiningSupervision": "Rejoining",
     "gossip.runtime.kinds.legacy:Supervision": "Kind",
+    "trainers.evaluation.sharded_evaluation:gather_at_step": "gossip.runtime.kinds.legacy:gather_at_step",
 }
 
 _PREFIX = "gosgd."

@@ -10,7 +10,7 @@ import os
 import time
 from collections.abc import Sequence
 from types import FrameType
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import nn
@@ -18,7 +18,6 @@ from torch import nn
 from gosgd import gossip
 from gosgd.gossip.communication.membership.member import Member
 from gosgd.gossip.methods.balanced_sync.membership import StoppedError
-from gosgd.gossip.methods.collective import Collective
 from gosgd.gossip.methods.replication import Replication
 from gosgd.gossip.runtime.health.recovery import DivergedError
 from gosgd.gossip.runtime.job import Job
@@ -132,9 +131,10 @@ class Worker:
         )
         task = tasks.build(run.task, self.data)
         self.local: LocalTrainer
-        if isinstance(self.exchange, gossip.BalancedSync):
+        if self.exchange.kind.divides_batches:
+            balanced = cast(gossip.BalancedSync, self.exchange)
             self.local = BalancedTrainer(
-                self.exchange, run, model, batches, self.data.batch_size, regularizers, profile, task
+                balanced, run, model, batches, self.data.batch_size, regularizers, profile, task
             )
             self.exchange.overlap(self.local.optimizer)
         elif replication is None:
@@ -406,7 +406,10 @@ class Worker:
         if personal is not None:
             personal.save_final()
         exchange.publish()
-        last = self._leave_exchange(patience, stay=not interrupted)
+        all_leave = self._position >= self.local.steps or (self._monitor is not None and self._monitor.stops_together)
+        last = exchange.evaluate_and_leave(
+            self._evaluation.evaluate_final_sharded, all_leave, patience, not interrupted
+        )
         if last:
             if personal is not None:
                 personal.take_those_of_worker_0()
@@ -423,16 +426,3 @@ class Worker:
                 raise
         self._shard.agree(0)  # the job is over for all shards, or for none
         exchange.release(last)
-
-    def _leave_exchange(self, timeout_s: float, stay: bool) -> bool:
-        """Return whether this worker has the final model. Synchronous workers evaluate it before they disconnect."""
-        exchange = self.exchange
-        if isinstance(exchange, Collective):
-            with exchange.keeping_group():
-                last = exchange.leave(timeout_s, stay)
-                self._evaluation.evaluate_final_sharded(holds_consensus=last)
-            return last
-        all_leave = self._position >= self.local.steps or (self._monitor is not None and self._monitor.stops_together)
-        if isinstance(exchange, gossip.BalancedSync) and all_leave:
-            self._evaluation.evaluate_final_sharded(holds_consensus=True)
-        return exchange.leave(timeout_s, stay)

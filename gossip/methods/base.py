@@ -1,6 +1,6 @@
 """Base class of the exchange methods: the life cycle of one worker in a job.
 
-Each method is one file with its options and its `Exchange`, registered under its name in YAML (`exchange.method`).
+Each method is one file or package with its options and its `Exchange`, registered under its `exchange.method`.
 """
 
 from __future__ import annotations
@@ -21,32 +21,26 @@ from torch.utils.hooks import RemovableHandle
 from typing_extensions import Self
 
 from gosgd.configs.component_registry import Registry
-from gosgd.gossip.communication.membership.job_view import JobView
-from gosgd.gossip.communication.membership.member import Finish, JobPhase, Member
+from gosgd.gossip.communication.membership.member import Finish, Member
 from gosgd.gossip.communication.membership.published_weights import Published, Publisher
 from gosgd.gossip.communication.queue.mass import share_out
 from gosgd.gossip.communication.transports.base import Transport
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
+from gosgd.gossip.methods.exchange_runtime import ExchangeRuntime, reserve_shared_memory
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.runtime.added_tensor_search import AddedTensorSearch
 from gosgd.gossip.runtime.consensus.consensus_reader import ConsensusReader
-from gosgd.gossip.runtime.consensus.publishing import Publishing
 from gosgd.gossip.runtime.health.recovery import Replacement
-from gosgd.gossip.runtime.health.weight_guard import WeightGuard
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.runtime.kinds.base import Kind
 from gosgd.gossip.runtime.kinds.flags import flags_of, with_flags
 from gosgd.gossip.runtime.lifecycle.hooks import after_each_step, before_training_pass
 from gosgd.gossip.runtime.lifecycle.listener import Listener, StoppedByPeer, listener_of
-from gosgd.gossip.runtime.lifecycle.shared_memory_space import make_room, shared_memory
 from gosgd.gossip.runtime.lifecycle.startup import check_models
-from gosgd.gossip.runtime.tracer import Tracer
-from gosgd.gossip.weights.added_tensors import AddedTensors
 from gosgd.gossip.weights.consensus_error import Consensus
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.gossip.weights.sharded_replicas import Shard, find_shard
-from gosgd.gossip.weights.weight_checks import CHECKED_EVERY, WeightChecks
 from gosgd.utils.errors import UserError
 
 log = logging.getLogger("gosgd")
@@ -124,7 +118,136 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
     """Whether this worker's model is the consensus model. After `close` this is true on exactly one worker, or
     on one worker of every host if hosts can join the job (`--listen`)."""
 
-    # ---- construction
+    # ---- Every method implements these two.
+
+    @abstractmethod
+    def step(self) -> None:
+        """Call `count_step`, then exchange with other workers. The training loop calls this after each update."""
+
+    @abstractmethod
+    def _leave(self, timeout_s: float) -> bool:
+        """Run the method's final exchange, and return whether this worker now holds the consensus model."""
+
+    # ---- A method may also override these.
+
+    def start(self, steps: int = 0, interrupted: Callable[[], bool] = lambda: False) -> bool:
+        """Join the job. The first forward pass in training mode calls this if the training loop does not.
+
+        Args:
+            steps: number of local steps already taken, when resuming.
+            interrupted: ends the wait for other workers when it returns True.
+
+        Returns:
+            Whether the weights and the step count were received from another worker.
+
+        Raises:
+            UserError: another worker has a different model.
+        """
+        self._resume(steps)
+        self.status.become_active()
+        self.transport.appear()
+        check_models(self.transport)
+        self._weights_ready()
+        self.flat.forget_gathered()
+        return False
+
+    def _weights_ready(self) -> None:
+        """Hook called once the initial weights are in place. Extend it if the method keeps a copy of them."""
+        self._start_hook.remove()
+        self.flat.write_back()
+        self.tracer.place(self.steps)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state for a checkpoint. It contains no weights, no messages and no mass."""
+        return {"job_step": self.job_step} if self.kind.rejoins else {}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore a state from `state_dict`.
+
+        Raises:
+            UserError: the state belongs to another method.
+        """
+        if state:
+            raise UserError(
+                f"cannot load the state with the keys {sorted(state)} into {type(self).__name__}, which keeps no state;"
+                " is the checkpoint from another method?"
+            )
+
+    def stats(self) -> dict[str, float | None]:
+        """Return communication metrics. Counters are cumulative since `start`."""
+        return {"recoveries": self.recoveries} if self.kind.rejoins else {}
+
+    def wrap(self, model: nn.Module) -> nn.Module:
+        """Return the module that the training loop calls: DDP for `fully_sync`, otherwise the model itself."""
+        return model
+
+    def central(self) -> Tensor | None:
+        """Return the current central variable w~ [D], or None if the method has none."""
+        return None
+
+    def answer(self) -> None:
+        """Process messages without a local step, in a long pause such as an evaluation. This changes the weights."""
+
+    def _stay(self, timeout_s: float) -> None:
+        """Keep exchanging while others train."""
+
+    def _replace_weights(self) -> Replacement:
+        """Replace weights that have diverged by those of the job. Methods whose workers rejoin implement this."""
+        return Replacement.IMPOSSIBLE
+
+    def _open_transport(self) -> Transport:
+        """Open this worker's shared memory and thereby occupy its rank."""
+        return SharedMemory(self.job.directory, self.job.rank, self._vector_spec())
+
+    # ---- A method calls these.
+
+    def count_step(self) -> None:
+        """Count a local step, so that the other workers see it.
+
+        Raises:
+            UserError: the exchange is closed, or the weights are no longer those in its vector.
+            DivergedError: see `check_weights`.
+        """
+        if self._closed:
+            raise UserError("step() was called after close(); build a new exchange to continue training")
+        self._consensus.refuse_in_block("a step")
+        if self.steps == 0 and not self.status.started:
+            self.start()
+        if self.flat.mirrors_outdated:
+            raise UserError(
+                "the flat weight vector was changed but not copied to the lower-precision parameters; call"
+                " exchange.flat.write_back() after every change"
+            )
+        self.flat.check()
+        self.steps += 1
+        self._done += 1
+        self._runtime.after_step(self.steps, self._done, self.exchanges_further_tensors)
+        self._consensus.publish_if_due()
+
+    def _record_move(self, do: str, **fields: Any) -> None:
+        """Record a move of the stacked state that has changed this worker's weights."""
+        self.flat.write_back()
+        self.tracer.move(do, **fields)
+
+    def _record_center(self, center: Tensor) -> None:
+        """Record the central variable with which a resumed job begins."""
+        self.tracer.center(center, self.steps)
+
+    def _check_state(self, state: dict[str, Any], key: str) -> None:
+        """Raise a `UserError` if the state belongs to another method."""
+        if key not in state:
+            raise UserError(
+                f"cannot load the state of {type(self).__name__}: {key!r} is missing from the keys {sorted(state)}; is"
+                " the checkpoint from another method?"
+            )
+
+    def _vector_spec(self, slots: int = 0, wire_dtype: torch.dtype | None = None) -> VectorSpec:
+        blocks = self.options.blocks_of(self.flat.dimension)
+        # Workers with different options cannot read each other's blocks.
+        fingerprint = self.flat.fingerprint ^ self.options.chosen_blocks()
+        return VectorSpec(self.flat.dimension, self.flat.vector.dtype, slots, fingerprint, wire_dtype, blocks)
+
+    # ---- The rest is the facade for training loops and launchers. First, construction.
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
@@ -147,29 +270,19 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         try:
             self.options.check(self.job.workers)
             self.flat = FlatParameters(model, self.options.local_patterns())
-            self._make_room()
+            reserve_shared_memory(self.job, self.kind, self.options, self.flat)
         except ValueError:
             self.job.abort()
             raise
         self._model, *self._other_modules = models
-        try:
-            self.transport = self._open_transport()
-        except (ValueError, OSError):
-            if not self.job.supervised:
-                self.job.directory.release()
-            raise
-
-        self.transport.clock = self.job.clock
-        self.status = self.transport.status
-        self.view = JobView(self.transport, self.job.directory)
-        self.publishing = Publishing(self.transport, self.view, self.flat)
-        self.tracer = Tracer(self.me, self.flat, self.job.workers)
-        self.coordination = self._coordination()
         replace = self._replace_weights if self.kind.rejoins else None
-        self._guard = WeightGuard(self.job, self.flat, replace, self._trains, self.abandon)
-        self._consensus = ConsensusReader(self, self._guard)
-        self._added = AddedTensorSearch(self.job, AddedTensors(self.flat, models))
-        self._checks = WeightChecks(self.flat, self.me.rank)
+        self._runtime = runtime = ExchangeRuntime(
+            self.job, self.flat, models, self._open_transport, replace, self._trains, self.abandon
+        )
+        self.transport, self.status, self.view = runtime.transport, runtime.status, runtime.view
+        self.publishing, self.tracer = runtime.publishing, runtime.tracer
+        self.coordination = self._coordination()
+        self._consensus = ConsensusReader(self, runtime.guard)
 
         self.initial = self._initial_mass()
         self.status.set_initial_mass(self.initial)
@@ -217,30 +330,6 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
             )
         return job
 
-    def _make_room(self) -> None:
-        """Find shared memory for the workers of this host. Without a launcher they may never publish their weights."""
-        if self.kind.steps_together:
-            return
-        job, dimension = self.job, self.flat.dimension
-        in_gpu_memory = self.options.message_memory() == "device" and self.flat.vector.device.type != "cpu"
-        slots = 0 if in_gpu_memory else self.options.message_slots(dimension)
-        processes = len(job.local_ranks) * (job.shard or Shard()).count
-        blocks = self.options.blocks_of(dimension)
-        nbytes = self.flat.vector.nbytes
-        needed = shared_memory(processes, job.directory.capacity, nbytes, slots, self.kind.servers, blocks)
-        if warning := make_room(needed, job.directory, required=job.supervised):
-            log.warning("%s", warning.replace("\n", "; "))
-
-    def _open_transport(self) -> Transport:
-        """Open this worker's shared memory and thereby occupy its rank."""
-        return SharedMemory(self.job.directory, self.job.rank, self._vector_spec())
-
-    def _vector_spec(self, slots: int = 0, wire_dtype: torch.dtype | None = None) -> VectorSpec:
-        blocks = self.options.blocks_of(self.flat.dimension)
-        # Workers with different options cannot read each other's blocks.
-        fingerprint = self.flat.fingerprint ^ self.options.chosen_blocks()
-        return VectorSpec(self.flat.dimension, self.flat.vector.dtype, slots, fingerprint, wire_dtype, blocks)
-
     def _initial_mass(self) -> int:
         """Return a founder's part of the mass. Workers that join later begin without any."""
         # The processes of a sharded worker decide together, because not all of them may have joined before.
@@ -254,22 +343,18 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         """Call `start` before the first local step if the training loop does not. A compiled model starts after it."""
         return before_training_pass(self._model, lambda: self.status.started or self.start())
 
-    # ---- before the start
+    # ---- Before the start
 
     def defer_start(self) -> None:
         """Keep forward passes from calling `start`."""
         self._start_hook.remove()
-
-    def wrap(self, model: nn.Module) -> nn.Module:
-        """Return the module that the training loop calls: DDP for `fully_sync`, otherwise the model itself."""
-        return model
 
     def overlap(self, optimizer: Optimizer) -> None:
         """Overlap communication with gradient computation. Afterwards only `optimizer` may change the weights.
 
         The state of the optimizer is reset if this worker recovers from weights that have diverged.
         """
-        self._guard.recovery.optimizers.add(optimizer)
+        self._runtime.guard.recovery.optimizers.add(optimizer)
         self.watch(optimizer)
 
     def watch(self, optimizer: Optimizer) -> None:
@@ -277,17 +362,22 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
 
         `overlap` includes this. Call it for a wrapper with a state of its own, such as Lookahead.
         """
-        if not any(optimizer is known for known in self._added.tensors.optimizers):
-            self._added.tensors.optimizers.append(optimizer)
+        if not any(optimizer is known for known in self._runtime.added.tensors.optimizers):
+            self._runtime.added.tensors.optimizers.append(optimizer)
 
     @property
     def exchanges_further_tensors(self) -> bool:
         """Whether tensors outside the vector are exchanged too, such as parameters that are unfrozen later."""
-        return self._added.exchanges_them
+        return self._runtime.added.exchanges_them
+
+    @property
+    def further_groups(self) -> AddedTensorSearch:
+        """The exchanged tensors that are not in `flat`."""
+        return self._runtime.added
 
     def exchange_only_vector(self) -> None:
         """Warn about tensors outside the vector instead of exchanging them. Call it before `start`."""
-        self._added = AddedTensorSearch(self.job, self._added.tensors)
+        self._runtime.added = AddedTensorSearch(self.job, self._runtime.added.tensors)
 
     def step_after(self, optimizer: Optimizer) -> None:
         """Call `step()` after every step of `optimizer`, until this worker leaves the job."""
@@ -319,53 +409,6 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         """Set the directory for parameter server checkpoints, and return whether the method writes any."""
         return False
 
-    def state_dict(self) -> dict[str, Any]:
-        """Return the state for a checkpoint. It contains no weights, no messages and no mass."""
-        return {"job_step": self.job_step} if self.kind.rejoins else {}
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore a state from `state_dict`.
-
-        Raises:
-            UserError: the state belongs to another method.
-        """
-        if state:
-            raise UserError(
-                f"cannot load the state with the keys {sorted(state)} into {type(self).__name__}, which keeps no state;"
-                " is the checkpoint from another method?"
-            )
-
-    def _check_state(self, state: dict[str, Any], key: str) -> None:
-        """Raise a `UserError` if the state belongs to another method."""
-        if key not in state:
-            raise UserError(
-                f"cannot load the state of {type(self).__name__}: {key!r} is missing from the keys {sorted(state)}; is"
-                " the checkpoint from another method?"
-            )
-
-    # ---- start
-
-    def start(self, steps: int = 0, interrupted: Callable[[], bool] = lambda: False) -> bool:
-        """Join the job. The first forward pass in training mode calls this if the training loop does not.
-
-        Args:
-            steps: number of local steps already taken, when resuming.
-            interrupted: ends the wait for other workers when it returns True.
-
-        Returns:
-            Whether the weights and the step count were received from another worker.
-
-        Raises:
-            UserError: another worker has a different model.
-        """
-        self._resume(steps)
-        self.status.become_active()
-        self.transport.appear()
-        check_models(self.transport)
-        self._weights_ready()
-        self.flat.forget_gathered()
-        return False
-
     def continue_at(self, steps: int) -> None:
         """Set the local step count."""
         self.steps = steps
@@ -382,242 +425,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         """Return the steps of all workers that the weights contained when this process loaded them."""
         return (self._loaded_job_step or self.steps) * self.job.workers
 
-    def _weights_ready(self) -> None:
-        """Hook called once the initial weights are in place. Extend it if the method keeps a copy of them."""
-        self._start_hook.remove()
-        self.flat.write_back()
-        self.tracer.place(self.steps)
-
-    # ---- steps
-
-    @abstractmethod
-    def step(self) -> None:
-        """Call `count_step`, then exchange with other workers. The training loop calls this after each update."""
-
-    def count_step(self) -> None:
-        """Count a local step, so that the other workers see it.
-
-        Raises:
-            UserError: the exchange is closed, or the weights are no longer those in its vector.
-            DivergedError: see `check_weights`.
-        """
-        if self._closed:
-            raise UserError("step() was called after close(); build a new exchange to continue training")
-        self._consensus.refuse_in_block("a step")
-        if self.steps == 0 and not self.status.started:
-            self.start()
-        if self.flat.mirrors_outdated:
-            raise UserError(
-                "the flat weight vector was changed but not copied to the lower-precision parameters; call"
-                " exchange.flat.write_back() after every change"
-            )
-        self.flat.check()
-        self.steps += 1
-        self._done += 1
-        self.status.set_steps(self.steps, self._done)
-        if self._done % CHECKED_EVERY == 0 and not self.exchanges_further_tensors:
-            self._checks.during_training()
-        self.tracer.update(self.steps)
-        self._guard.after_step(self.steps, self._done)
-        self._added.after_step(self._done)
-        self._consensus.publish_if_due()
-
-    def check_weights(self) -> bool:
-        """Make sure that the weights have not diverged, for example before they are saved. This waits for the device.
-
-        A worker whose weights are not finite, or have exploded, takes those of a peer or of the server, and resets the
-        state of its optimizers. `step` does the same without this call, but may notice it some steps later.
-
-        Returns:
-            Whether the weights are good. If not, the worker still waits for those of a peer; do not save them.
-
-        Raises:
-            DivergedError: no good weights exist, or this worker has diverged too often. It has left the job.
-        """
-        return self._consensus.in_model or self._guard.check(self.steps)
-
-    def _trains(self) -> bool:
-        return self.status.started and not (self._left or self._closed)
-
-    def _replace_weights(self) -> Replacement:
-        """Replace weights that have diverged by those of the job. Methods whose workers rejoin implement this."""
-        return Replacement.IMPOSSIBLE
-
-    def answer(self) -> None:
-        """Process messages without a local step, in a long pause such as an evaluation. This changes the weights."""
-
-    def receive(self) -> None:
-        """Merge the messages that have arrived, and send none unless the method must."""
-        self.answer()
-
-    def stats(self) -> dict[str, float | None]:
-        """Return communication metrics. Counters are cumulative since `start`."""
-        return {"recoveries": self.recoveries} if self.kind.rejoins else {}
-
-    def _record_move(self, do: str, **fields: Any) -> None:
-        """Record a move of the stacked state that has changed this worker's weights."""
-        self.flat.write_back()
-        self.tracer.move(do, **fields)
-
-    def _record_center(self, center: Tensor) -> None:
-        """Record the central variable with which a resumed job begins."""
-        self.tracer.center(center, self.steps)
-
-    # ---- the consensus during training
-
-    @contextlib.contextmanager
-    def consensus_weights(self) -> Iterator[list[int]]:
-        """Context manager that loads the consensus weights into the model, and restores the local ones on exit.
-
-            if exchange.evaluates():
-                with exchange.consensus_weights():
-                    validate(model)
-
-        The consensus is the central variable if the method has one. Otherwise it is the mass-weighted mean of this
-        worker's weights and the newest ones that the others have published. The call does not wait for other workers.
-        Weights from before the last fifth of the job's steps so far are left out, with a warning. In the block this
-        worker exchanges nothing.
-
-        Yields:
-            The ranks of the workers whose published weights were averaged; none for a central variable.
-
-        Raises:
-            UserError: the block takes a step or closes the exchange, or the consensus is not available to this worker.
-        """
-        with self._consensus.weights(has_left=self._left or self._closed) as ranks:
-            yield ranks
-
-    def publish_regularly(self, on: bool = True) -> None:
-        """Choose whether this worker publishes its weights from time to time, for `consensus_weights` of the others.
-
-        By default it does under `gosgd run`, with up to 32 MiB of weights on a CPU, and after a worker of its host has
-        used `consensus_weights`; but no longer once the script calls `publish` itself.
-        """
-        self._consensus.schedule.choose(on)
-
-    @property
-    def further_groups(self) -> AddedTensorSearch:
-        """The exchanged tensors that are not in `flat`."""
-        return self._added
-
-    def copy_weights(self) -> list[Tensor]:
-        """Return a copy of all exchanged weights as vectors, which have the same layout on all workers."""
-        self.flat.check()
-        return [self.flat.vector.clone()]
-
-    def load_weights(self, vectors: Sequence[Tensor]) -> None:
-        """Give the model the weights from `copy_weights` of any worker. This also works after `close`."""
-        (vector,) = vectors
-        self.flat.load(vector)
-
-    # ---- end
-
-    def __enter__(self) -> Self:
-        self.listener.has_block = True
-        return self
-
-    def __exit__(self, kind: type[BaseException] | None, *_: object) -> bool:
-        try:
-            if kind in (None, StoppedByPeer):
-                self.close()
-        finally:
-            self.abandon()  # does nothing after a successful `close`
-        return kind is StoppedByPeer
-
-    def close(self, timeout_s: float = 60.0, stay: bool = True) -> bool:
-        """Leave the job. A second call does nothing.
-
-        Args:
-            timeout_s: seconds to wait for another worker to take over this worker's mass (push-sum weight).
-            stay: whether a gossip worker keeps exchanging until the others have finished their local steps. With False,
-                a worker that has not started leaves without waiting, and its mass is lost.
-
-        Returns:
-            True on the one worker whose model is now the consensus model w~ of the job.
-        """
-        if self._closed:
-            return False
-        self.release(self.leave(timeout_s, stay))
-        return self.holds_consensus
-
-    def leave(self, timeout_s: float = 60.0, stay: bool = True) -> bool:
-        """Do the first half of `close`. After it, the last worker can still read what the others have published."""
-        if self._left or self._closed:
-            return self.holds_consensus
-        self._consensus.refuse_in_block("close()")
-        self.listener.leaves()
-        self.job.clock.finish()
-        if not self.status.started:
-            self.start()
-        if not self.check_weights() and not self._gets_weights_while_it_stays():
-            self.abandon()
-            return False
-        if stay:
-            if self.steps == 0 and self.job.workers > 1:  # after a resume there may have been nothing left to do
-                self._checks.warn_about_no_steps()
-            self._added.update(compare_values=True)
-            if not self.exchanges_further_tensors:
-                self._checks.warn_if_incomplete()
-            self.status.set_finish(Finish.ALL_STEPS_DONE)
-            self._stay(timeout_s)
-        else:
-            self.status.set_finish(Finish.WITHDRAWN)
-        self.holds_consensus = self._leave(timeout_s)
-        self._left = True
-        self.flat.forget_gathered()
-        return self.holds_consensus
-
-    def _gets_weights_while_it_stays(self) -> bool:
-        """Return whether this worker waits for the weights of a peer, and must take part in the end all the same."""
-        return False
-
-    def _stay(self, timeout_s: float) -> None:
-        """Keep exchanging while others train."""
-
-    @abstractmethod
-    def _leave(self, timeout_s: float) -> bool:
-        """Run the method's final exchange, and return whether this worker now holds the consensus model."""
-
-    def release(self, last: bool) -> None:
-        """Do the second half of `close`: release the shared memory. Without a launcher, the last worker removes it."""
-        if self._closed:
-            return
-        if self._left:
-            self.listener.ends(last)
-        self._closed = True
-        for hook in self._hooks:
-            hook.remove()
-        self.tracer.end()
-        if last:
-            self.status.set_job_phase(JobPhase.OVER)
-        self.status.become_gone()
-        all_joined = all(self.view.has_joined(rank) for rank in self.job.local_ranks)
-        self._close_transport()
-        if last and not self.job.supervised:
-            self.job.directory.remove()
-        elif self.job.hosts is not None or (all_joined and not self.job.supervised):
-            self.job.directory.release()  # the last worker may be on another host, or dead
-
-    def _close_transport(self) -> None:
-        self.transport.close()
-
-    def abandon(self) -> None:
-        """Leave immediately after an error, like a killed process: transfer no mass and wait for no worker."""
-        if self._closed:
-            return
-        self._interrupted = lambda: True
-        if self.flat.vector.device.type != "cpu":
-            with contextlib.suppress(RuntimeError):  # the device itself may have failed
-                torch.accelerator.synchronize(self.flat.vector.device)
-        self.status.set_finish(Finish.WITHDRAWN)
-        self.status.become_gone()
-        try:
-            self.transport.appear()  # the others may still wait for this worker to start
-        finally:
-            alone = self.job.workers == 1 and all(member == self.me for member in self.view.members())
-            self.release(last=alone)
-
-    # ---- Access to the transport, the view and the published weights. Methods override the answers that differ.
+    # ---- During training
 
     @property
     def me(self) -> Member:
@@ -637,7 +445,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
     @property
     def recoveries(self) -> int:
         """Number of times that this worker has replaced diverged weights and reset its optimizers."""
-        return self._guard.recovery.count
+        return self._runtime.guard.recovery.count
 
     @property
     def memory_in_use(self) -> str:
@@ -686,6 +494,82 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         dist.broadcast(agreed, group=shard.group, group_src=0)
         return float(agreed)
 
+    def check_weights(self) -> bool:
+        """Make sure that the weights have not diverged, for example before they are saved. This waits for the device.
+
+        A worker whose weights are not finite, or have exploded, takes those of a peer or of the server, and resets the
+        state of its optimizers. `step` does the same without this call, but may notice it some steps later.
+
+        Returns:
+            Whether the weights are good. If not, the worker still waits for those of a peer; do not save them.
+
+        Raises:
+            DivergedError: no good weights exist, or this worker has diverged too often. It has left the job.
+        """
+        return self._consensus.in_model or self._runtime.guard.check(self.steps)
+
+    def _trains(self) -> bool:
+        return self.status.started and not (self._left or self._closed)
+
+    def receive(self) -> None:
+        """Merge the messages that have arrived, and send none unless the method must."""
+        self.answer()
+
+    def copy_weights(self) -> list[Tensor]:
+        """Return a copy of all exchanged weights as vectors, which have the same layout on all workers."""
+        self.flat.check()
+        return [self.flat.vector.clone()]
+
+    def load_weights(self, vectors: Sequence[Tensor]) -> None:
+        """Give the model the weights from `copy_weights` of any worker. This also works after `close`."""
+        (vector,) = vectors
+        self.flat.load(vector)
+
+    # ---- Evaluation of the consensus model
+
+    def evaluates(self) -> bool:
+        """Return whether this worker should evaluate the consensus model: it is the lowest rank still training."""
+        return self.view.evaluates(self.me) and not self.listener.leaves_evaluation_to_another()
+
+    @contextlib.contextmanager
+    def consensus_weights(self) -> Iterator[list[int]]:
+        """Context manager that loads the consensus weights into the model, and restores the local ones on exit.
+
+            if exchange.evaluates():
+                with exchange.consensus_weights():
+                    validate(model)
+
+        The consensus is the central variable if the method has one. Otherwise it is the mass-weighted mean of this
+        worker's weights and the newest ones that the others have published. The call does not wait for other workers.
+        Weights from before the last fifth of the job's steps so far are left out, with a warning. In the block this
+        worker exchanges nothing.
+
+        Yields:
+            The ranks of the workers whose published weights were averaged; none for a central variable.
+
+        Raises:
+            UserError: the block takes a step or closes the exchange, or the consensus is not available to this worker.
+        """
+        with self._consensus.weights(has_left=self._left or self._closed) as ranks:
+            yield ranks
+
+    def consensus(self) -> Consensus | None:
+        """Return w~ and the consensus error, or None if there are no published weights that can be read."""
+        return self.publishing.consensus(self.published, self.central())
+
+    def publish(self) -> None:
+        """Publish a copy of the weights for the worker that evaluates."""
+        self._consensus.schedule.leave_to_script()
+        self._consensus.publish()
+
+    def publish_regularly(self, on: bool = True) -> None:
+        """Choose whether this worker publishes its weights from time to time, for `consensus_weights` of the others.
+
+        By default it does under `gosgd run`, with up to 32 MiB of weights on a CPU, and after a worker of its host has
+        used `consensus_weights`; but no longer once the script calls `publish` itself.
+        """
+        self._consensus.schedule.choose(on)
+
     @property
     def publisher(self) -> Publisher:
         """Access to the published weights of single workers. The first use allocates shared memory."""
@@ -695,11 +579,6 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         """Allocate the shared memory for published weights now, instead of at the first publication."""
         self.publishing.allocate()
 
-    def publish(self) -> None:
-        """Publish a copy of the weights for the worker that evaluates."""
-        self._consensus.schedule.leave_to_script()
-        self._consensus.publish()
-
     def published(self, block: int = 0) -> list[Published]:
         """Return the newest published version of a block, from each worker that is alive or has finished."""
         return self.publishing.published(block)
@@ -708,14 +587,106 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         """Return whether all workers that train and are reachable have published since this global step."""
         return self._consensus.all_published(job_step)
 
-    def consensus(self) -> Consensus | None:
-        """Return w~ and the consensus error, or None if there are no published weights that can be read."""
-        return self.publishing.consensus(self.published, self.central())
-
-    def central(self) -> Tensor | None:
-        """Return the current central variable w~ [D], or None if the method has none."""
+    def gather_at_step(self, value: Any) -> list[Any] | None:
+        """All-gather a JSON value. Return None if the method is asynchronous or its process group has failed."""
         return None
 
-    def evaluates(self) -> bool:
-        """Return whether this worker should evaluate the consensus model: it is the lowest rank still training."""
-        return self.view.evaluates(self.me) and not self.listener.leaves_evaluation_to_another()
+    def error_before_exchange(self) -> float | None:
+        """Return the consensus error that the next synchronous exchange would hide, or None if there is none."""
+        return None
+
+    def broadcast_weights(self, source: int, weights: Tensor | None) -> contextlib.AbstractContextManager[None]:
+        """Load the consensus `weights` of rank `source` into all models within a block, unless they are all equal."""
+        return contextlib.nullcontext()
+
+    def evaluate_and_leave(
+        self, evaluate: Callable[[bool], None], all_leave: bool, timeout_s: float, stay: bool
+    ) -> bool:
+        """Like `leave`. Synchronous workers also call `evaluate(holds_consensus)` before they disconnect."""
+        return self.leave(timeout_s, stay)
+
+    # ---- Shutdown
+
+    def __enter__(self) -> Self:
+        self.listener.has_block = True
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> bool:
+        try:
+            if kind in (None, StoppedByPeer):
+                self.close()
+        finally:
+            self.abandon()  # does nothing after a successful `close`
+        return kind is StoppedByPeer
+
+    def close(self, timeout_s: float = 60.0, stay: bool = True) -> bool:
+        """Leave the job. A second call does nothing.
+
+        Args:
+            timeout_s: seconds to wait for another worker to take over this worker's mass (push-sum weight).
+            stay: whether a gossip worker keeps exchanging until the others have finished their local steps. With False,
+                a worker that has not started leaves without waiting, and its mass is lost.
+
+        Returns:
+            True on the one worker whose model is now the consensus model w~ of the job.
+        """
+        if self._closed:
+            return False
+        self.release(self.leave(timeout_s, stay))
+        return self.holds_consensus
+
+    def leave(self, timeout_s: float = 60.0, stay: bool = True) -> bool:
+        """Do the first half of `close`. After it, the last worker can still read what the others have published."""
+        if self._left or self._closed:
+            return self.holds_consensus
+        self._consensus.refuse_in_block("close()")
+        self.listener.leaves()
+        self.job.clock.finish()
+        if not self.status.started:
+            self.start()
+        if not self.check_weights() and not self._gets_weights_while_it_stays():
+            self.abandon()
+            return False
+        if stay:
+            self._runtime.finish_training(self.steps, self.exchanges_further_tensors)
+            self._stay(timeout_s)
+        else:
+            self.status.set_finish(Finish.WITHDRAWN)
+        self.holds_consensus = self._leave(timeout_s)
+        self._left = True
+        self.flat.forget_gathered()
+        return self.holds_consensus
+
+    def _gets_weights_while_it_stays(self) -> bool:
+        """Return whether this worker waits for the weights of a peer, and must take part in the end all the same."""
+        return False
+
+    def release(self, last: bool) -> None:
+        """Do the second half of `close`: release the shared memory. Without a launcher, the last worker removes it."""
+        if self._closed:
+            return
+        if self._left:
+            self.listener.ends(last)
+        self._closed = True
+        for hook in self._hooks:
+            hook.remove()
+        self._runtime.release(last, self._close_transport)
+
+    def _close_transport(self) -> None:
+        self.transport.close()
+
+    def abandon(self) -> None:
+        """Leave immediately after an error, like a killed process: transfer no mass and wait for no worker."""
+        if self._closed:
+            return
+        self._interrupted = lambda: True
+        if self.flat.vector.device.type != "cpu":
+            with contextlib.suppress(RuntimeError):  # the device itself may have failed
+                torch.accelerator.synchronize(self.flat.vector.device)
+        self.status.set_finish(Finish.WITHDRAWN)
+        self.status.become_gone()
+        try:
+            self.transport.appear()  # the others may still wait for this worker to start
+        finally:
+            alone = self.job.workers == 1 and all(member == self.me for member in self.view.members())
+            self.release(last=alone)

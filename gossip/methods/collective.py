@@ -167,6 +167,29 @@ class Collective(Exchange):
         self._all_reduce(joined)
         return list(json.loads(b"[" + joined[:-1].cpu().numpy().tobytes() + b"]"))
 
+    def gather_at_step(self, value: Any) -> list[Any]:
+        return self.gather(value)
+
+    def error_before_exchange(self) -> float | None:
+        return None if self.options.averages_gradients else self.measure_consensus_error()
+
+    @contextlib.contextmanager
+    def broadcast_weights(self, source: int, weights: Tensor | None) -> Iterator[None]:
+        if self.job.rank != source:
+            weights = torch.empty_like(self.flat.vector, device="cpu")
+        with contextlib.nullcontext() if weights is None else self.flat.replaced(weights):
+            dist.broadcast(self.flat.vector, group=self.group, group_src=source)
+            self.flat.forget_gathered()
+            yield
+
+    def evaluate_and_leave(
+        self, evaluate: Callable[[bool], None], all_leave: bool, timeout_s: float, stay: bool
+    ) -> bool:
+        with self.keeping_group():
+            last = self.leave(timeout_s, stay)
+            evaluate(last)
+        return last
+
     def average(self) -> None:
         """Compute W <- (1/M) 1 1^T W in one operation on the flat vector."""
         if self.job.workers > 1:

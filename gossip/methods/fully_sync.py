@@ -6,9 +6,11 @@ Floating-point buffers, such as batch-norm statistics, are also averaged at ever
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Iterator
 from typing import ClassVar, Literal
 
-from torch import nn
+from torch import Tensor, nn
 
 from gosgd.gossip.communication_matrices import CENTER, Average, Schedule, Together, all_workers
 from gosgd.gossip.methods.base import METHODS
@@ -68,7 +70,7 @@ class FullySync(Collective):
     def _weights_ready(self) -> None:
         """From now on FSDP2 averages the gradients of a sharded model over all replicas."""
         super()._weights_ready()
-        self._added.harmless = {CHANGED, KEPT}  # all workers compute them from the same weights
+        self._runtime.added.harmless = {CHANGED, KEPT}  # all workers compute them from the same weights
         if self.job.shard is not None:
             self._wrapped = True
             for module in (self._model, *self._other_modules):
@@ -95,6 +97,10 @@ class FullySync(Collective):
             self._all_reduce(buffers).div_(self.job.workers)
             self.flat.write_back(slice(self.flat.parameter_size, self.flat.dimension))
         self._record_collective_move("average")
+
+    @contextlib.contextmanager
+    def broadcast_weights(self, source: int, weights: Tensor | None) -> Iterator[None]:
+        yield  # every worker already has the consensus
 
     def stats(self) -> dict[str, float | None]:
         """Return the bytes that this worker has sent, with one all-reduce of gradients and buffers in each step."""

@@ -149,7 +149,7 @@ class PeerExchange(Exchange):
         """Leave the job. A worker that has no weights, or has not started and must not stay, leaves at once."""
         if stay:  # otherwise the grace period sets the limit
             timeout_s *= overload(len(self.job.local_ranks))
-        gets_weights = self._guard.recovery.pending or (stay and self._gets_weights_while_it_stays())
+        gets_weights = self._runtime.guard.recovery.pending or (stay and self._gets_weights_while_it_stays())
         if not self.status.started and not stay and self.transport.capacity > 1:
             self._weights_ready()
         elif self.status.state != State.JOINING or gets_weights:

@@ -141,8 +141,8 @@ class ServerBased(Exchange):
 
     def _may_send(self) -> bool:
         """Check the weights before a request, which waits for the device anyway. After a recovery it is omitted."""
-        recoveries = self._guard.recovery.count
-        return self.check_weights() and self._guard.recovery.count == recoveries
+        recoveries = self._runtime.guard.recovery.count
+        return self.check_weights() and self._runtime.guard.recovery.count == recoveries
 
     def _start_server(self) -> Callable[[], bool]:
         """Start the server if this worker is responsible for it. The result tells whether it may still run."""
@@ -201,7 +201,7 @@ class ServerBased(Exchange):
     def publish(self) -> None:
         """Publish the weights for evaluation, also on the server's host, without waiting for an answer."""
         super().publish()
-        if self._remote and self._joined and not self._guard.recovery.pending:
+        if self._remote and self._joined and not self._runtime.guard.recovery.pending:
             self.client.publish(self.flat.vector, self.steps, self.job_step)
 
     def evaluates(self) -> bool:

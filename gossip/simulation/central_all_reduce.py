@@ -6,6 +6,7 @@ import math
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from torch._C._distributed_c10d import GradBucket
 
 _MOST_GATHERED_BYTES = 2**28
 _GLOO_SEGMENT_BYTES = 2**20
@@ -29,7 +30,7 @@ def central_all_reduce(tensor: Tensor, group: dist.ProcessGroup | None) -> None:
     dist.broadcast(flat, group=group, group_src=0)
 
 
-def central_average_hook(group: dist.ProcessGroup | None, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
+def central_average_hook(group: dist.ProcessGroup | None, bucket: GradBucket) -> torch.futures.Future[Tensor]:
     """DDP communication hook that averages a bucket with `central_all_reduce`."""
     gradients = bucket.buffer().mul_(1 / dist.get_world_size(group))  # DDP multiplies, and a division rounds otherwise
     central_all_reduce(gradients, group)

@@ -11,13 +11,26 @@ import sys
 from collections.abc import Iterator, Sequence
 from importlib.machinery import ModuleSpec
 from pathlib import Path
+from typing import Protocol
 
-from gosgd.extras.run.config import Script
 from gosgd_old_names import OldNames
 
 _OF_LIBRARIES = ("site-packages", "dist-packages")
 _MOST_PARSED_FILES = 50
 _MENTION = re.compile(rb"gosgd|gossip")
+
+
+class ScriptCommand(Protocol):
+    """A script or module with its command-line arguments."""
+
+    @property
+    def path(self) -> str: ...
+
+    @property
+    def is_module(self) -> bool: ...
+
+    @property
+    def arguments(self) -> tuple[str, ...]: ...
 
 
 def imported_names(tree: ast.AST, package: Sequence[str]) -> list[str]:
@@ -49,7 +62,7 @@ def users_folders(name: str) -> list[Path]:
     return [folder for folder in folders if not _is_unrelated_library(folder / top)]
 
 
-def uses_gosgd(script: Script) -> bool:
+def uses_gosgd(script: ScriptCommand) -> bool:
     """Return whether a script imports gosgd, directly or through other modules of the user.
 
     These are the modules beside it, on PYTHONPATH or in an editable installation, and the package that `-m` names.

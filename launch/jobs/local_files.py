@@ -13,12 +13,11 @@ import re
 import tokenize
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import Protocol
 
 from pydantic import BaseModel
 
 from gosgd.launch.errors import say
-from gosgd.launch.jobs.imported_modules import imported_names, module_files, users_folders
+from gosgd.launch.jobs.imported_modules import ScriptCommand, imported_names, module_files, users_folders
 
 _BLOCK_BYTES = 1 << 16
 _BLOCKS = 64
@@ -32,19 +31,6 @@ _OWN_PACKAGE = "gosgd"
 _OF_SYSTEM = ("/dev/", "/etc/", "/proc/", "/sys/")
 _OUTPUT = re.compile(r"(?<![a-z])(out(put)?|save|checkpoint|ckpt|snapshot|log|run|result|cache|tmp)s?(dir)?(?![a-z])")
 """Words in the names of files and options that are for what a program writes, which differs among hosts."""
-
-
-class ScriptCommand(Protocol):
-    """A script or module with its command-line arguments."""
-
-    @property
-    def path(self) -> str: ...
-
-    @property
-    def is_module(self) -> bool: ...
-
-    @property
-    def arguments(self) -> tuple[str, ...]: ...
 
 
 class LocalFiles(BaseModel):

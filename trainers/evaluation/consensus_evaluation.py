@@ -14,7 +14,6 @@ from gosgd.gossip.communication.membership.member import State
 from gosgd.gossip.communication.queue.mass import TOTAL
 from gosgd.gossip.communication.queue.mass_audit import audit
 from gosgd.gossip.methods import Exchange
-from gosgd.gossip.methods.collective import Collective
 from gosgd.gossip.runtime.lifecycle.stopping import Stopping
 from gosgd.gossip.weights.consensus_error import Consensus
 from gosgd.trainers.checkpoints.model_export import ModelExport
@@ -28,7 +27,7 @@ from gosgd.trainers.evaluation.held_out_metrics import MetricSums, mean_metrics,
 from gosgd.trainers.evaluation.held_out_sets import HeldOutSets
 from gosgd.trainers.evaluation.local_results import LocalResults
 from gosgd.trainers.evaluation.monitor import Monitor
-from gosgd.trainers.evaluation.sharded_evaluation import ShardedEvaluation, gather_at_step
+from gosgd.trainers.evaluation.sharded_evaluation import ShardedEvaluation
 from gosgd.trainers.evaluation.step_counts import steps_of_ranks
 from gosgd.trainers.local_step.train_step import LocalTrainer
 from gosgd.trainers.run_files import loggers
@@ -147,8 +146,8 @@ class ConsensusEvaluation:
         step = exchange.steps + 1
         every = self._run.run.eval_every
         is_evaluated = step >= self._local.steps or (every > 0 and step % every == 0)
-        if is_evaluated and isinstance(exchange, Collective) and not exchange.options.averages_gradients:
-            (self._error_before_exchange,) = self._shard.sum(exchange.measure_consensus_error())
+        if is_evaluated and (error := exchange.error_before_exchange()) is not None:
+            (self._error_before_exchange,) = self._shard.sum(error)
 
     def _errors(self, consensus: Consensus) -> dict[str, float]:
         if self._error_before_exchange is None:
@@ -199,11 +198,11 @@ class ConsensusEvaluation:
 
     def is_aborted_in_lockstep(self) -> bool:
         """Return whether a stop signal has aborted an evaluation on any lockstep worker. All of them must call this."""
-        return isinstance(self._exchange, Collective) and any(self._exchange.gather(self._is_aborted))
+        return self._exchange.collective and any(self._exchange.gather_at_step(self._is_aborted) or ())
 
     def resume(self, step: int) -> None:
         """Continue from a checkpoint, whose weights are those after the exchange of its step."""
-        if isinstance(self._exchange, Collective) and not self._exchange.options.averages_gradients:
+        if self._exchange.collective and not self._exchange.options.averages_gradients:
             lines = read_lines(self._directory.metrics)
             error = next((line.get("consensus_error") for line in reversed(lines) if line["step"] == step), None)
             self._error_before_exchange = math.nan if error is None else error
@@ -218,7 +217,7 @@ class ConsensusEvaluation:
             return False
         is_recorded = any(line["step"] == step for line in read_lines(self._directory.metrics))
         # The hosts may have separate file systems.
-        return not self._shard.any(any(gather_at_step(exchange, is_recorded) or [is_recorded]))
+        return not self._shard.any(any(exchange.gather_at_step(is_recorded) or [is_recorded]))
 
     def check_patience_alone(self, step: int) -> None:
         """Decide on early stopping with an evaluation of this worker's own, before a missing one is repeated.
@@ -271,7 +270,7 @@ class ConsensusEvaluation:
             if sums is not None and consensus is not None:
                 self._record(step, mean_metrics(self._local.task, sums), consensus)
         # In lockstep, only a stop signal leaves sums missing, and there is no time for another attempt.
-        return sums is not None or isinstance(self._exchange, Collective)
+        return sums is not None or self._exchange.collective
 
     def _record(self, step: int, score: dict[str, float], consensus: Consensus) -> None:
         """Record an evaluation during training, while the model still has the evaluated weights."""

@@ -18,7 +18,6 @@ from gosgd.trainers.checkpoints.model_export import ModelExport
 from gosgd.trainers.config import Run, method_options_of_run
 from gosgd.trainers.data.base import Data, split_options
 from gosgd.trainers.evaluation.held_out_sets import HeldOutSets
-from gosgd.trainers.evaluation.sharded_evaluation import gather_at_step
 from gosgd.trainers.monitor_options import MonitorOptions, usual_mode
 from gosgd.trainers.run_files.run_directory import RunDirectory, read_lines
 from gosgd.trainers.run_files.run_summary import RunSummary
@@ -160,7 +159,7 @@ class Monitor:
         if self._options.patience is None:
             return
         exchange = self._exchange
-        votes = gather_at_step(exchange, self._is_out_of_patience) if all_workers else None
+        votes = exchange.gather_at_step(self._is_out_of_patience) if all_workers else None
         self.stops_together = any(votes or ())
         if self.stops_together or self._is_out_of_patience:
             exchange.status.set_job_phase(JobPhase.STOPPING)

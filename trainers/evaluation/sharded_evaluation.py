@@ -7,16 +7,10 @@ import logging
 import time
 from collections.abc import Callable, Iterator
 from functools import cached_property
-from typing import Any
 
-import torch
-import torch.distributed as dist
 from torch import Tensor, nn
 
 from gosgd.gossip.methods import Exchange
-from gosgd.gossip.methods.balanced_sync.exchange import BalancedSync
-from gosgd.gossip.methods.collective import Collective
-from gosgd.gossip.methods.fully_sync import FullySync
 from gosgd.gossip.weights.sharded_replicas import Shard, local_part
 from gosgd.trainers.checkpoints.model_state import local_state
 from gosgd.trainers.data.base import Data
@@ -31,11 +25,6 @@ _log = logging.getLogger("gosgd")
 _REPORT_EVERY_S = 5.0
 """A worker reports this often that it is busy, so that the process group of those that are done does not time out."""
 _BUSY = "busy"
-
-
-def gather_at_step(exchange: Exchange, value: Any) -> list[Any] | None:
-    """Return a JSON value of every worker, or None if the method is asynchronous or its process group has failed."""
-    return exchange.gather(value) if isinstance(exchange, Collective | BalancedSync) else None
 
 
 class ShardedEvaluation:
@@ -59,7 +48,7 @@ class ShardedEvaluation:
 
     def assign(self) -> EvaluationShard | None:
         """Wait for all workers and return the shard of this one, or None if a single worker has to evaluate."""
-        ranks = gather_at_step(self._exchange, self._exchange.me.rank)
+        ranks = self._exchange.gather_at_step(self._exchange.me.rank)
         if ranks is None or len(ranks) == 1:
             return None
         if not self._sets.are_separate and not self._can_split_data():
@@ -74,12 +63,12 @@ class ShardedEvaluation:
         return None
 
     def _can_split_data(self) -> bool:
-        signatures = gather_at_step(self._exchange, self._data_signature)
+        signatures = self._exchange.gather_at_step(self._data_signature)
         self.data_differs = any(other != self._data_signature for other in signatures or ())
         return not self._processes.any(signatures is None or self.data_differs) and self._data_signature is not None
 
     def _all_have(self, signature: list[int] | None) -> bool:
-        signatures = gather_at_step(self._exchange, signature)
+        signatures = self._exchange.gather_at_step(signature)
         return not self._processes.any(signatures is None or any(other != signature for other in signatures))
 
     @cached_property
@@ -99,7 +88,7 @@ class ShardedEvaluation:
 
     def find_source(self, has_consensus: bool) -> int | None:
         """Return the index of the first worker that has the consensus weights, if any."""
-        answers = gather_at_step(self._exchange, has_consensus) or []
+        answers = self._exchange.gather_at_step(has_consensus) or []
         return answers.index(True) if any(answers) else None
 
     @contextlib.contextmanager
@@ -109,19 +98,11 @@ class ShardedEvaluation:
         Args:
             weights: the consensus [D] on the source, unless its model has it already. None on the other workers.
         """
-        exchange = self._exchange
-        flat = exchange.flat
-        with contextlib.ExitStack() as stack:
-            stack.callback(flat.forget_gathered)
-            # Workers that average their gradients have the consensus already.
-            if isinstance(exchange, Collective) and not isinstance(exchange, FullySync):
-                if exchange.job.rank != source:
-                    weights = torch.empty_like(flat.vector, device="cpu")
-                if weights is not None:
-                    stack.enter_context(flat.replaced(weights))
-                dist.broadcast(flat.vector, group=exchange.group, group_src=source)
-                flat.forget_gathered()
-            yield
+        try:
+            with self._exchange.broadcast_weights(source, weights):
+                yield
+        finally:
+            self._exchange.flat.forget_gathered()
 
     def sums(
         self, shard: EvaluationShard, most: int | None, measure: Callable[[Iterator[Batch]], MetricSums | None]
@@ -136,16 +117,16 @@ class ShardedEvaluation:
         batches = self._sets.own_batches(most) if self._sets.are_separate else self._data.test_batches(most, shard)
         own = measure(self._reporting(batches))
         restore_generators()
-        reports = gather_at_step(self._exchange, own)
+        reports = self._exchange.gather_at_step(own)
         while reports is not None and _BUSY in reports:
-            reports = gather_at_step(self._exchange, own)
+            reports = self._exchange.gather_at_step(own)
         return None if reports is None or None in reports else [MetricSums(*report) for report in reports]
 
     def _reporting(self, batches: Iterator[Batch]) -> Iterator[Batch]:
         reported_at = time.monotonic()
         for batch in batches:
             if self._processes.any(time.monotonic() - reported_at > _REPORT_EVERY_S):
-                reports = gather_at_step(self._exchange, _BUSY)
+                reports = self._exchange.gather_at_step(_BUSY)
                 if reports is None or None in reports:
                     return  # the last gather in `sums` has the same result, so these partial sums are not used
                 reported_at = time.monotonic()

@@ -54,7 +54,7 @@ class AsyncDiLoCo(PeerExchange):
         super().__init__(*arguments, **options)
         flat = self.flat
         weights = BaseWeights(flat.vector, flat.parameter_size, matrices_of(flat))
-        self._base = SharedBase(flat, weights, self.transport, self._guard.watch.approves)
+        self._base = SharedBase(flat, weights, self.transport, self._runtime.guard.watch.approves)
         self.delivery = self._base.delivery
         self.queue = self.delivery.channels
         sizes = [block.packet_bytes(1, weights.vector.dtype) for block in weights.blocks]

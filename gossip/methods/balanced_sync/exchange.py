@@ -126,11 +126,18 @@ class BalancedSync(Exchange):
         super().__init__(*arguments, **options)
         device = self.flat.vector.device
         self._membership = Membership(self.job, self.transport, device, self.options.silence_s, self.options.timeout_s)
-        self._state = TrainingState(self.flat, [self._model, *self._other_modules], self._added.tensors.optimizers)
+        self._state = TrainingState(
+            self.flat, [self._model, *self._other_modules], self._runtime.added.tensors.optimizers
+        )
         self._split = Split(self.options.split)
         self._sum = GradientSum(self._membership, self._state, self._split, self._on_gradient, self._on_state)
         self._timer = WorkTimer(device)
-        self._added.harmless = {CHANGED, KEPT, OUTSIDE, UNFROZEN}  # all workers compute them from the same gradients
+        self._runtime.added.harmless = {
+            CHANGED,
+            KEPT,
+            OUTSIDE,
+            UNFROZEN,
+        }  # all workers compute them from the same gradients
         self._sums_by_itself = True  # whether a backward pass ends with a sum
         self._sum_is_queued = False
         self._has_local_gradient = False
@@ -199,7 +206,7 @@ class BalancedSync(Exchange):
         return self.steps != steps
 
     def _on_state(self, steps: int) -> None:
-        if steps and not self._added.tensors.optimizers:
+        if steps and not self._runtime.added.tensors.optimizers:
             raise UserError(
                 "this worker has no optimizer into which to load the other workers' optimizer state; call"
                 " gosgd.attach(model, optimizer), or exchange.watch(optimizer) before the first step"
@@ -491,6 +498,16 @@ class BalancedSync(Exchange):
         except GroupBrokenError as error:
             self._membership.give_up_group(str(error))
             return None
+
+    def gather_at_step(self, value: Any) -> list[Any] | None:
+        return self.gather(value)
+
+    def evaluate_and_leave(
+        self, evaluate: Callable[[bool], None], all_leave: bool, timeout_s: float, stay: bool
+    ) -> bool:
+        if all_leave:
+            evaluate(True)
+        return self.leave(timeout_s, stay)
 
     def evaluates(self) -> bool:
         """Return whether this worker is the first of its group, or in an elastic job the first of its host."""

@@ -53,15 +53,15 @@ class GoSGD(RuleGossip):
         self._groups = AddedTensorGroups(
             self.job,
             self.me,
-            self._added.tensors,
+            self._runtime.added.tensors,
             self.flat.vector.device,
             self._open_group,
             lambda line: self._show(line),
         )
         if not self.options.adopt:
-            self._added.harmless = {CHANGED, KEPT, OUTSIDE}
+            self._runtime.added.harmless = {CHANGED, KEPT, OUTSIDE}
         elif self.job.hosts is None and self.job.shard is None:
-            self._added = self._groups
+            self._runtime.added = self._groups
 
     def _open_transport(self) -> Transport:
         job = self.job
@@ -89,7 +89,7 @@ class GoSGD(RuleGossip):
         Without this, the next step on a GPU waits for the copy. With a single optimizer, messages that arrive during
         the computation are also merged before the update, not after it, so that they are a step less old.
         """
-        if optimizer not in self._guard.recovery.optimizers:
+        if optimizer not in self._runtime.guard.recovery.optimizers:
             super().overlap(optimizer)
             self._hooks.append(self._copier.overlap(optimizer))  # first: merges wait for the copies
             self._hooks.append(before_step(optimizer, self._merge_before_update))
@@ -100,7 +100,7 @@ class GoSGD(RuleGossip):
         self._consensus.refuse_in_block("a step")
         # The step of one of several optimizers may lie between a forward and a backward pass through others' weights.
         # A replay computes gradients at the weights after the recorded merges.
-        alone = len(self._guard.recovery.optimizers) == 1 and not self.tracer.on
+        alone = len(self._runtime.guard.recovery.optimizers) == 1 and not self.tracer.on
         if alone and self.status.state == State.ACTIVE:
             self.job.clock.wait_for_turn()
             self.flat.check()

@@ -31,7 +31,7 @@ class GroupGossip(VectorGossip):
         self._leader = leader
         self._announced = announced
         super().__init__(*arguments, **options)
-        self._guard.recovery.optimizers = leader._guard.recovery.optimizers
+        self._runtime.guard.recovery.optimizers = leader._runtime.guard.recovery.optimizers
         self._interrupted = leader._interrupted
         self._others_had_weights = time.monotonic()
 
@@ -47,7 +47,7 @@ class GroupGossip(VectorGossip):
     @property
     def has_had_weights(self) -> bool:
         """Whether this worker has received the weights of the group. It may be replacing them after a divergence."""
-        return self._has_weights or self._guard.recovery.pending
+        return self._has_weights or self._runtime.guard.recovery.pending
 
     def _initial_mass(self) -> int:
         return TOTAL if self._announced else 0
@@ -79,7 +79,7 @@ class GroupGossip(VectorGossip):
         """Answer messages, or look for the first weights."""
         if self._has_weights:
             super().answer()
-        elif not self._guard.recovery.pending and not self._consensus.in_model:
+        elif not self._runtime.guard.recovery.pending and not self._consensus.in_model:
             self._look_for_weights()
 
     def _look_for_weights(self) -> None:

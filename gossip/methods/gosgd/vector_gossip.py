@@ -146,7 +146,7 @@ class VectorGossip(PeerExchange):
     def step(self) -> None:
         """Push if it is time for it, then merge the received messages."""
         self.count_step()
-        if self._guard.recovery.pending:
+        if self._runtime.guard.recovery.pending:
             return
         self._copier.backend.wait_for_last_step()
         began = time.perf_counter()
@@ -184,16 +184,16 @@ class VectorGossip(PeerExchange):
 
     def answer(self) -> None:
         """Merge messages and pass their mass on, so that a pause neither holds mass nor lets the weights become old."""
-        if self._consensus.in_model or self._guard.recovery.pending:
+        if self._consensus.in_model or self._runtime.guard.recovery.pending:
             return
-        if self._guard.watch.suspects and not self.check_weights():
+        if self._runtime.guard.watch.suspects and not self.check_weights():
             return
         self.flat.synchronize()
         self._answer()
 
     def receive(self) -> None:
         """Merge the messages that have arrived, and send none."""
-        if not self._consensus.in_model and not self._guard.recovery.pending:
+        if not self._consensus.in_model and not self._runtime.guard.recovery.pending:
             self.flat.synchronize()
             receiving.poll(self.queue, self.steps)
 
@@ -225,7 +225,7 @@ class VectorGossip(PeerExchange):
             self._newest_magnitudes[block] = self._copier.write_and_measure(slot, block)
         elif slot is not None:
             # The measurement comes first, so that a GPU has completed it when it has completed the copy.
-            self._newest_magnitudes[block] = self._guard.watch.measure(self._parameter_blocks[block])
+            self._newest_magnitudes[block] = self._runtime.guard.watch.measure(self._parameter_blocks[block])
             event = self._copier.write(slot, block)
         self._magnitudes[message_id] = self._newest_magnitudes[block]
         self._record_message("push", message_id)
@@ -234,7 +234,7 @@ class VectorGossip(PeerExchange):
     def _approve(self, message_id: MessageId) -> bool:
         magnitude = self._magnitudes.pop(message_id)
         # The weights were examined before the worker began to leave, and it has to hand over its mass.
-        return self.status.state == State.LEAVING or self._guard.watch.approves(magnitude)
+        return self.status.state == State.LEAVING or self._runtime.guard.watch.approves(magnitude)
 
     def _merge(self, slot: Tensor, weight: float, step: int, message_id: MessageId) -> Event | None:
         staleness = max(0, self.view.status(message_id.sender).step - step)

@@ -1,6 +1,8 @@
-"""Constructors of kinds with the signatures that releases up to 0.3.0 had. gosgd itself does not use them."""
+"""Adapters with the signatures of earlier releases, which only the old names in gosgd/_compat.py refer to."""
 
 from __future__ import annotations
+
+from typing import Any
 
 from gosgd.gossip.runtime.kinds.base import Kind, Participant, Rejoining
 from gosgd.gossip.runtime.kinds.lockstep import CollectiveParticipant, Lockstep
@@ -38,3 +40,7 @@ class CollectiveCoordination(Coordination, Lockstep):
     def __init__(self, exchange: CollectiveParticipant, equal_weights: bool = False) -> None:
         super().__init__(exchange)
         self._equal_weights = equal_weights
+
+
+def gather_at_step(exchange: Any, value: Any) -> Any:
+    return exchange.gather_at_step(value)

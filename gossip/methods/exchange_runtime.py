@@ -1,0 +1,111 @@
+"""Builds and releases the services that an `Exchange` needs, whatever its algorithm."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+
+from torch import nn
+
+from gosgd.gossip.communication.membership.job_view import JobView
+from gosgd.gossip.communication.membership.member import Finish, JobPhase
+from gosgd.gossip.communication.transports.base import Transport
+from gosgd.gossip.methods.method_config import MethodConfig
+from gosgd.gossip.runtime.added_tensor_search import AddedTensorSearch
+from gosgd.gossip.runtime.consensus.publishing import Publishing
+from gosgd.gossip.runtime.health.recovery import Replacement
+from gosgd.gossip.runtime.health.weight_guard import WeightGuard
+from gosgd.gossip.runtime.job import Job
+from gosgd.gossip.runtime.kinds.base import Kind
+from gosgd.gossip.runtime.lifecycle.shared_memory_space import make_room, shared_memory
+from gosgd.gossip.runtime.tracer import Tracer
+from gosgd.gossip.weights.added_tensors import AddedTensors
+from gosgd.gossip.weights.flat_parameters import FlatParameters
+from gosgd.gossip.weights.sharded_replicas import Shard
+from gosgd.gossip.weights.weight_checks import CHECKED_EVERY, WeightChecks
+
+_log = logging.getLogger("gosgd")
+
+
+def reserve_shared_memory(job: Job, kind: Kind, options: MethodConfig, flat: FlatParameters) -> None:
+    """Find shared memory for the workers of this host. Without a launcher they may never publish their weights."""
+    if kind.steps_together:
+        return
+    in_gpu_memory = options.message_memory() == "device" and flat.vector.device.type != "cpu"
+    slots = 0 if in_gpu_memory else options.message_slots(flat.dimension)
+    processes = len(job.local_ranks) * (job.shard or Shard()).count
+    blocks = options.blocks_of(flat.dimension)
+    needed = shared_memory(processes, job.directory.capacity, flat.vector.nbytes, slots, kind.servers, blocks)
+    if warning := make_room(needed, job.directory, required=job.supervised):
+        _log.warning("%s", warning.replace("\n", "; "))
+
+
+class ExchangeRuntime:
+    """One worker's transport, published weights, trace and weight checks.
+
+    Args:
+        replace_weights: replaces diverged weights; None if the method cannot.
+        abandon: leaves the job if recovery from divergence fails.
+
+    Attributes:
+        guard: detects divergence, and recovers from it.
+        added: finds tensors that training changes outside the flat vector.
+    """
+
+    def __init__(
+        self,
+        job: Job,
+        flat: FlatParameters,
+        modules: list[nn.Module],
+        open_transport: Callable[[], Transport],
+        replace_weights: Callable[[], Replacement] | None,
+        is_training: Callable[[], bool],
+        abandon: Callable[[], None],
+    ) -> None:
+        try:
+            self.transport = open_transport()
+        except (ValueError, OSError):
+            if not job.supervised:
+                job.directory.release()
+            raise
+        self._job = job
+        self.transport.clock = job.clock
+        self.status = self.transport.status
+        self.view = JobView(self.transport, job.directory)
+        self.publishing = Publishing(self.transport, self.view, flat)
+        self.tracer = Tracer(self.transport.me, flat, job.workers)
+        self.guard = WeightGuard(job, flat, replace_weights, is_training, abandon)
+        self.added = AddedTensorSearch(job, AddedTensors(flat, modules))
+        self._checks = WeightChecks(flat, self.transport.me.rank)
+
+    def after_step(self, steps: int, process_steps: int, exchanges_added: bool) -> None:
+        """Publish the step counts, record the update in the trace, and check the weights."""
+        self.status.set_steps(steps, process_steps)
+        if process_steps % CHECKED_EVERY == 0 and not exchanges_added:
+            self._checks.during_training()
+        self.tracer.update(steps)
+        self.guard.after_step(steps, process_steps)
+        self.added.after_step(process_steps)
+
+    def finish_training(self, steps: int, exchanges_added: bool) -> None:
+        """Warn about weights that were never exchanged, and tell the peers that this worker has finished."""
+        if steps == 0 and self._job.workers > 1:  # after a resume there may have been nothing left to do
+            self._checks.warn_about_no_steps()
+        self.added.update(compare_values=True)
+        if not exchanges_added:
+            self._checks.warn_if_incomplete()
+        self.status.set_finish(Finish.ALL_STEPS_DONE)
+
+    def release(self, last: bool, close_transport: Callable[[], None]) -> None:
+        """Release the shared memory. Without a launcher, the last worker also removes it."""
+        job = self._job
+        self.tracer.end()
+        if last:
+            self.status.set_job_phase(JobPhase.OVER)
+        self.status.become_gone()
+        all_joined = all(self.view.has_joined(rank) for rank in job.local_ranks)
+        close_transport()
+        if last and not job.supervised:
+            job.directory.remove()
+        elif job.hosts is not None or (all_joined and not job.supervised):
+            job.directory.release()  # the last worker may be on another host, or dead
