@@ -1,7 +1,7 @@
 """Configuration: schema base class, component registries, YAML loader and recipes."""
 
 from gosgd.configs.component_registry import Custom, Registry
-from gosgd.configs.loader import Loaded, dump, load, recipe_path, recipes
+from gosgd.configs.loader import LoadedConfig, dump, load, recipe_path, recipes
 from gosgd.configs.schema_base import Config
 from gosgd.configs.user_components import import_object
 from gosgd.utils.errors import ConfigError, suggestion
@@ -10,7 +10,7 @@ __all__ = [
     "Config",
     "ConfigError",
     "Custom",
-    "Loaded",
+    "LoadedConfig",
     "Registry",
     "dump",
     "import_object",

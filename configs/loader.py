@@ -30,7 +30,7 @@ _LITERAL = "# References are resolved: while this is the first line, ${...} is p
 
 
 @dataclass(frozen=True)
-class Loaded(Generic[Schema]):
+class LoadedConfig(Generic[Schema]):
     """Configuration with its source.
 
     Attributes:
@@ -72,7 +72,7 @@ def recipe_path(name: str) -> Path:
 
 def load(
     source: str | Path, overrides: Sequence[str], schema: type[Schema], *, known: Mapping[str, Any] | None = None
-) -> Loaded[Schema]:
+) -> LoadedConfig[Schema]:
     """Read a configuration, apply the overrides, resolve its references, and validate it.
 
     Args:
@@ -135,7 +135,7 @@ def _with_base(path: Path, document: Document, schema: type[Config], extended_by
 
 def validate(
     path: Path, text: str, document: Document, schema: type[Schema], known: Mapping[str, Any] | None = None
-) -> Loaded[Schema]:
+) -> LoadedConfig[Schema]:
     """Return the configuration of a document, which may have been changed since `read_document`.
 
     Raises:
@@ -154,7 +154,7 @@ def validate(
     paths = {key: (key, named[key].key) if key in named else (key,) for key in schema.model_fields}
     places = {dotted(key): place for key, place in document.places.items() if place.startswith("override ")}
     places |= {key: document.place(paths[key])[1] for key in paths}
-    return Loaded(config, path, text, references.data, places, warnings=_located(document, references.warnings))
+    return LoadedConfig(config, path, text, references.data, places, warnings=_located(document, references.warnings))
 
 
 def _located(document: Document, found: Sequence[Problem]) -> list[str]:

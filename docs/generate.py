@@ -23,7 +23,7 @@ from gosgd.gossip.methods import METHODS
 from gosgd.gossip.simulation.options import SimulateConfig
 from gosgd.launch.tools.advice import RULES
 from gosgd.regularizers import REGULARIZERS
-from gosgd.trainers.config import Run, RunOptions, Train
+from gosgd.trainers.config import RunConfig, RunOptions, Train
 from gosgd.trainers.data import DATA
 from gosgd.trainers.data.sampling.partitions import PARTITIONS
 from gosgd.trainers.models import MODELS
@@ -111,7 +111,7 @@ def _generated(kind: str, words: str) -> str:
 
 def configuration() -> str:
     """Content of configuration.md."""
-    top = [key for key in keys(Run) if key.name in ("seed", "task")]
+    top = [key for key in keys(RunConfig) if key.name in ("seed", "task")]
     parts = [_INTRODUCTION, "## Top level\n\n" + table([*_named(), *top])]
     for section, registry in REGISTRIES.items():
         parts.append(f"## {section}\n\n{_section(section, registry)}")

@@ -19,7 +19,7 @@ from torch.nn import functional
 
 from gosgd import regularizers
 from gosgd.gossip.analysis.expected_error import expected
-from gosgd.gossip.analysis.simulator import Settings, compare
+from gosgd.gossip.analysis.simulator import ConsensusSimConfig, compare
 from gosgd.gossip.communication_matrices import first_exchange
 from gosgd.gossip.methods import METHODS
 from gosgd.gossip.methods.method_config import MethodConfig
@@ -66,7 +66,7 @@ def method(name: str) -> None:
     left.set_yticks(range(WORKERS + 1), labels, fontsize=7)
     left.grid(False)
     figure.colorbar(image, ax=left, shrink=0.8)
-    settings = Settings(WORKERS, DIMENSION, ROUNDS, repeats=REPEATS, seed=0)
+    settings = ConsensusSimConfig(WORKERS, DIMENSION, ROUNDS, repeats=REPEATS, seed=0)
     none = NoneConfig.of()
     for color, given, result in zip(COLORS, METHOD_OPTIONS[name], compare(configs, settings), strict=False):
         label = ", ".join([name, *(f"{key}: {value}" for key, value in given.items())])

@@ -10,6 +10,7 @@ import sys
 from collections.abc import Sequence
 from functools import partial
 from importlib import import_module, machinery, util
+from operator import attrgetter
 from types import CodeType, ModuleType
 from typing import Any
 
@@ -29,10 +30,10 @@ MOVED = {
     "gossip.health": "gossip.runtime.health",
     "gossip.health.divergence": "gossip.weights.divergence",
     "gossip.job": "gossip.runtime.job",
-    "gossip.kinds": "gossip.runtime.kinds",
+    "gossip.kinds": "gossip.runtime.traits",
     "gossip.lifecycle": "gossip.runtime.lifecycle",
-    "gossip.lifecycle.coordination": "gossip.runtime.kinds.legacy",
-    "gossip.lifecycle.supervision": "gossip.runtime.kinds.legacy",
+    "gossip.lifecycle.coordination": "gossip.runtime.legacy",
+    "gossip.lifecycle.supervision": "gossip.runtime.legacy",
     "gossip.membership": "gossip.communication.membership",
     "gossip.membership.control_words": "gossip.communication.membership.control_block",
     "gossip.membership.job_directory": "gossip.communication.membership.shm_directory",
@@ -70,11 +71,14 @@ MOVED = {
     "launch.placement.places": "launch.rendezvous.launch_targets",
     "launch.placement.roster": "launch.rendezvous.host_table",
     "launch.programs": "launch.jobs",
+    "launch.programs.program": "launch.jobs.job_definition",
+    "launch.programs.regularized_layers": "launch.jobs.validation",
     "launch.programs.script_imports": "launch.jobs.imported_modules",
     "launch.programs.script_method": "extras.run.launcher.script_method",
     "launch.programs.script_plan": "extras.run.launcher.script_plan",
     "launch.programs.script_program": "extras.run.launcher.script_program",
     "launch.programs.script_supervisor": "extras.run.launcher.script_supervisor",
+    "launch.programs.yaml_program": "launch.jobs.yaml_definition",
     "launch.supervisor.script_output": "extras.run.launcher.script_output",
     "launch.tools.consensus": "launch.consensus",
     "launch.tools.report": "launch.report",
@@ -88,8 +92,27 @@ MOVED = {
     "trainers.optim.orthogonalization": "gossip.weights.orthogonalization",
     "trainers.user_scripts": "extras.run",
     "trainers.user_scripts.safeguard": "utils.safeguard",
+    "configs.loader:Loaded": "LoadedConfig",
+    "configs:Loaded": "LoadedConfig",
+    "gossip.analysis.simulator:Settings": "ConsensusSimConfig",
+    "gossip.communication.membership.control_block:Lanes": "MailboxLayout",
+    "gossip.communication.membership.control_block:Words": "ControlBlock",
+    "gossip.communication.membership.mailboxes:LaneReader": "MailboxReader",
+    "gossip.communication.membership.mailboxes:LaneWriter": "MailboxWriter",
+    "gossip.communication.membership.member:Finish": "StopReason",
+    "gossip.communication.membership.member:Member": "WorkerId",
+    "gossip.communication.membership.shm_directory:JobDirectory": "ShmDirectory",
+    "gossip.communication.membership.status:MemberStatus": "WorkerStatus",
+    "gossip.communication.membership.status:WorkerStatus.steps_made": "process_steps",
+    "gossip.communication_matrices:Move": "MixingOp",
+    "gossip.communication_matrices:Rule": "MixingRule",
+    "gossip.communication_matrices:Together": "SyncMixing",
+    "gossip.communication_matrices:WithCenter": "ServerMixing",
+    "gossip.communication_matrices:WithPeer": "PeerMixing",
     "gossip.methods.async_diloco:*": "gossip.methods.async_diloco.exchange:*",
+    "gossip.methods.balanced_sync.group:Group": "QuorumGroup",
     "gossip.methods.balanced_sync:*": "gossip.methods.balanced_sync.exchange:*",
+    "gossip.methods.gosgd.added_tensor_groups:Group": "TensorGroup",
     "gossip.methods.gosgd.leaving:JobOverError": "gossip.communication.queue.first_weights:JobOverError",
     "gossip.methods.gosgd.leaving:bootstrap": "gossip.methods.gosgd.receiving:bootstrap",
     "gossip.methods.gosgd.leaving:maintain": "gossip.methods.gosgd.receiving:poll",
@@ -99,12 +122,40 @@ MOVED = {
     "gossip.methods.gosgd.weight_request:PATIENCE_S": "gossip.communication.queue.first_weights:PATIENCE_S",
     "gossip.methods.gosgd:*": "gossip.methods.gosgd.exchange:*",
     "gossip.methods.matrix:*": "gossip.methods.matrix.exchange:*",
-    "gossip.runtime.kinds.legacy:*": "gossip.runtime.kinds.base:*",
-    "gossip.runtime.kinds.legacy:CollectiveSupervision": "Lockstep",
-    "gossip.runtime.kinds.legacy:GossipSupervision": "Pushing",
-    "gossip.runtime.kinds.legacy:RejoiningSupervision": "Rejoining",
-    "gossip.runtime.kinds.legacy:Supervision": "Kind",
-    "trainers.evaluation.sharded_evaluation:gather_at_step": "gossip.runtime.kinds.legacy:gather_at_step",
+    "gossip.runtime.health.recovery:Replacement": "RecoveryResult",
+    "gossip.runtime.legacy:*": "gossip.runtime.traits.base:*",
+    "gossip.runtime.legacy:CollectiveSupervision": "LockstepTraits",
+    "gossip.runtime.legacy:GossipSupervision": "GossipTraits",
+    "gossip.runtime.legacy:RejoiningSupervision": "RejoiningTraits",
+    "gossip.runtime.legacy:Supervision": "MethodTraits",
+    "gossip.runtime.traits.balanced:Balanced": "BalancedTraits",
+    "gossip.runtime.traits.base:Kind": "MethodTraits",
+    "gossip.runtime.traits.base:Rejoining": "RejoiningTraits",
+    "gossip.runtime.traits.lockstep:Lockstep": "LockstepTraits",
+    "gossip.runtime.traits.peers:Pushing": "GossipTraits",
+    "gossip.runtime.traits.peers:Surviving": "FaultTolerantTraits",
+    "gossip.runtime.traits.with_server:WithServer": "ParameterServerTraits",
+    "gossip.weights.flat_parameters:FlatParameters.forget_gathered": "reshard",
+    "gossip.weights.sharded_replicas:forget_gathered": "reshard",
+    "launch.diagnosis.stacks:Place": "SourceLocation",
+    "launch.errors:say": "print_message",
+    "launch.jobs.job_definition:Program": "JobDefinition",
+    "launch.jobs.job_definition:ProgramPlan": "JobPlan",
+    "launch.jobs.yaml_definition:YamlProgram": "YamlJobDefinition",
+    "launch.rendezvous.host_table:Roster": "HostTable",
+    "launch.rendezvous.launch_targets:Place": "LaunchTarget",
+    "launch.report.groups:Group": "SeedGroup",
+    "launch.report.local_models:Line": "MetricsLine",
+    "launch.report.run_reader:Line": "MetricsLine",
+    "launch.tools.advice:Rule": "Recommendation",
+    "regularizers.data_flow:Place": "HookPoint",
+    "trainers.checkpoints.file_format:About": "CheckpointMetadata",
+    "trainers.config:Run": "RunConfig",
+    "trainers.data.files.column_names:folded": "normalize_name",
+    "trainers.data.images.image_splits:folded": "normalize_name",
+    "trainers.data.text.corpus.document_types:Account": "ReadStats",
+    "trainers.evaluation.sharded_evaluation:gather_at_step": "gossip.runtime.legacy:gather_at_step",
+    "trainers.run_files.loggers:Line": "MetricsRecord",
 }
 
 _PREFIX = "gosgd."
@@ -131,19 +182,27 @@ def _old_attribute(module: str, name: str) -> Any:
     raise AttributeError(f"module {module!r} has no attribute {name!r}")
 
 
+def _add_alias(module: ModuleType, old: str, new: str) -> None:
+    """Define an old name in its module or class. Unlike `__getattr__`, this also works with `import *`."""
+    owner, _, name = old.rpartition(".")
+    if owner:
+        setattr(getattr(module, owner), name, property(attrgetter(new)))
+        return
+    setattr(module, name, getattr(module, new))
+    if new in getattr(module, "__all__", ()):
+        module.__all__.append(name)
+
+
 class _OldNamesLoader(machinery.SourceFileLoader):
     """Loads a current module, and adds its old names."""
 
     def exec_module(self, module: ModuleType) -> None:
         super().exec_module(module)
-        namespace, prefix = vars(module), f"{self.name.removeprefix(_PREFIX)}:"
-        # `import *` does not call `__getattr__`, so names that stayed in their module become real aliases.
+        prefix = f"{self.name.removeprefix(_PREFIX)}:"
         for old, new in MOVED.items():
             if old.startswith(prefix) and ":" not in new:
-                namespace[old.removeprefix(prefix)] = namespace[new]
-                if new in namespace.get("__all__", ()):
-                    namespace["__all__"].append(old.removeprefix(prefix))
-        namespace["__getattr__"] = partial(_old_attribute, self.name)
+                _add_alias(module, old.removeprefix(prefix), new)
+        vars(module)["__getattr__"] = partial(_old_attribute, self.name)
 
 
 class _OldPathLoader(machinery.SourceFileLoader):

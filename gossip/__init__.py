@@ -30,7 +30,7 @@ from gosgd.gossip.rules import ChocoSign, ChocoTopK, FedProx, GradientTracking, 
 from gosgd.gossip.runtime.health.recovery import DivergedError
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.weights.consensus_error import consensus_error
-from gosgd.gossip.weights.sharded_replicas import forget_gathered
+from gosgd.gossip.weights.sharded_replicas import reshard
 from gosgd.utils.errors import UserError
 
 __all__ = [
@@ -131,7 +131,7 @@ def attach(
             raise UserError(f"got {type(one).__name__} as optimizer, expected a torch.optim.Optimizer")
     models = [model] if isinstance(model, nn.Module) else model
     for module in models:
-        forget_gathered(module)  # after a forward pass of FSDP2 the model has other parameters than the optimizer
+        reshard(module)  # after a forward pass of FSDP2 the model has other parameters than the optimizer
     weights = {id(parameter) for module in models for parameter in module.parameters()}
     trained = {id(parameter) for one in optimizers for group in one.param_groups for parameter in group["params"]}
     if not trained & weights and not _has_master_copies(models, optimizers):

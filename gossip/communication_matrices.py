@@ -36,7 +36,7 @@ class StackedState(Protocol):
     def __getitem__(self, row: Any, /) -> Any: ...
 
 
-class Move(ABC):
+class MixingOp(ABC):
     """A linear map W <- K W."""
 
     @property
@@ -65,7 +65,7 @@ class Move(ABC):
 
 
 @dataclass(frozen=True)
-class Copy(Move):
+class Copy(MixingOp):
     """target <- source."""
 
     target: Row
@@ -76,7 +76,7 @@ class Copy(Move):
 
 
 @dataclass(frozen=True)
-class Merge(Move):
+class Merge(MixingOp):
     """target <- (1 - a) target + a source, the merge of a message with weight a (thesis alg. 4)."""
 
     target: Row
@@ -89,7 +89,7 @@ class Merge(Move):
 
 
 @dataclass(frozen=True)
-class Average(Move):
+class Average(MixingOp):
     """All `rows`, and `center` if it is given, <- the mean of `rows` (thesis alg. 1 and 2).
 
     Attributes:
@@ -115,7 +115,7 @@ class Average(Move):
 
 
 @dataclass(frozen=True)
-class Elastic(Move):
+class Elastic(MixingOp):
     """w_m <- w_m - alpha (w_m - w~) and w~ <- w~ + alpha sum_m (w_m - w~), both from the old values (EASGD).
 
     Attributes:
@@ -141,7 +141,7 @@ class Elastic(Move):
 
 
 @dataclass(frozen=True)
-class Flush(Move):
+class Flush(MixingOp):
     """w~ <- w~ + accumulator, accumulator <- 0, a push of downpour (Dean et al. 2012)."""
 
     center: Row
@@ -154,7 +154,7 @@ class Flush(Move):
 
 
 @dataclass(frozen=True)
-class ShareUpdate(Move):
+class ShareUpdate(MixingOp):
     """d = sender - w~ and sender <- w~; then w~ and all `rows` += share d. This is a packet of async_diloco."""
 
     sender: Row
@@ -175,7 +175,7 @@ class ShareUpdate(Move):
 
 
 @dataclass(frozen=True)
-class Mix(Move):
+class Mix(MixingOp):
     """rows <- K rows for any matrix K [n, n]."""
 
     rows: Sequence[Row]
@@ -255,7 +255,7 @@ class Push(Mix):
 
 
 @dataclass(frozen=True)
-class Rule(ABC):
+class MixingRule(ABC):
     """One kind of exchange in a communication schedule: a linear update of the weights (a move) and its rate.
 
     With a rate r there is an exchange at step t, counted from 0, iff floor((t + 1) r) > floor(t r). A rate of 1 / n
@@ -288,12 +288,12 @@ class Rule(ABC):
         return -(-count * denominator // numerator) - 1 - self.offset
 
     @abstractmethod
-    def moves(self) -> list[tuple[float, Move]]:
+    def moves(self) -> list[tuple[float, MixingOp]]:
         """Moves with their frequency per step: of all workers, or of worker 1 as an example."""
 
 
 @dataclass(frozen=True)
-class Together(Rule):
+class SyncMixing(MixingRule):
     """A synchronous exchange: all workers apply one mixing step together.
 
     Attributes:
@@ -307,14 +307,14 @@ class Together(Rule):
     period: int | None = None
     delay: int = 0
 
-    def at(self, step: int) -> Move | None:
+    def at(self, step: int) -> MixingOp | None:
         """The move at a step, counted from 0."""
         if not self.due(step):
             return None
-        found: Move | None = self.move(step) if callable(self.move) else self.move
+        found: MixingOp | None = self.move(step) if callable(self.move) else self.move
         return found
 
-    def moves(self) -> list[tuple[float, Move]]:
+    def moves(self) -> list[tuple[float, MixingOp]]:
         if not callable(self.move):
             return [(float(self.rate), self.move)]
         return [(1 / self.exchanges.steps, move) for move in self.exchanges.moves]
@@ -338,19 +338,19 @@ class Together(Rule):
 
 
 @dataclass(frozen=True)
-class WithCenter(Rule):
+class ServerMixing(MixingRule):
     """Each worker exchanges with the central variable, at its own pace.
 
     Attributes:
         move: function of the worker's row.
     """
 
-    def moves(self) -> list[tuple[float, Move]]:
+    def moves(self) -> list[tuple[float, MixingOp]]:
         return [(float(self.rate), self.move(1))]
 
 
 @dataclass(frozen=True)
-class WithPeer(Rule):
+class PeerMixing(MixingRule):
     """Each worker exchanges with a random other worker, with probability `rate` after each local step.
 
     Attributes:
@@ -360,11 +360,11 @@ class WithPeer(Rule):
 
     exact: bool = True
 
-    def moves(self) -> list[tuple[float, Move]]:
+    def moves(self) -> list[tuple[float, MixingOp]]:
         return [(float(self.rate), self.move(1, 2))]
 
 
-Schedule = Sequence[Rule]
+Schedule = Sequence[MixingRule]
 
 
 def all_workers(workers: int) -> range:
@@ -372,7 +372,7 @@ def all_workers(workers: int) -> range:
     return range(1, workers + 1)
 
 
-def matrix(moves: Iterable[Move], workers: int) -> Matrix:
+def matrix(moves: Iterable[MixingOp], workers: int) -> Matrix:
     """K [M + 1, M + 1] of successive moves, the product of their matrices with the last one on the left.
 
     Accumulators are assumed to be empty.
@@ -387,7 +387,7 @@ def matrix_at(schedule: Schedule, step: int, workers: int) -> Matrix | None:
     """K [M + 1, M + 1] after a step, counted from 0, of a schedule whose moves all workers make together."""
     moves = []
     for rule in schedule:
-        if not isinstance(rule, Together) or rule.before:
+        if not isinstance(rule, SyncMixing) or rule.before:
             raise TypeError(
                 f"cannot compute a mixing matrix: got {rule} in the schedule, expected a synchronous exchange of all"
                 " workers after the optimizer step"
@@ -397,17 +397,17 @@ def matrix_at(schedule: Schedule, step: int, workers: int) -> Matrix | None:
     return matrix(made, workers) if made else None
 
 
-def as_one_rule(schedule: Schedule, workers: int) -> Together:
+def as_one_rule(schedule: Schedule, workers: int) -> SyncMixing:
     """Return a rule that makes the moves of a step as one `Mix` of all rows; see `matrix_at`."""
     rows = range(workers + 1)
     first = schedule[0] if len(schedule) == 1 else None
-    if not isinstance(first, Together) or first.before:
+    if not isinstance(first, SyncMixing) or first.before:
 
         def product(step: int) -> Mix | None:
             found = matrix_at(schedule, step, workers)
             return None if found is None else Mix(rows, found)
 
-        return Together("the first exchange", product)
+        return SyncMixing("the first exchange", product)
 
     def whole(step: int) -> Mix | None:
         move = first.at(step)
@@ -420,7 +420,7 @@ def as_one_rule(schedule: Schedule, workers: int) -> Together:
 
 def is_sequence_of_matrices(schedule: Schedule) -> bool:
     """Return whether all workers make all moves together after their step, and some move is a function of the step."""
-    together = all(isinstance(rule, Together) and not rule.before and not rule.always for rule in schedule)
+    together = all(isinstance(rule, SyncMixing) and not rule.before and not rule.always for rule in schedule)
     return together and any(callable(rule.move) for rule in schedule)
 
 
@@ -443,7 +443,7 @@ def expected_matrix(schedule: Schedule, workers: int) -> Matrix:
     for rule in schedule:
         changes = (rate * (matrix([move], workers) - identity) for rate, move in rule.moves())
         step = sum(changes, start=identity)
-        if not isinstance(rule, Together):  # M steps of random workers
+        if not isinstance(rule, SyncMixing):  # M steps of random workers
             step = np.linalg.matrix_power(symmetrized(step), workers)
         total = step @ total
     return total
@@ -464,7 +464,7 @@ def messages(schedule: Schedule, workers: int) -> float:
     total = 0.0
     for rule in schedule:
         sent = sum(rate * move.vectors for rate, move in rule.moves())
-        total += sent / workers if isinstance(rule, Together) else sent
+        total += sent / workers if isinstance(rule, SyncMixing) else sent
     return total
 
 

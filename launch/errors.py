@@ -63,7 +63,7 @@ def deprecations_in_one_line() -> Iterator[None]:
             show_other(message, category, *place, **options)
         elif str(message) not in shown:
             shown.add(str(message))
-            say(f"warning: {message}")
+            print_message(f"warning: {message}")
 
     warnings.showwarning = show
     try:
@@ -88,10 +88,10 @@ def report(error: Exception) -> int:
     from gosgd.configs.user_code_location import is_mistake, message
 
     if is_mistake(error):
-        say(message(error))
+        print_message(message(error))
         return INVALID_INPUT
     if isinstance(error, RunFailedError):
-        say(str(error))
+        print_message(str(error))
     else:
         traceback.print_exception(error)
     return FAILED
@@ -101,11 +101,11 @@ def exit_code(end: SystemExit) -> int:
     """The exit code of `sys.exit` as Python defines it; prints a text that was given instead of a number."""
     if end.code is None or isinstance(end.code, int):
         return end.code or DONE
-    say(str(end.code))
+    print_message(str(end.code))
     return FAILED
 
 
-def say(text: str) -> None:
+def print_message(text: str) -> None:
     """Print a message of at most two lines on stderr."""
     first, *others = [line.strip() for line in text.splitlines() if line.strip()] or ["failed"]
     second = " ".join(others)

@@ -218,14 +218,14 @@ def clean_up_after_launcher(run_directory: Path) -> None:
 
     for number in STOP_SIGNALS:
         signal.signal(number, signal.SIG_IGN)
-    from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+    from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
     from gosgd.gossip.runtime.job import JOB
     from gosgd.trainers.run_files.run_directory import RunDirectory
 
     directory, rank = RunDirectory(run_directory), os.environ.get("RANK")
     # First: a launcher that waits for the end of this job then starts processes with the same files.
     directory.pid_file(None if rank is None else int(rank)).unlink(missing_ok=True)
-    job = JobDirectory(Path(os.environ[JOB]), 0, 0)
+    job = ShmDirectory(Path(os.environ[JOB]), 0, 0)
     job.release()
     directory.remove_job_file(job)
 

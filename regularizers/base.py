@@ -20,7 +20,7 @@ from torch.utils.hooks import RemovableHandle
 
 from gosgd.configs.component_registry import Custom, Registry
 from gosgd.configs.schema_base import Config
-from gosgd.regularizers.data_flow import Flow, Place, trace
+from gosgd.regularizers.data_flow import Flow, HookPoint, trace
 from gosgd.regularizers.layer_batching import weighted_sum
 from gosgd.regularizers.layer_selection import (
     Layers,
@@ -203,7 +203,7 @@ class Regularizer(nn.Module):
             self._choose_layers()
         check_reached([name for name in self.layers if name not in self._places])
 
-    def _places_of(self, layer: str) -> list[Place]:
+    def _places_of(self, layer: str) -> list[HookPoint]:
         """Place and shape of each observed call of a layer in the example."""
         return [place for place in self._places.get(layer, ()) if place is not None]
 

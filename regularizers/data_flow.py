@@ -60,7 +60,7 @@ Event = tuple[Literal["output", "input", "function"], str]
 """The named module returns, is called, or calls an activation function."""
 
 
-class Place(NamedTuple):
+class HookPoint(NamedTuple):
     """Where a hook finds a tensor.
 
     Attributes:
@@ -85,9 +85,9 @@ class Call:
     """
 
     time: int
-    output: Place
-    normalized: Place | None = None
-    activated: Place | None = None
+    output: HookPoint
+    normalized: HookPoint | None = None
+    activated: HookPoint | None = None
 
 
 Flow = dict[str, list[Call]]
@@ -111,7 +111,7 @@ class _Value:
     depth: int
     axis: int | None
     is_normalized: bool = False
-    place: Place | None = None
+    place: HookPoint | None = None
     argument: _Value | None = None
 
 
@@ -156,11 +156,11 @@ class _Tracer(TorchFunctionMode):
         self._running: list[tuple[str, _Value | None]] = []
         """The modules that have not returned yet, with their inputs."""
 
-    def _place(self, event: Event, tensor: Tensor, value: _Value) -> Place:
+    def _place(self, event: Event, tensor: Tensor, value: _Value) -> HookPoint:
         """The place of an event that is not recorded yet."""
         skipped = self._events[value.source.time :].count(event) if value.source else 0
         is_last = tensor.dim() > 2 and value.axis == tensor.dim() - 1
-        return Place(event, skipped, tuple(tensor.shape), -1 if is_last else 1)
+        return HookPoint(event, skipped, tuple(tensor.shape), -1 if is_last else 1)
 
     def enter(self, name: str, module: nn.Module, inputs: tuple[Any, ...]) -> None:
         value = self._values.get(inputs[0]) if inputs and isinstance(inputs[0], Tensor) else None

@@ -9,11 +9,11 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 from torch.utils.hooks import RemovableHandle
 
-from gosgd.regularizers.data_flow import Event, Place, activation_input
+from gosgd.regularizers.data_flow import Event, HookPoint, activation_input
 from gosgd.regularizers.layer_selection import Layers, tensor_of
 from gosgd.utils.errors import UserError
 
-Places = Mapping[str, Sequence[Place | None]]
+Places = Mapping[str, Sequence[HookPoint | None]]
 """For each layer the place of each call, or None to leave it out. The last entry also serves further calls."""
 
 
@@ -73,11 +73,11 @@ class LayerHooks:
         layers: Layers,
         places: Places,
         wants: Callable[[str], bool],
-        receive: Callable[[str, tuple[Any, ...], Tensor, Place | None], None],
+        receive: Callable[[str, tuple[Any, ...], Tensor, HookPoint | None], None],
     ) -> None:
         self._places, self._wants, self._receive = places, wants, receive
         self._calls: dict[str, int] = {}
-        self._waiting: list[tuple[str, tuple[Any, ...], Place, int]] = []
+        self._waiting: list[tuple[str, tuple[Any, ...], HookPoint, int]] = []
         """Layer, inputs, place and the number of events that are still to be skipped."""
         self.functions_of_model: _ActivationCalls | None = None
         self._handles: list[RemovableHandle] = []
@@ -131,7 +131,7 @@ class LayerHooks:
             else:
                 self._deliver(name, inputs, result, place)
 
-    def _deliver(self, name: str, inputs: tuple[Any, ...], result: Any, place: Place | None) -> None:
+    def _deliver(self, name: str, inputs: tuple[Any, ...], result: Any, place: HookPoint | None) -> None:
         tensor = tensor_of(result)
         if tensor is None:
             raise UserError(

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from torch import nn
 
-from gosgd.regularizers.data_flow import Call, Flow, Place
+from gosgd.regularizers.data_flow import Call, Flow, HookPoint
 from gosgd.regularizers.layer_selection import Layers, is_head, whole_layers
 
 
@@ -19,7 +19,7 @@ def activated_layers(model: nn.Module, flow: Flow) -> Layers:
     return {name: layer for name, layer in layers.items() if any(call.activated for call in flow[name])}
 
 
-def places_of(calls: Sequence[Call], follows: bool) -> list[Place | None]:
+def places_of(calls: Sequence[Call], follows: bool) -> list[HookPoint | None]:
     """Where each call of a layer is observed.
 
     Args:
@@ -32,7 +32,7 @@ def places_of(calls: Sequence[Call], follows: bool) -> list[Place | None]:
     return [call.normalized or call.output for call in calls]
 
 
-def describe_place(model: nn.Module, layer: str, place: Place) -> str:
+def describe_place(model: nn.Module, layer: str, place: HookPoint) -> str:
     """Return a text such as `16 units, the output of bn1 (BatchNorm2d)`."""
     kind, name = place.event
     module = f"{name or 'the model'} ({type(model.get_submodule(name)).__name__})"

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple, TypeVar
 import torch
 from torch import Tensor, nn
 
-from gosgd.regularizers.data_flow import Place, tracing
+from gosgd.regularizers.data_flow import HookPoint, tracing
 from gosgd.regularizers.layer_hooks import LayerHooks, Places, hook_of
 from gosgd.regularizers.layer_selection import Layers, units_last
 from gosgd.regularizers.padding import Padding
@@ -112,7 +112,7 @@ class Recorder:
             self._missed[name] = None
         return name not in self._untraced
 
-    def _receive(self, name: str, inputs: tuple[Any, ...], output: Tensor, place: Place | None) -> None:
+    def _receive(self, name: str, inputs: tuple[Any, ...], output: Tensor, place: HookPoint | None) -> None:
         is_last = units_last(self._layers[name], output) if place is None else place.axis == -1
         # A checkpointed block has to save the same tensors and draw the same numbers when it is repeated.
         if torch.compiler.is_compiling() or self._deferred or _has_saved_tensors_hooks():

@@ -10,7 +10,7 @@ from typing_extensions import Self
 
 from gosgd.configs.schema_base import Config
 from gosgd.gossip import METHODS
-from gosgd.gossip.runtime.kinds.base import Kind
+from gosgd.gossip.runtime.traits.base import MethodTraits
 from gosgd.gossip.simulation.options import SimulateConfig
 from gosgd.regularizers import REGULARIZERS
 from gosgd.trainers.data import DATA
@@ -184,7 +184,7 @@ class RunOptions(Config):
             )
 
 
-class Run(Config):
+class RunConfig(Config):
     """Configuration of a run.
 
     Attributes:
@@ -265,17 +265,17 @@ class Run(Config):
         return self
 
 
-def evaluates_local_models(run: Run) -> bool:
+def evaluates_local_models(run: RunConfig) -> bool:
     """Return `run.eval_local` or its default. Load the data first; see `split_options`."""
     return split_options(run.data).partition is not None if run.run.eval_local is None else run.run.eval_local
 
 
-def method_options_of_run(run: Run) -> Any:
+def method_options_of_run(run: RunConfig) -> Any:
     """Return the `Options` of a run's method, with the defaults also of a method that the user has written."""
     return METHODS.get(run.exchange.method).Options.of(**options(run.exchange, "method"))
 
 
-def method_kind_of_run(run: Run) -> Kind:
+def method_kind_of_run(run: RunConfig) -> MethodTraits:
     """Return how the processes of a run's method are started and connected."""
     method_options = method_options_of_run(run)
     return METHODS.get(run.exchange.method).variant(method_options).supervision(run.exchange.method, method_options)

@@ -8,7 +8,7 @@ from typing import Any
 
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.runtime.lifecycle.gathering import gather
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.base import Batches, CustomData, Data, split_options
 from gosgd.trainers.data.sampling.partitions import OwnConfig
 from gosgd.trainers.data.shards import ShardContents, contents_of, shard_indices
@@ -23,7 +23,7 @@ from gosgd.utils.errors import UserError
 class JobShards:
     """Compares the data of this worker with that of the others, before the training."""
 
-    def __init__(self, run: Run, directory: RunDirectory, exchange: Exchange, data: Data) -> None:
+    def __init__(self, run: RunConfig, directory: RunDirectory, exchange: Exchange, data: Data) -> None:
         self._run = run
         self._directory = directory
         self._data = data

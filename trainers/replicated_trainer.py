@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from gosgd.gossip.communication.membership.member import Member
+from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.methods import METHODS
 from gosgd.gossip.methods.replication import Replication
 from gosgd.gossip.runtime.job import Job
@@ -21,7 +21,7 @@ from gosgd.gossip.weights.sharded_replicas import GROUP_TIMEOUT, group_of_replic
 from gosgd.regularizers import Regularizer
 from gosgd.trainers import tasks
 from gosgd.trainers.checkpoints.model_state import load_local_state, local_state
-from gosgd.trainers.config import Run, method_kind_of_run, options
+from gosgd.trainers.config import RunConfig, method_kind_of_run, options
 from gosgd.trainers.data.base import Batches
 from gosgd.trainers.local_step import regularizer_setup
 from gosgd.trainers.local_step.device_and_threads import choose_device
@@ -35,7 +35,7 @@ _LOAD, _STEP, _FIGURES, _GATHER, _END = range(5)
 """The commands of the first process."""
 
 
-def replicate(run: Run, modules: Sequence[nn.Module], job: Job, device: torch.device) -> Replication:
+def replicate(run: RunConfig, modules: Sequence[nn.Module], job: Job, device: torch.device) -> Replication:
     """Connect the processes of a worker, and build its exchange in the first one.
 
     Args:
@@ -58,7 +58,7 @@ class ReplicatedTrainer(LocalTrainer):
     def __init__(
         self,
         replication: Replication,
-        run: Run,
+        run: RunConfig,
         model: nn.Module,
         batches: Batches,
         device: torch.device,
@@ -140,7 +140,7 @@ class ReplicatedTrainer(LocalTrainer):
                 return
 
 
-def follow_first_process(run: Run, directory: RunDirectory, job: Job) -> None:
+def follow_first_process(run: RunConfig, directory: RunDirectory, job: Job) -> None:
     """Train as a process of a worker other than its first one.
 
     Args:
@@ -153,7 +153,7 @@ def follow_first_process(run: Run, directory: RunDirectory, job: Job) -> None:
     replication = replicate(run, regularizer_setup.exchanged_modules(run, model, regularizers), job, device)
     shared: tuple[tuple[int, int], float | None] = replication.share()
     reader, job_epoch = shared
-    batches = worker_batches(run, data, Member(*reader), job.workers, replication.shard.index)
+    batches = worker_batches(run, data, WorkerId(*reader), job.workers, replication.shard.index)
     if job_epoch is not None:
         batches.job_epoch = job_epoch
     load_pooled_target_scale(data, directory)

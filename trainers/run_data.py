@@ -8,7 +8,7 @@ from gosgd.configs.component_registry import Custom
 from gosgd.gossip.runtime.job import Job
 from gosgd.trainers import data as datasets
 from gosgd.trainers.checkpoints.warm_start import kept_encoding
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.base import CustomData, Data, split_options
 from gosgd.trainers.data.files.numbers import number
 from gosgd.trainers.data.images.image_folder import ImageFolderConfig
@@ -32,7 +32,11 @@ _MANY_CLASSES = 20
 
 
 def data_of_run(
-    run: Run, encoding: Encoding | None = None, *, device: torch.device | str = "cpu", processes: int | None = None
+    run: RunConfig,
+    encoding: Encoding | None = None,
+    *,
+    device: torch.device | str = "cpu",
+    processes: int | None = None,
 ) -> Data:
     """Load the data of a run. The task decides whether a numeric target holds classes or quantities.
 
@@ -76,13 +80,13 @@ def data_of_run(
     return data
 
 
-def _import_task(run: Run) -> object:
+def _import_task(run: RunConfig) -> object:
     if isinstance(run.task, Custom):
         seed_all(0)  # the task's module may also split the data when it is imported
     return None if run.task is None else TASKS.get(run.task.name)
 
 
-def data_of_worker(run: Run, directory: RunDirectory, job: Job, device: torch.device) -> Data:
+def data_of_worker(run: RunConfig, directory: RunDirectory, job: Job, device: torch.device) -> Data:
     """Map the launcher's data, or load it with the stored encoding, also if the files have changed since."""
     if job.supervised and (shared := map_shared_dataset()) is not None:
         _import_task(run)
@@ -107,7 +111,7 @@ def _set_target_scale(data: Data, scale: TargetScale | None) -> None:
     data.preprocessing = data.preprocessing.model_copy(update={"target_scale": scale})
 
 
-def _warn_of_renumbered_targets(run: Run, data: Data) -> None:
+def _warn_of_renumbered_targets(run: RunConfig, data: Data) -> None:
     """Warn if numbers have become class indices, although nobody has said that they are classes."""
     table = data.preprocessing.table
     values = [number(name, None if table is None else table.decimal) for name in data.class_names]

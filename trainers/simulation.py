@@ -9,7 +9,7 @@ from collections.abc import Sequence
 import torch
 
 from gosgd.gossip.communication.clock import WALL_CLOCK, Clock
-from gosgd.gossip.communication.membership.member import Finish
+from gosgd.gossip.communication.membership.member import StopReason
 from gosgd.gossip.methods import METHODS, Exchange
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.simulation.asynchronous_clock import AsynchronousClock
@@ -17,7 +17,7 @@ from gosgd.gossip.simulation.cluster import SimulatedCluster
 from gosgd.gossip.simulation.simulated_clock import SimulatedClock
 from gosgd.gossip.simulation.step_times import StepTimes
 from gosgd.gossip.simulation.synchronous_clock import SynchronousClock
-from gosgd.trainers.config import Run, method_kind_of_run, method_options_of_run
+from gosgd.trainers.config import RunConfig, method_kind_of_run, method_options_of_run
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.run_files.run_summary import Deviation, RunSummary
 from gosgd.utils.atomic_files import to_json, write_atomically
@@ -26,7 +26,7 @@ from gosgd.utils.errors import UserError
 _log = logging.getLogger("gosgd")
 
 
-def check_simulation(run: Run) -> None:
+def check_simulation(run: RunConfig) -> None:
     """Check that the simulated clock covers everything that would take time in a job.
 
     Raises:
@@ -61,7 +61,7 @@ def _is_built_in(base: type) -> bool:
     return base.__module__.startswith("gosgd.gossip.")
 
 
-def check_one_host(run: Run, cause: str) -> None:
+def check_one_host(run: RunConfig, cause: str) -> None:
     """Reject simulated time in a job that has several hosts or launchers because of `cause`."""
     if run.simulate is not None:
         raise UserError(
@@ -70,7 +70,7 @@ def check_one_host(run: Run, cause: str) -> None:
         )
 
 
-def clock_of(run: Run, job: Job, device: torch.device, batch_size: int) -> Clock:
+def clock_of(run: RunConfig, job: Job, device: torch.device, batch_size: int) -> Clock:
     """Return the clock of a worker."""
     if run.simulate is None:
         return WALL_CLOCK
@@ -139,7 +139,7 @@ class SimulationRecords:
             status = view.status(member)
             if member.generation > 0:
                 causes[member.rank] = "was restarted"
-            elif status.finish == Finish.WITHDRAWN:
+            elif status.finish == StopReason.WITHDRAWN:
                 causes[member.rank] = "left early"
             elif not status.gone and view.dead(member):
                 causes[member.rank] = "failed"

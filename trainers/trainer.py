@@ -16,7 +16,7 @@ import torch
 from torch import nn
 
 from gosgd import gossip
-from gosgd.gossip.communication.membership.member import Member
+from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.methods.balanced_sync.membership import StoppedError
 from gosgd.gossip.methods.replication import Replication
 from gosgd.gossip.runtime.health.recovery import DivergedError
@@ -25,7 +25,7 @@ from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.trainers import tasks
 from gosgd.trainers.checkpoints.personal_warm_start import load_initial_personal_layers
 from gosgd.trainers.checkpoints.tensor_file import Writers
-from gosgd.trainers.config import Run, method_kind_of_run, options
+from gosgd.trainers.config import RunConfig, method_kind_of_run, options
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.evaluation.consensus_evaluation import ConsensusEvaluation
 from gosgd.trainers.job_shards import JobShards
@@ -48,7 +48,7 @@ _PATIENCE_STEPS = 4
 """Time that an interrupted worker waits for others to receive its mass; the longer of the two applies."""
 
 
-def _build_model(run: Run, data: Data, job: Job, device: torch.device) -> tuple[nn.Module, Job]:
+def _build_model(run: RunConfig, data: Data, job: Job, device: torch.device) -> tuple[nn.Module, Job]:
     """Build the initial model. For a sharded worker, also return the job with its process group."""
     if run.train.shard == 1:
         return initial_model(run, data, device), job
@@ -58,7 +58,7 @@ def _build_model(run: Run, data: Data, job: Job, device: torch.device) -> tuple[
 
 
 def _build_exchange(
-    run: Run, modules: Sequence[nn.Module], job: Job, device: torch.device
+    run: RunConfig, modules: Sequence[nn.Module], job: Job, device: torch.device
 ) -> tuple[gossip.Exchange, Replication | None]:
     """Build the exchange. With `train.replicate`, also return what connects it with the other processes."""
     if run.train.replicate == 1:
@@ -90,7 +90,7 @@ class Worker:
         UserError: the data, the model or another component cannot be built.
     """
 
-    def __init__(self, run: Run, directory: RunDirectory, job: Job, resume: bool) -> None:
+    def __init__(self, run: RunConfig, directory: RunDirectory, job: Job, resume: bool) -> None:
         self.run = run
         self.directory = directory
         self.unsaved = False
@@ -120,7 +120,7 @@ class Worker:
         load_initial_personal_layers(run, model, self.exchange.flat, rank)
         # If a replica was killed while it started, not all of its processes have joined the job equally often.
         (generation,) = shard.agree(self.exchange.me.generation)
-        reader = Member(rank, _incarnation(directory.job_number(), generation))
+        reader = WorkerId(rank, _incarnation(directory.job_number(), generation))
         data_shards = JobShards(run, directory, self.exchange, self.data)
         data_shards.record()
         data_shards.pool_target_scale()
@@ -146,8 +146,8 @@ class Worker:
             self.local = ReplicatedTrainer(replication, run, model, batches, device, regularizers, profile, task)
 
         self._simulation = SimulationRecords(self.exchange, directory)
-        self._coordination = self.exchange.coordination
-        self._stopping = self._coordination.stopping(lambda: self._interrupted, run.run.grace_s)
+        self._worker_hooks = self.exchange.coordination
+        self._stopping = self._worker_hooks.stopping(lambda: self._interrupted, run.run.grace_s)
         writers = Writers(shard, job.store(f"files-{shard.start}", own_replica=True) if shard.count > 1 else None)
         self._checkpoints = WorkerCheckpoints(run, directory, self.exchange, self.local, writers)
         self._evaluation = ConsensusEvaluation(
@@ -156,7 +156,7 @@ class Worker:
         self._monitor = self._evaluation.monitor
         path = directory.worker_folder(rank) / "metrics.jsonl"
         self._metrics = loggers.open_metrics(path, run, directory, f"worker-{rank}", shard.index == 0)
-        self._resume = self._coordination.reads_checkpoint(resume, restarted=generation > 0)
+        self._resume = self._worker_hooks.reads_checkpoint(resume, restarted=generation > 0)
 
     def _prepare_exchange(self) -> None:
         directory = self.directory
@@ -215,7 +215,7 @@ class Worker:
         self._save_last_steps(failed)
         if not failed:
             self.local.end()
-        if self._coordination.can_leave(complete):
+        if self._worker_hooks.can_leave(complete):
             self._leave(job_start_time)
         else:
             self.exchange.abandon()
@@ -243,7 +243,7 @@ class Worker:
         exchange.continue_at(self._first_step)
         self._simulation.start(self._checkpoints.simulated_times)
         self._logged_step = self._first_step
-        self._coordination.started(resumed=self._resume and self._first_step > 0)
+        self._worker_hooks.started(resumed=self._resume and self._first_step > 0)
         if (self.job.local_rank if self.job.elastic else self.job.rank) == 0 and self._shard.index == 0:
             devices = describe_devices(self.run, self.job, exchange.memory_in_use)
             samples = self.local.samples_per_step
@@ -252,7 +252,7 @@ class Worker:
         self._stop_if_evaluation_aborted()
         self._job_step = self._read_job_step()
         # A worker that rejoins a running job has no part in its earlier evaluations.
-        is_resumed = self._first_step > 0 and (self._resume or not self._coordination.rejoins)
+        is_resumed = self._first_step > 0 and (self._resume or not self._worker_hooks.rejoins)
         if is_resumed:
             self._evaluation.resume(self._job_step)
         # Before the monitor reads the evaluations, because a faster worker may add the missing one meanwhile.
@@ -333,11 +333,11 @@ class Worker:
             return every > 0 and self._job_step // every > self._last_job_step // every
 
         is_evaluated = due(run.eval_every) and self._job_step < self.local.steps
-        if is_evaluated and self._coordination.steps_together:  # a worker that rejoins has skipped steps
+        if is_evaluated and self._worker_hooks.steps_together:  # a worker that rejoins has skipped steps
             is_evaluated = self._job_step % run.eval_every == 0
         self._evaluate_and_log(is_evaluated)
         if due(run.checkpoint_every) and self._has_good_weights():
-            self._coordination.checkpoint_is_due(self._job_step)
+            self._worker_hooks.checkpoint_is_due(self._job_step)
             self._checkpoints.save(self._last_job_step)
 
     def _evaluate_and_log(self, is_evaluated: bool) -> None:
@@ -361,7 +361,7 @@ class Worker:
         now = time.monotonic()
         figures: dict[str, Any] = self.local.figures()
         # A worker that is too slow for a part of a common batch makes steps without samples.
-        has_new_steps = figures["samples"] or (step != self._logged_step and self._coordination.divides_batches)
+        has_new_steps = figures["samples"] or (step != self._logged_step and self._worker_hooks.divides_batches)
         if not has_new_steps and not own_metrics:
             return
         self._logged_step = step
@@ -422,7 +422,7 @@ class Worker:
                     error,
                 )
             except Exception:  # in the user's task or test data, or a lack of memory
-                self._coordination.final_model_failed()
+                self._worker_hooks.final_model_failed()
                 raise
         self._shard.agree(0)  # the job is over for all shards, or for none
         exchange.release(last)

@@ -10,19 +10,19 @@ from typing import Any
 from torch import Tensor
 
 from gosgd.gossip.methods import Exchange
-from gosgd.trainers.checkpoints.file_format import About
+from gosgd.trainers.checkpoints.file_format import CheckpointMetadata
 from gosgd.trainers.checkpoints.model_state import load_local_state, local_state
 from gosgd.trainers.checkpoints.personal_layers import PersonalLayers
 from gosgd.trainers.checkpoints.selection import Checkpoints, find_common_step, job_step_of
 from gosgd.trainers.checkpoints.tensor_file import Writers
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.local_step.train_step import LocalTrainer
 from gosgd.trainers.run_files.run_directory import RunDirectory, packages
 from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
 
-Checkpoint = tuple[About, dict[str, Any]]
+Checkpoint = tuple[CheckpointMetadata, dict[str, Any]]
 
 _SAME_TIME_STEPS = 10
 """Checkpoints within this many steps of the job count as simultaneous, so each worker keeps its own weights."""
@@ -50,7 +50,7 @@ class WorkerCheckpoints:
     """
 
     def __init__(
-        self, run: Run, directory: RunDirectory, exchange: Exchange, local: LocalTrainer, writers: Writers
+        self, run: RunConfig, directory: RunDirectory, exchange: Exchange, local: LocalTrainer, writers: Writers
     ) -> None:
         self._run = run
         self._directory = directory
@@ -79,7 +79,7 @@ class WorkerCheckpoints:
         job_step = exchange.job_step
         local = self._local
         whole = exchange.flat.whole(exchange.flat.vector)
-        about = About(
+        about = CheckpointMetadata(
             step=exchange.steps,
             worker=exchange.me.rank,
             workers=exchange.job.workers,

@@ -18,7 +18,7 @@ from benchmarks.accuracy.chat_forms import FORMS, WORDS, WRITTEN, Form, Row
 from benchmarks.common import command_line, report
 from gosgd.trainers.data.summary_line import counted
 from gosgd.trainers.data.text.corpus.chats.chat_tokens import conversation_arrays
-from gosgd.trainers.data.text.corpus.document_types import Account, ReadOptions
+from gosgd.trainers.data.text.corpus.document_types import ReadOptions, ReadStats
 from gosgd.trainers.data.text.corpus.documents import documents_in
 from gosgd.trainers.hub import hub_loading as hub
 from gosgd.trainers.hub.tokenizer import Tokenizer, byte_tokenizer
@@ -53,7 +53,7 @@ def tokenizer_for(template: str) -> Tokenizer:
 
 def of_gosgd(row: Row, tokenizer: Tokenizer) -> tuple[Sample | None, list[str]]:
     """Return gosgd's sample and warnings. The sample is None if it is refused."""
-    account = Account()
+    account = ReadStats()
     documents: Any = documents_in([("row", dict(row))], "row", ReadOptions(None, None, None, as_bytes=False), account)
     try:
         (arrays,) = conversation_arrays(documents, tokenizer, False, account)

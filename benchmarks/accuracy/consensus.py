@@ -14,7 +14,7 @@ from typing import Any
 from benchmarks.common import command_line, consensus_figure, report
 from benchmarks.common.consensus_figure import RATES, WORKERS
 from gosgd.gossip.analysis import expected_error
-from gosgd.gossip.analysis.simulator import Clock, DeliveryName, Result, Settings, compare, simulate
+from gosgd.gossip.analysis.simulator import Clock, ConsensusSimConfig, DeliveryName, Result, compare, simulate
 from gosgd.gossip.communication_matrices import messages
 from gosgd.gossip.methods.downpour import DownpourConfig
 from gosgd.gossip.methods.easgd import EASGDConfig
@@ -76,7 +76,7 @@ def _level(
     """[mean, standard error] per dimension, over the last two thirds of 3 * `rounds` rounds."""
     per_round = WORKERS if clock == "tick" else 1
     first, steps = rounds * per_round, 3 * rounds * per_round
-    settings = Settings(WORKERS, dimension, steps, clock=clock, delivery=delivery, repeats=repeats, seed=1)
+    settings = ConsensusSimConfig(WORKERS, dimension, steps, clock=clock, delivery=delivery, repeats=repeats, seed=1)
     value, sem = simulate(config, settings, range(first + 1, steps + 1)).level()
     assert sem is not None
     return [value / dimension, sem / dimension]
@@ -152,7 +152,7 @@ def per_message(repeats: int, dimension: int, rounds: int) -> list[dict[str, Any
     for clock in CLOCKS:
         report.progress(f"equal messages: {clock}")
         steps = rounds * (WORKERS if clock == "tick" else 1)
-        settings = Settings(WORKERS, dimension, steps, clock=clock, repeats=repeats, seed=2)
+        settings = ConsensusSimConfig(WORKERS, dimension, steps, clock=clock, repeats=repeats, seed=2)
         stride = 1 if clock == "round" else 3
         results = compare([config for _, config in methods], settings, range(steps // 2 + 1, steps + 1, stride))
         for one, (_, config), result in zip(found, methods, results, strict=True):
@@ -191,7 +191,7 @@ def scaling(sizes: list[int], dimension: int, ticks: int) -> list[dict[str, Any]
             for delivery in DELIVERIES:
                 report.progress(f"{workers:,} workers: {clock}, {delivery}")
                 steps = ticks if clock == "tick" else max(2, ticks // workers)
-                settings = Settings(workers, dimension, steps, clock=clock, delivery=delivery, seed=3)
+                settings = ConsensusSimConfig(workers, dimension, steps, clock=clock, delivery=delivery, seed=3)
                 began = time.perf_counter()
                 result: Result = simulate(GoSGDConfig(rho=0.1), settings, [steps])
                 found.append(

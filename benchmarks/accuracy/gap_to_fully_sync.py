@@ -18,7 +18,7 @@ from torch.nn.functional import cross_entropy
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 from benchmarks.common import command_line, paired_training, report
-from gosgd.gossip.analysis.simulator import Settings, Turn
+from gosgd.gossip.analysis.simulator import ConsensusSimConfig, Turn
 from gosgd.gossip.methods.gosgd.consensus_simulation import GossipSimulation
 from gosgd.gossip.methods.gosgd.peer_selection import exponential
 from gosgd.trainers import data as datasets
@@ -84,7 +84,7 @@ class Workers(GossipSimulation):
 
     def __init__(self, variant: Variant, model: nn.Module, data: Data, steps: int, seed: int) -> None:
         initial = parameters_to_vector(model.parameters()).detach()
-        settings = Settings(WORKERS, len(initial), steps, delivery="queued", seed=seed, dtype=np.float32)
+        settings = ConsensusSimConfig(WORKERS, len(initial), steps, delivery="queued", seed=seed, dtype=np.float32)
         rho = 0.0 if variant.synchronous else variant.rho
         super().__init__(rho, settings, exponential, proportional=True)
         self._variant = variant

@@ -20,7 +20,7 @@ from torch import Tensor
 
 from benchmarks.common import command_line, report, train_command
 from gosgd.configs import load
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.hub import hub_loading as hub
 
 TASKS = ("text", "chat")
@@ -124,7 +124,7 @@ def measure(task: str, given: argparse.Namespace, folder: Path) -> list[dict[str
         report.progress(f"{task}: {method}")
         exchange = [] if method == "gosgd" else [f"exchange={{method: {method}}}"]
         run = folder / f"{task}-{method}"
-        summary = train_command.train(load("finetune", [*options, *exchange], Run).data, _WORKERS, run)
+        summary = train_command.train(load("finetune", [*options, *exchange], RunConfig).data, _WORKERS, run)
         loss = held_out_loss(str(run / "final"), samples)
         results.append(shared | {"method": method, "steps": summary["steps"], "loss": loss})
         report.progress(f"{task}: {method} has changed the loss from {results[0]['loss']:.4f} to {loss:.4f}")

@@ -20,10 +20,10 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader
 
 from benchmarks.common import command_line, report
-from gosgd.configs import Loaded, load
+from gosgd.configs import LoadedConfig, load
 from gosgd.gossip.runtime.job import Job
 from gosgd.trainers import models
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data import DATA
 from gosgd.trainers.data.sampling.sample_order import Order, Reader
 from gosgd.trainers.run_files.run_directory import RunDirectory
@@ -42,7 +42,7 @@ def write_images(root: Path, given: Namespace) -> None:
             Image.fromarray(pixels.permute(1, 2, 0).numpy()).save(folder / f"{number}.png")
 
 
-def _job(root: Path, seed: int, given: Namespace) -> Loaded[Run]:
+def _job(root: Path, seed: int, given: Namespace) -> LoadedConfig[RunConfig]:
     overrides = [
         f"seed={seed}",
         f"model.path={given.model}",
@@ -53,7 +53,7 @@ def _job(root: Path, seed: int, given: Namespace) -> Loaded[Run]:
         "train.epochs=1",
         "run={workers: 1, device: cpu, tensorboard: false, eval_at_start: false}",
     ]
-    return load("finetune_images", overrides, Run)
+    return load("finetune_images", overrides, RunConfig)
 
 
 def with_gosgd(root: Path, seed: int, given: Namespace) -> float:

@@ -10,7 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from benchmarks.common import report
-from gosgd.gossip.analysis.simulator import Result, Settings, compare
+from gosgd.gossip.analysis.simulator import ConsensusSimConfig, Result, compare
 from gosgd.gossip.methods.gosgd.options import GoSGDConfig
 from gosgd.gossip.methods.persyn import PerSynConfig
 from gosgd.launch.output import load_pyplot
@@ -36,7 +36,7 @@ def figure(
         title: title of the picture.
     """
     report.progress(title)
-    settings = Settings(WORKERS, dimension, steps, variance=variance, repeats=repeats, seed=4)
+    settings = ConsensusSimConfig(WORKERS, dimension, steps, variance=variance, repeats=repeats, seed=4)
     methods = [(name, rho, kind(rho=rho)) for rho in RATES for name, kind in _COMPARED.items()]
     results = compare([config for _, _, config in methods], settings)
     curves = [(name, rho, result) for (name, rho, _), result in zip(methods, results, strict=True)]
@@ -51,13 +51,13 @@ def figure(
     }
 
 
-def _last_half(result: Result, settings: Settings) -> npt.NDArray[np.float64]:
+def _last_half(result: Result, settings: ConsensusSimConfig) -> npt.NDArray[np.float64]:
     """Return the error per dimension after each step of the second half, [repeats, steps / 2]."""
     late: npt.NDArray[np.float64] = result.errors[:, result.steps > settings.steps // 2] / settings.dimension
     return late
 
 
-def _draw(path: Path, title: str, curves: list[tuple[str, float, Result]], settings: Settings) -> None:
+def _draw(path: Path, title: str, curves: list[tuple[str, float, Result]], settings: ConsensusSimConfig) -> None:
     pyplot = load_pyplot("--plot")
     colors = {"GoSGD": "tab:blue", "PerSyn": "tab:green"}
     figure, axes = pyplot.subplots(1, len(RATES), figsize=(14, 4.8), constrained_layout=True)

@@ -7,16 +7,16 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory, map_file
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory, map_file
 
 
 @contextmanager
-def job_directories(count: int, workers: int) -> Iterator[list[JobDirectory]]:
+def job_directories(count: int, workers: int) -> Iterator[list[ShmDirectory]]:
     """Create `count` job directories for `workers` founders each, one per exchange; remove them at the end."""
     with ExitStack() as stack:
         made = []
         for _ in range(count):
-            directory = JobDirectory.create(workers, workers)
+            directory = ShmDirectory.create(workers, workers)
             stack.callback(directory.remove)
             made.append(directory)
         yield made

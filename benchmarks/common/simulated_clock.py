@@ -16,7 +16,7 @@ from functools import partial
 from typing import TypeVar
 from unittest import mock
 
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.runtime.job import Job
 
 Result = TypeVar("Result")
@@ -78,7 +78,7 @@ def in_simulated_time(functions: Sequence[Callable[[], Result]]) -> list[Result]
 def simulated_job(workers: int, train: Callable[[Job], Result], capacity: int | None = None) -> list[Result]:
     """Return the result of `train` for every rank, in simulated time. Ranks from `workers` on join the running job."""
     capacity = capacity or workers
-    directory = JobDirectory.create(capacity, workers)
+    directory = ShmDirectory.create(capacity, workers)
     try:
         jobs = [Job(rank, workers, rank, directory, supervised=True) for rank in range(capacity)]
         return in_simulated_time([partial(train, job) for job in jobs])

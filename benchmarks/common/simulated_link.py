@@ -18,9 +18,9 @@ from typing import Any
 from unittest import mock
 
 from gosgd.gossip.communication.membership import control_block
-from gosgd.gossip.communication.membership.control_block import Lanes, Words
-from gosgd.gossip.communication.membership.mailboxes import Announcement, LaneReader
-from gosgd.gossip.communication.membership.member import Member
+from gosgd.gossip.communication.membership.control_block import ControlBlock, MailboxLayout
+from gosgd.gossip.communication.membership.mailboxes import Announcement, MailboxReader
+from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
 from gosgd.gossip.methods.async_diloco import exchange as async_diloco
 from gosgd.gossip.methods.gosgd import exchange as gosgd
@@ -48,7 +48,7 @@ class SimulatedLinks:
         self._keys = itertools.count()
         self._in_flight: dict[Hashable, tuple[int, Callable[[float], None]]] = {}
         self.sent_bytes = [0] * workers
-        self.arrived: dict[tuple[Member, int], int] = {}
+        self.arrived: dict[tuple[WorkerId, int], int] = {}
         self.throughputs: list[deque[float]] = [deque(maxlen=_REMEMBERED_TRANSFERS) for _ in range(workers)]
 
     def send(self, sender: int, receiver: int, size: int, arrived: Callable[[float], None]) -> None:
@@ -84,7 +84,7 @@ class _WatchedWords:
     """Control words that call a function before a read of some of them, or after a write."""
 
     def __init__(
-        self, words: Words, readers: dict[int, Callable[[], int]], writers: dict[int, Callable[[], None]]
+        self, words: ControlBlock, readers: dict[int, Callable[[], int]], writers: dict[int, Callable[[], None]]
     ) -> None:
         self._words = words
         self._readers = readers
@@ -105,13 +105,13 @@ class _LinkedMemory(SharedMemory):
     def __init__(self, links: SimulatedLinks, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         self._links = links
-        self._lanes = Lanes(self.capacity, self.blocks)
+        self._mailboxes = MailboxLayout(self.capacity, self.blocks)
         ends = [(rank, block) for rank in range(self.capacity) for block in range(self.blocks)]
         self.words = _WatchedWords(self.words, {}, {self._index(*end): partial(self._send, *end) for end in ends})
         self._inboxes = [self._index(self.me.rank, block) for block in range(self.blocks)]
 
     def _index(self, receiver: int, block: int) -> int:
-        return control_block.announcement(self._lanes.of(receiver, block))
+        return control_block.announcement(self._mailboxes.of(receiver, block))
 
     def _send(self, receiver: int, block: int) -> None:
         index = self._index(receiver, block)
@@ -124,21 +124,21 @@ class _LinkedMemory(SharedMemory):
 
         announcement = Announcement.decode(word)
         if announcement.outstanding:
-            details = LaneReader(self.words, self._lanes).details(receiver, block, announcement.sequence)
+            details = MailboxReader(self.words, self._mailboxes).details(receiver, block, announcement.sequence)
             size = self.slot(self.me, details.location).nbytes
             self._links.send(self.me.rank, receiver, size, arrived)
 
-    def _arrived(self, sender: Member, index: int) -> int:
+    def _arrived(self, sender: WorkerId, index: int) -> int:
         self._links.advance()
         return self._links.arrived.get((sender, index), 0)
 
-    def open(self, member: Member) -> Words:
+    def open(self, member: WorkerId) -> ControlBlock:
         words = super().open(member)
         if member == self.me:
             return words
         return _WatchedWords(words, {index: partial(self._arrived, member, index) for index in self._inboxes}, {})
 
-    def same_host(self, one: Member, other: Member) -> bool:
+    def same_host(self, one: WorkerId, other: WorkerId) -> bool:
         return one.rank == other.rank
 
     def link_throughput(self) -> float | None:

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from gosgd.configs import load
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
 
 ROOT = Path(__file__).parents[2]
@@ -23,7 +23,7 @@ Settings = dict[str, Any]
 
 def recipe(name: str) -> Settings:
     """Return the settings of a recipe, as input for `train`."""
-    return load(name, [], Run).data
+    return load(name, [], RunConfig).data
 
 
 def train(settings: Settings, workers: int, folder: Path) -> dict[str, Any]:

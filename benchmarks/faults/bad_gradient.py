@@ -24,14 +24,14 @@ from benchmarks.common.shared_memory import job_directories
 from benchmarks.common.training_loops import NETWORKS, Loop
 from benchmarks.speed.message_precision import Messages
 from gosgd.configs import load
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.weights.divergence import MEASURED_EVERY, DivergenceWatch
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.launch.tools.worker_pool import WorkerPool
 from gosgd.trainers import data as datasets
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 
 WORKERS = 3
 RHO = 0.1
@@ -42,10 +42,10 @@ _LEARNING_RATE = 0.01
 class Worker:
     """Worker that trains a small network on the digits, once in each job directory."""
 
-    def __init__(self, rank: int, directories: list[JobDirectory]) -> None:
+    def __init__(self, rank: int, directories: list[ShmDirectory]) -> None:
         self._rank = rank
         self._directories = directories
-        self._data = datasets.build(load("digits", [], Run).config.data, device=torch.device("cpu"))
+        self._data = datasets.build(load("digits", [], RunConfig).config.data, device=torch.device("cpu"))
 
     def train(self, run: int, seed: int, steps: int, faulty: bool) -> tuple[float | None, int]:
         """Return the accuracy if this worker ends with the consensus, and its number of recoveries."""

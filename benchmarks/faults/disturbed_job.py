@@ -25,7 +25,7 @@ from gosgd.launch.tools.chaos.fault_schedule import Fault, FaultRates
 from gosgd.launch.tools.chaos.plot import draw
 from gosgd.launch.tools.chaos.results import JobRecord, figures
 from gosgd.launch.tools.chaos.results import report as format_results
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 
 WORKERS = 16
 MINUTES = 30.0
@@ -63,7 +63,7 @@ def run_one(name: str, folder: Path, workers: int, steps: int, sleep_s: float, s
     )
     injector = FaultInjector(schedule)
     with ForkServer() as fork_server:
-        plan = make_plan(changed(load(str(config), [], Run), steps, folder / name), "never")
+        plan = make_plan(changed(load(str(config), [], RunConfig), steps, folder / name), "never")
         code = Supervisor(plan, fork_server, injector).run()
     if code:
         raise RuntimeError(f"the {name} job ended with code {code}")

@@ -30,7 +30,7 @@ from benchmarks.common.report import spread
 from benchmarks.common.shared_memory import job_directories
 from benchmarks.common.torchft_job import TorchftJob, TorchftWorker, free_port, require_torchft
 from benchmarks.common.training_loops import NETWORKS
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.methods.balanced_sync.exchange import BalancedSync, Part
 from gosgd.gossip.runtime.job import Job
 from gosgd.launch.process_setup import PR_SET_PDEATHSIG, prctl
@@ -61,7 +61,7 @@ def _backward(model: nn.Module, samples: int, fraction: float, pass_s: float) ->
     time.sleep(max(0.0, ends_at - time.monotonic()))
 
 
-def _balanced_steps(setting: Setting, directory: JobDirectory, rank: int) -> Iterator[int]:
+def _balanced_steps(setting: Setting, directory: ShmDirectory, rank: int) -> Iterator[int]:
     """Train, and yield the number of workers after each step."""
     model = _NETWORK.build()
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-3)

@@ -20,9 +20,9 @@ from benchmarks.common import command_line, report
 from benchmarks.common.shared_memory import SharedCounters, job_directories
 from benchmarks.common.training_loops import NETWORKS
 from gosgd.gossip.communication.membership import control_block
-from gosgd.gossip.communication.membership.control_block import Member
+from gosgd.gossip.communication.membership.control_block import WorkerId
 from gosgd.gossip.communication.membership.host_members import JobMembers
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.queue.mass import TOTAL
 from gosgd.gossip.communication.queue.mass_audit import audit
 from gosgd.gossip.methods import Exchange
@@ -45,7 +45,7 @@ class Worker:
         directories: job directories of the averaging and of gossip.
     """
 
-    def __init__(self, rank: int, workers: int, directories: list[JobDirectory]) -> None:
+    def __init__(self, rank: int, workers: int, directories: list[ShmDirectory]) -> None:
         meeting, gossiping = (Job(rank, workers, rank, place, supervised=True) for place in directories)
         meeting.process_group(torch.device("cpu"))
         network = NETWORKS["200k"]
@@ -85,7 +85,7 @@ class Snapshot(NamedTuple):
 
 def snapshot(view: JobMembers, workers: int, ledger: bool) -> Snapshot:
     """Read the control words of all workers."""
-    words = [view.open(Member(rank, 0)) for rank in range(workers)]
+    words = [view.open(WorkerId(rank, 0)) for rank in range(workers)]
     merged = [
         [
             control_block.sequence_of(words[to][control_block.acknowledgement(view.capacity, sender)])

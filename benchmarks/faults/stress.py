@@ -19,7 +19,7 @@ from benchmarks.common import command_line, report
 from benchmarks.common.shared_memory import job_directories
 from benchmarks.faults.stress_workers import DIMENSION, GO, LEAVE, LEAVE_S, StressJob, came_back, decoded, flags_of
 from gosgd.gossip.communication.membership import control_block
-from gosgd.gossip.communication.membership.control_block import FLAG, Member
+from gosgd.gossip.communication.membership.control_block import FLAG, WorkerId
 from gosgd.gossip.communication.membership.host_members import JobMembers
 from gosgd.gossip.communication.queue.mass import TOTAL
 from gosgd.gossip.communication.queue.mass_audit import audit
@@ -46,7 +46,7 @@ def counted(view: JobMembers, logs: Path) -> dict[str, int]:
     for file in logs.glob("*.merged"):
         rank, generation = map(int, file.stem.split("-"))
         found = np.frombuffer(file.read_bytes(), dtype=np.int64)
-        member = Member(rank, generation)
+        member = WorkerId(rank, generation)
         if len(found) and not _confirmed(view, member, decoded(int(found[-1]))):
             found = found[:-1]
         back += came_back(found, member)
@@ -57,7 +57,7 @@ def counted(view: JobMembers, logs: Path) -> dict[str, int]:
     return {"merged": len(everything), "torn": torn, "doubled": doubled, "of them returned": back}
 
 
-def _confirmed(view: JobMembers, member: Member, message_id: MessageId) -> bool:
+def _confirmed(view: JobMembers, member: WorkerId, message_id: MessageId) -> bool:
     words = view.open(member)
     if message_id.sender == member:
         word = words[control_block.announcement(message_id.receiver.rank)]

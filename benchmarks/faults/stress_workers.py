@@ -22,9 +22,9 @@ from torch import Tensor
 
 from benchmarks.common.shared_memory import SharedCounters
 from gosgd.gossip.communication.membership import control_block
-from gosgd.gossip.communication.membership.control_block import Member, State
+from gosgd.gossip.communication.membership.control_block import State, WorkerId
 from gosgd.gossip.communication.membership.host_members import JobMembers
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.queue import first_weights
 from gosgd.gossip.communication.queue.mass import share_out, split
 from gosgd.gossip.communication.queue.mass_audit import audit
@@ -53,11 +53,13 @@ def identity(message_id: MessageId) -> int:
 def decoded(number: int) -> MessageId:
     """The inverse of `identity`."""
     members, sequence = divmod(number, 1 << _SEQUENCE_BITS)
-    ends = [Member(*divmod(end, 1 << _GENERATION_BITS)) for end in divmod(members, 1 << _RANK_BITS + _GENERATION_BITS)]
+    ends = [
+        WorkerId(*divmod(end, 1 << _GENERATION_BITS)) for end in divmod(members, 1 << _RANK_BITS + _GENERATION_BITS)
+    ]
     return MessageId(ends[0], ends[1], sequence)
 
 
-def came_back(numbers: NDArray[np.int64], member: Member) -> int:
+def came_back(numbers: NDArray[np.int64], member: WorkerId) -> int:
     """Number of these messages that the member had sent itself."""
     sender = numbers >> (_RANK_BITS + _GENERATION_BITS + _SEQUENCE_BITS)
     return int((sender == (member.rank << _GENERATION_BITS | member.generation)).sum())
@@ -71,15 +73,15 @@ class StressWorker:
         logs: folder of the log files.
     """
 
-    def __init__(self, directory: JobDirectory, rank: int, logs: Path, seed: int) -> None:
+    def __init__(self, directory: ShmDirectory, rank: int, logs: Path, seed: int) -> None:
         self._transport = SharedMemory(directory, rank, VectorSpec(DIMENSION, torch.int64, SLOTS))
         self._founders = directory.founders
-        self._me, self._words = self._transport.me, self._transport.words
-        self._generator = random.Random(repr((seed, *self._me)))
-        mass = share_out(self._founders)[rank] if self._me.generation == 0 else 0
+        self._worker_id, self._words = self._transport.me, self._transport.words
+        self._generator = random.Random(repr((seed, *self._worker_id)))
+        mass = share_out(self._founders)[rank] if self._worker_id.generation == 0 else 0
         self._words[control_block.INITIAL] = mass
         self._words[control_block.STATE] = State.ACTIVE if mass else State.JOINING
-        name = f"{self._me.rank}-{self._me.generation}"
+        name = f"{self._worker_id.rank}-{self._worker_id.generation}"
         self._log, self._torn = (
             os.open(logs / f"{name}.{kind}", os.O_WRONLY | os.O_CREAT | os.O_EXCL) for kind in ("merged", "torn")
         )
@@ -106,7 +108,7 @@ class StressWorker:
             assert time.monotonic() < deadline, "no peer took over the mass"
             time.sleep(0.0005)
         if last:
-            flags[1 + self._me.rank] = 1
+            flags[1 + self._worker_id.rank] = 1
             while flags[0] < GO:
                 time.sleep(0.001)
         self._transport.close()
@@ -122,12 +124,12 @@ class StressWorker:
         os.write(self._log, number.to_bytes(8, "little"))
 
 
-def flags_of(directory: JobDirectory) -> SharedCounters:
+def flags_of(directory: ShmDirectory) -> SharedCounters:
     """The command for all workers, followed by one flag per rank that marks the last worker."""
     return SharedCounters(directory.path / "flags", 1 + directory.capacity)
 
 
-def _live(directory: JobDirectory, rank: int, logs: Path, seed: int) -> None:
+def _live(directory: ShmDirectory, rank: int, logs: Path, seed: int) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     torch.set_num_threads(1)
     logging.getLogger("gosgd").setLevel(logging.ERROR)  # stopped members cause expected warnings
@@ -141,7 +143,7 @@ def _live(directory: JobDirectory, rank: int, logs: Path, seed: int) -> None:
 class StressJob:
     """The processes of a job, one per rank, and the faults that are injected."""
 
-    def __init__(self, directory: JobDirectory, logs: Path, seed: int) -> None:
+    def __init__(self, directory: ShmDirectory, logs: Path, seed: int) -> None:
         os.environ["OMP_NUM_THREADS"] = "1"
         self._context = multiprocessing.get_context("forkserver")
         self._context.set_forkserver_preload(["benchmarks.common.shared_memory"])
@@ -162,7 +164,7 @@ class StressJob:
         count = self.view.generations()
         for rank in ranks:
             state = (
-                self.view.open(Member(rank, count[rank] - 1))[control_block.STATE] if count[rank] else State.STARTING
+                self.view.open(WorkerId(rank, count[rank] - 1))[control_block.STATE] if count[rank] else State.STARTING
             )
             self.done["killed while joining"] += state < State.ACTIVE
             self.done["killed while stopped"] += self.stopped_until.pop(rank, None) is not None

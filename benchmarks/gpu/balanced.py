@@ -24,7 +24,7 @@ from benchmarks.common.report import spread
 from benchmarks.common.shared_memory import job_directories
 from benchmarks.common.training_loops import CLASSES, NETWORKS
 from benchmarks.gpu.steps import block
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.methods.balanced_sync.exchange import BalancedSync, Part
 from gosgd.gossip.runtime.job import Job
 from gosgd.launch.errors import RunFailedError
@@ -73,7 +73,7 @@ class Worker:
     """A process in three jobs: two are timed in turns, and in the third one worker 0 is killed."""
 
     def __init__(
-        self, index: int, first: int, workers: int, network: str, kind: str, batch: int, places: Sequence[JobDirectory]
+        self, index: int, first: int, workers: int, network: str, kind: str, batch: int, places: Sequence[ShmDirectory]
     ) -> None:
         self._rank = rank = first + index
         self._device = torch.device("cpu") if kind == "cpu" else torch.device(kind, rank % torch.cuda.device_count())

@@ -20,7 +20,7 @@ from benchmarks.common import report
 from benchmarks.common.report import spread
 from benchmarks.common.shared_memory import SharedCounters, job_directories
 from benchmarks.common.training_loops import NETWORKS, Loop
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.runtime.job import Job
 from gosgd.launch.tools.worker_pool import WorkerPool
 
@@ -56,7 +56,7 @@ class Worker:
         network: str,
         kind: str,
         batch: int,
-        directories: list[JobDirectory],
+        directories: list[ShmDirectory],
         others: list[str],
     ) -> None:
         self._device = torch.device(kind, 0) if kind != "cpu" else torch.device("cpu")

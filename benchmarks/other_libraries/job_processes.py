@@ -22,7 +22,7 @@ from typing_extensions import Self
 
 from benchmarks.other_libraries.job_files import DATA, MODEL, StepLog, Steps, Task
 from benchmarks.other_libraries.worker import EXIT, RESULT, STARTED
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.runtime.job import JOB
 
 ROOT = Path(__file__).parents[2]
@@ -129,7 +129,7 @@ def run(
 @contextlib.contextmanager
 def _started(fork_server: ForkServer, task: Task, folder: Path) -> Iterator[Callable[[], dict[str, int]]]:
     """Yield a function that starts the processes and returns their process IDs; kill them at the end."""
-    directory = JobDirectory.create(task.workers, task.workers) if task.module == "gosgd_engines" else None
+    directory = ShmDirectory.create(task.workers, task.workers) if task.module == "gosgd_engines" else None
     processes: dict[str, int] = {}
 
     def begin() -> dict[str, int]:

@@ -17,7 +17,7 @@ from gosgd.regularizers import Reve, VarianceConstancy
 from gosgd.regularizers.analysis.binary_activations import binarized, relus, tune
 from gosgd.regularizers.analysis.neuron_modes import fit_modes
 from gosgd.trainers import models
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.evaluation.completed_run import load_completed_run
 from gosgd.trainers.evaluation.held_out_metrics import evaluate
 from gosgd.trainers.local_step.train_step import initial_model
@@ -127,7 +127,7 @@ def binary(folder: Path, summary: Summary, task: Task) -> dict[str, float]:
 
 def cpu_seconds(task: Task) -> float:
     """CPU time of 100 steps on random CIFAR-100 batches, which other processes affect less than wall-clock time."""
-    run = Run.model_validate(task.settings)
+    run = RunConfig.model_validate(task.settings)
     batch_size, steps = task.settings["data"]["batch_size"], task.settings["train"]["steps"]
     shape, classes = (3, 32, 32), 100
     torch.set_num_threads(1)

@@ -28,7 +28,7 @@ from gosgd.launch.sweep.combinations import Combination, merged
 from gosgd.launch.sweep.folder import SweepEntry, SweepFolder
 from gosgd.launch.sweep.runs import State, SweepRun
 from gosgd.launch.sweep.scheduler import Machine, Scheduler
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.utils.atomic_files import write_atomically
 from gosgd.utils.errors import UserError
 
@@ -277,7 +277,7 @@ def _without_settings(row: Row) -> Row:
 def _combination(task: Task, measure: str, place: Workplace) -> Combination:
     text = dump_value(place.located(task, measure))
     document = parse(text, lambda line: place.folder.name)
-    return Combination(task.name, validate(place.folder, text, document, Run))
+    return Combination(task.name, validate(place.folder, text, document, RunConfig))
 
 
 def _train(

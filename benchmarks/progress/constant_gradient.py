@@ -21,7 +21,7 @@ from benchmarks.common.shared_memory import job_directories
 from benchmarks.common.simulated_clock import simulated_job
 from benchmarks.common.simulated_gpu import BUSES, SimulatedGpu
 from benchmarks.progress.timings import CPU, TIMINGS, CudaGpu, Gpu
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.store.rendezvous import Hosts
 from gosgd.gossip.runtime.job import Job
 from gosgd.launch.tools.worker_pool import WorkerPool
@@ -132,7 +132,7 @@ def train(job: Job, case: Case, device: torch.device | None = None) -> WorkerRes
         stats, slots = exchange.stats(), exchange.transport.slots()
     consensus = model.weight.mean().item() if exchange.holds_consensus else None
     status = exchange.status
-    return WorkerResult(consensus, status.steps_made, stats, slots, idle, status.step_s, status.message_s, lines)
+    return WorkerResult(consensus, status.process_steps, stats, slots, idle, status.step_s, status.message_s, lines)
 
 
 def on_simulated_devices(case: Case) -> Result:
@@ -141,7 +141,7 @@ def on_simulated_devices(case: Case) -> Result:
 
 
 class _GpuWorker:
-    def __init__(self, rank: int, case: Case, directory: JobDirectory) -> None:
+    def __init__(self, rank: int, case: Case, directory: ShmDirectory) -> None:
         job = Job(rank, case.workers, rank, directory, supervised=True)
         self.train = partial(train, job, case, job.device())
 
@@ -156,7 +156,7 @@ def on_real_gpus(case: Case) -> Result:
 
 
 class _HostWorker:
-    def __init__(self, rank: int, case: Case, names: list[str], address: str, directories: list[JobDirectory]) -> None:
+    def __init__(self, rank: int, case: Case, names: list[str], address: str, directories: list[ShmDirectory]) -> None:
         network_namespaces.move_to(names[rank])
         os.environ |= {"UCX_TLS": "tcp", "UCX_NET_DEVICES": "eth0"}
         store = TCPStore(address, _PORT, case.workers, rank == 0, timedelta(seconds=120))

@@ -25,7 +25,7 @@ def train(settings: Settings, folder: Path, hosts: Sequence[Callable[[], None]] 
     Raises:
         RuntimeError: a command has failed.
     """
-    for module in ("torch._dynamo", "gosgd.launch.jobs.yaml_program"):
+    for module in ("torch._dynamo", "gosgd.launch.jobs.yaml_definition"):
         importlib.import_module(module)
     config, log = folder.with_suffix(".yaml"), folder.with_suffix(".log")
     config.write_text(json.dumps(settings))

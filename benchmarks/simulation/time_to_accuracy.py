@@ -23,7 +23,7 @@ from gosgd.launch.output import load_pyplot
 from gosgd.launch.report import tables
 from gosgd.launch.report.colors import color_of
 from gosgd.launch.report.curves import band_of, evaluation_curve
-from gosgd.launch.report.groups import Group, group_runs
+from gosgd.launch.report.groups import SeedGroup, group_runs
 from gosgd.launch.sweep.comparison import read_runs
 from gosgd.utils.byte_sizes import size
 
@@ -117,7 +117,7 @@ def variant(given: Namespace, cluster: str, name: str) -> Settings:
     return settings
 
 
-def sweep(given: Namespace, methods: Sequence[str], clusters: Sequence[str]) -> dict[Trial, Group]:
+def sweep(given: Namespace, methods: Sequence[str], clusters: Sequence[str]) -> dict[Trial, SeedGroup]:
     """Tune and test the methods with `gosgd sweep`."""
     only_in = {ALONE: EQUAL, BALANCED: SLOW_WORKER}
     cases = {
@@ -145,7 +145,7 @@ def sweep(given: Namespace, methods: Sequence[str], clusters: Sequence[str]) -> 
     return results
 
 
-def row(trial: Trial, group: Group) -> list[str]:
+def row(trial: Trial, group: SeedGroup) -> list[str]:
     """Return the cells of a method in a cluster."""
     seconds, sent, accuracy = (tables.statistic(group, key) for key in (_TIME, _BYTES, "accuracy"))
     time = "not reached" if seconds.mean is None else f"{seconds.mean:.1f}"
@@ -164,7 +164,7 @@ def row(trial: Trial, group: Group) -> list[str]:
     ]
 
 
-def plot(results: Mapping[Trial, Group], path: Path) -> None:
+def plot(results: Mapping[Trial, SeedGroup], path: Path) -> None:
     """Draw the test accuracy over simulated time in each cluster. One worker alone is the same in all of them."""
     figure, grid = load_pyplot("--plot").subplots(2, 2, figsize=(11, 7), sharex=True, sharey=True, layout="constrained")
     handles: dict[str, Any] = {}

@@ -20,7 +20,7 @@ from benchmarks.common import command_line, peak_memory, report
 from benchmarks.common.report import spread
 from benchmarks.common.shared_memory import job_directories
 from benchmarks.common.training_loops import NETWORKS
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.methods.async_diloco import sign_compression
 from gosgd.gossip.methods.async_diloco.base_weights import BaseWeights
 from gosgd.gossip.methods.async_diloco.outer_step import matrices_of
@@ -37,7 +37,7 @@ _GPU_FLOPS, _GPU_FLOAT32_FLOPS, _GPU_BYTES_PER_S, _KERNEL_S = 1e14, 1e13, 1e12, 
 class Worker:
     """Process with a model and its exchange."""
 
-    def __init__(self, rank: int, workers: int, network: str, directory: JobDirectory, options: dict[str, Any]) -> None:
+    def __init__(self, rank: int, workers: int, network: str, directory: ShmDirectory, options: dict[str, Any]) -> None:
         self._model = NETWORKS[network].build()
         self._noise = 1e-4 * torch.randn(_NOISE, generator=torch.Generator().manual_seed(rank))
         self._before = peak_memory.reset()

@@ -10,11 +10,11 @@ from pathlib import Path
 
 from benchmarks.common import command_line, report
 from gosgd.configs import load
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.runtime.job import Job
 from gosgd.launch.tools.worker_pool import WorkerPool
 from gosgd.trainers import data as datasets
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.trainer import Worker
 
@@ -24,9 +24,9 @@ _CLOCKS = {"wall-clock": time.perf_counter, "CPU": time.process_time}
 class TimedWorker(Worker):
     """A worker of the trainer that takes steps and evaluates on command."""
 
-    def __init__(self, rank: int, job: JobDirectory, folder: Path) -> None:
+    def __init__(self, rank: int, job: ShmDirectory, folder: Path) -> None:
         directory = RunDirectory(folder)
-        run = load(directory.resolved, [], Run).config
+        run = load(directory.resolved, [], RunConfig).config
         super().__init__(run, directory, Job(rank, job.founders, rank, job, supervised=True), resume=False)
         self._start()
         self._step()
@@ -55,15 +55,15 @@ class TimedWorker(Worker):
 def started(recipe: str, overrides: Sequence[str], workers: int, data_root: Path) -> Iterator[WorkerPool]:
     """Start the workers of a recipe on the CPU."""
     overrides = [*overrides, f"run.workers={workers}", "run.tensorboard=false", "run.device=cpu"]
-    if "root" in load(recipe, [], Run).data["data"]:
+    if "root" in load(recipe, [], RunConfig).data["data"]:
         overrides.append(f"data.root={data_root}")
-    loaded = load(recipe, overrides, Run)
+    loaded = load(recipe, overrides, RunConfig)
     datasets.build(loaded.config.data)  # reports missing files
     with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as stack:
         directory = RunDirectory(Path(folder, "run"))
         directory.prepare(loaded, workers)
         stack.callback(directory.release)
-        job = JobDirectory.create(workers, workers)
+        job = ShmDirectory.create(workers, workers)
         stack.callback(job.remove)
         with WorkerPool(workers, TimedWorker, job, directory.path) as pool:
             pool.call("time_evaluation")  # warm-up

@@ -21,7 +21,7 @@ from benchmarks.common import command_line, report
 from benchmarks.common.report import Spread, spread
 from benchmarks.common.shared_memory import SharedCounters, job_directories
 from benchmarks.common.training_loops import NETWORKS, SYNCHRONOUS, Loop, Timing, synchronous_loop, timed
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory, map_file
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory, map_file
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.launch.tools.worker_pool import WorkerPool
@@ -68,7 +68,7 @@ class Worker:
     """
 
     def __init__(
-        self, rank: int, workers: int, network: str, directories: list[JobDirectory], variants: list[str]
+        self, rank: int, workers: int, network: str, directories: list[ShmDirectory], variants: list[str]
     ) -> None:
         meeting = directories[0]
         jobs = [Job(rank, workers, rank, directory, supervised=True) for directory in directories]
@@ -145,7 +145,7 @@ class Worker:
 class Idle:
     """Gossip worker that never sends."""
 
-    def __init__(self, rank: int, workers: int, directory: JobDirectory) -> None:
+    def __init__(self, rank: int, workers: int, directory: ShmDirectory) -> None:
         self._rank = rank
         model = NETWORKS["200k"].build()
         self._exchange = gosgd.GoSGD(model, job=Job(rank, workers, rank, directory, supervised=True), rho=0.0)

@@ -11,14 +11,14 @@ from torch import nn
 
 import gosgd
 from benchmarks.common import command_line, peak_memory, report
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.launch.tools.worker_pool import WorkerPool
 
 
 class Worker:
     """A process with one vector of weights, which it exchanges without training."""
 
-    def __init__(self, rank: int, directory: JobDirectory, graph: str, parameters: int) -> None:
+    def __init__(self, rank: int, directory: ShmDirectory, graph: str, parameters: int) -> None:
         self._job = gosgd.Job(rank, directory.founders, rank, directory, supervised=True)
         model = nn.ParameterList([torch.randn(parameters)])
         self._exchange = gosgd.build("matrix", model, job=self._job, schedule=graph)
@@ -57,7 +57,7 @@ class Worker:
 
 def measure(graph: str, workers: int, parameters: int, rounds: int, exchanges: int) -> dict[str, Any]:
     """Return the added memory of a worker, and the seconds of both kinds of exchange in alternating rounds."""
-    directory = JobDirectory.create(workers, workers)
+    directory = ShmDirectory.create(workers, workers)
     try:
         with WorkerPool(workers, Worker, directory, graph, parameters) as pool:
             found = {"added_bytes": max(pool.call("added_bytes", 3)), "gosgd": [], "by hand": []}

@@ -27,7 +27,7 @@ from benchmarks.common.shared_memory import SharedCounters, job_directories
 from benchmarks.common.training_loops import BATCH_SIZE, NETWORKS, Loop, timed
 from benchmarks.speed.exchange import Round, flattened, ratios
 from benchmarks.speed.socket_baseline import SocketExchange, connect
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.store.rendezvous import Hosts
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.weights.flat_parameters import FlatParameters
@@ -62,7 +62,7 @@ class Worker:
         address: str,
         network: str,
         batch: int,
-        directories: list[list[JobDirectory]],
+        directories: list[list[ShmDirectory]],
     ) -> None:
         network_namespaces.move_to(namespaces[rank])
         os.environ |= {"GLOO_SOCKET_IFNAME": "eth0", "UCX_TLS": "tcp", "UCX_NET_DEVICES": "eth0"}

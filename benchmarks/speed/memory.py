@@ -16,7 +16,7 @@ from benchmarks.common import command_line, peak_memory, report
 from benchmarks.common.report import spread
 from benchmarks.common.shared_memory import job_directories
 from benchmarks.common.training_loops import NETWORKS, SYNCHRONOUS, Loop, synchronous_loop
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.runtime.job import Job
 from gosgd.launch.tools.worker_pool import WorkerPool
 
@@ -36,7 +36,7 @@ class Worker:
         rank: int,
         workers: int,
         network: str,
-        directory: JobDirectory,
+        directory: ShmDirectory,
         variant: str,
         rho: float | str,
     ) -> None:

@@ -1,4 +1,4 @@
-"""Peak memory and CPU time of `gosgd predict`, beside loading the whole table with pandas and `Run.preprocess`.
+"""Peak memory and CPU time of `gosgd predict`, beside loading the whole table with pandas and `RunConfig.preprocess`.
 
 Each measurement has its own process, which first predicts a small table, so that the libraries are loaded.
 """
@@ -20,7 +20,7 @@ from benchmarks.speed.tables import write_table
 from gosgd.configs import load
 from gosgd.gossip.runtime.job import Job
 from gosgd.launch.cli.main import main as gosgd_command
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.trainer import Worker
 
@@ -31,7 +31,7 @@ def _train(folder: Path) -> None:
     write_table(folder / "small.csv", 200, _FEATURES)
     data = f"data={{name: table, path: {folder / 'small.csv'}}}"
     settings = ["model={name: mlp, hidden: [64]}", "train={steps: 5}", "run={device: cpu, tensorboard: false}"]
-    loaded, directory = load("digits", [data, *settings], Run), RunDirectory(folder / "run")
+    loaded, directory = load("digits", [data, *settings], RunConfig), RunDirectory(folder / "run")
     directory.prepare(loaded, workers=1)
     Worker(loaded.config, directory, Job.from_environment(), resume=False).work()
     directory.release()

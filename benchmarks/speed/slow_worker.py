@@ -18,7 +18,7 @@ from benchmarks.common import command_line, report
 from benchmarks.common.report import Spread, spread
 from benchmarks.common.shared_memory import SharedCounters, job_directories
 from benchmarks.common.training_loops import BATCH_SIZE, NETWORKS, Loop
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.runtime.job import Job
 from gosgd.launch.tools.worker_pool import WorkerPool
 
@@ -42,7 +42,7 @@ class Worker:
         directories: job directories of fully_sync and of gossip.
     """
 
-    def __init__(self, rank: int, directories: list[JobDirectory], cpu: int | None) -> None:
+    def __init__(self, rank: int, directories: list[ShmDirectory], cpu: int | None) -> None:
         if cpu is not None:
             os.sched_setaffinity(0, {cpu})
         synchronous, gossiping = (Job(rank, 2, rank, place, supervised=True) for place in directories)
@@ -107,7 +107,7 @@ def measure(rounds: int, steps: int) -> dict[str, Any]:
     return found
 
 
-def _worker(rank: int, directories: list[JobDirectory], cpus: list[int | None]) -> Worker:
+def _worker(rank: int, directories: list[ShmDirectory], cpus: list[int | None]) -> Worker:
     return Worker(rank, directories, cpus[rank])
 
 

@@ -25,10 +25,10 @@ from torch.nn import functional
 from benchmarks.common import command_line, report
 from benchmarks.common.shared_memory import job_directories
 from benchmarks.speed.trainer import images
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.runtime.job import Job
 from gosgd.launch.jobs.load_config import read
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.local_step.train_step import initial_model
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.trainer import Worker
@@ -86,7 +86,7 @@ def _time(step: Callable[[], None], steps: int) -> list[float]:
     return seconds.tolist()
 
 
-def _work(rank: int, run: Run, folder: Path, place: JobDirectory, pairs: int, steps: int) -> None:
+def _work(rank: int, run: RunConfig, folder: Path, place: ShmDirectory, pairs: int, steps: int) -> None:
     job = Job(rank, run.run.workers, rank, place, supervised=True)
     worker = Worker(run, RunDirectory(folder / "run"), job, resume=False)
     worker._start()

@@ -22,7 +22,7 @@ from benchmarks.common.shared_memory import job_directories
 from benchmarks.common.training_loops import BATCH_SIZE, CLASSES, NETWORKS
 from benchmarks.other_libraries.worker import timed
 from gosgd.gossip.runtime.job import Job
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.augmentation import Augment
 from gosgd.trainers.data.base import Batches, ImageConfig
 from gosgd.trainers.data.map_style_dataset import MapStyleData
@@ -87,7 +87,7 @@ class TrainerLoop:
     """Step of the trainer with the method `none`, as in a worker; `train` are options of the training."""
 
     def __init__(self, job: Job, name: str, model: nn.Module, stream: Batches, **train: Any) -> None:
-        run = Run.model_validate(
+        run = RunConfig.model_validate(
             {
                 "name": "benchmark",
                 "data": {"name": "digits"},

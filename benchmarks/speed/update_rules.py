@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 import gosgd
 from benchmarks.common import command_line, report
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.rules.base import MixFunction, State
 from gosgd.launch.tools.worker_pool import WorkerPool
 
@@ -49,7 +49,7 @@ class Worker:
         self._inputs = torch.randn(batch_size, width)
         self._trainings: dict[str, tuple[nn.Module, torch.optim.SGD, gosgd.Exchange]] = {}
 
-    def build(self, name: str, directory: JobDirectory) -> None:
+    def build(self, name: str, directory: ShmDirectory) -> None:
         width = self._inputs.shape[1]
         model = nn.Sequential(*(layer for _ in range(_LAYERS) for layer in (nn.Linear(width, width), nn.ReLU())))
         optimizer = torch.optim.SGD(model.parameters(), 0.01)
@@ -90,7 +90,7 @@ def loopback_bytes() -> int:
 
 def measure(workers: int, width: int, batch_size: int, rounds: int) -> dict[str, dict[str, Any]]:
     """Return the measurements of each rule. The rules take turns, with one step in each round."""
-    directories = {name: JobDirectory.create(workers, workers) for name in RULES}
+    directories = {name: ShmDirectory.create(workers, workers) for name in RULES}
     found: dict[str, dict[str, Any]] = {}
     try:
         with WorkerPool(workers, Worker, width, batch_size) as pool:

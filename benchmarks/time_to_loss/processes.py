@@ -26,7 +26,7 @@ from benchmarks.time_to_loss.language_model import link_bytes_per_s
 from benchmarks.time_to_loss.stopwatch import Stopwatch
 from benchmarks.time_to_loss.trial import EVENT_STEPS, OWN_ENGINES, REAL_SLOWDOWN, RESTART_STEPS, Outcome, Trial
 from gosgd.gossip.communication.membership import shm_directory
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.store.signed_records import SECRET
 from gosgd.gossip.runtime.job import JOB, Job
 from gosgd.launch.process_setup import PR_SET_PDEATHSIG, prctl
@@ -103,7 +103,7 @@ def _train(trial: Trial, folder: Path) -> None:
             hosts = list(zip(network.names, memories, strict=True))
             stopwatch = Stopwatch(trial.workers, partial(_slow_down, trial, network))
         else:
-            directory = JobDirectory.create(trial.workers, trial.workers)
+            directory = ShmDirectory.create(trial.workers, trial.workers)
             stack.callback(directory.remove)
             os.environ |= {"MASTER_ADDR": LOOPBACK, "GLOO_SOCKET_IFNAME": "lo", JOB: str(directory.path)}
             hosts = []

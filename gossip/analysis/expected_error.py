@@ -19,16 +19,16 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gosgd.gossip.analysis import matrix_error
-from gosgd.gossip.analysis.simulator import Clock, DeliveryName, Method, Settings, simulate
+from gosgd.gossip.analysis.simulator import Clock, ConsensusSimConfig, DeliveryName, Method, simulate
 from gosgd.gossip.communication_matrices import (
     Average,
     Flush,
-    Move,
-    Rule,
+    MixingOp,
+    MixingRule,
+    PeerMixing,
     Schedule,
-    Together,
-    WithCenter,
-    WithPeer,
+    ServerMixing,
+    SyncMixing,
     all_workers,
     as_one_rule,
     expected_matrix,
@@ -52,7 +52,7 @@ _SIMULATED_WORKERS = 256
 _MOST_EVENTS = 12_000_000
 
 
-Alternatives = Sequence[tuple[float, Move]]
+Alternatives = Sequence[tuple[float, MixingOp]]
 """Moves with their probabilities, of which at most one is made; the probabilities may add up to less than 1."""
 
 
@@ -129,7 +129,7 @@ def _simulated(method: Method, workers: int, clock: Clock, delivery: DeliveryNam
     if events > _MOST_EVENTS:
         return None
     repeats = min(_SIMULATED_REPEATS, max(4, _SIMULATED_WORKERS // workers))  # the standard error needs several
-    settings = Settings(workers, _SIMULATED_DIMENSION, steps, clock, delivery, repeats=repeats)
+    settings = ConsensusSimConfig(workers, _SIMULATED_DIMENSION, steps, clock, delivery, repeats=repeats)
     stride = max(1, steps // 2000) | 1
     value, sem = simulate(method, settings, range(steps // 2, steps + 1, stride)).level()
     return Level(value / _SIMULATED_DIMENSION, None if sem is None else sem / _SIMULATED_DIMENSION)
@@ -140,23 +140,23 @@ def _settling_rounds(method: Method, workers: int, rate: float) -> float:
     if getattr(method, "peers", None) == "ring":  # an exchange reduces the slowest difference by about 9 / M^2
         return workers**2 / rate
     schedule = method.exchanges(workers)
-    if workers <= _MOST_WORKERS and all(isinstance(rule, Together) for rule in schedule):
+    if workers <= _MOST_WORKERS and all(isinstance(rule, SyncMixing) for rule in schedule):
         return 6 / max(1e-9, spectral_gap(expected_matrix(schedule, workers)))
     return 0.0
 
 
 def _period(schedule: Schedule) -> int:
     """Steps after which a schedule repeats."""
-    return math.lcm(*(Fraction(rule.rate).denominator for rule in schedule if not isinstance(rule, WithPeer)))
+    return math.lcm(*(Fraction(rule.rate).denominator for rule in schedule if not isinstance(rule, PeerMixing)))
 
 
-def _averages(schedule: Schedule) -> list[Together] | None:
+def _averages(schedule: Schedule) -> list[SyncMixing] | None:
     """The rules of the schedule, if all their moves are averages of all workers."""
-    found = [rule for rule in schedule if isinstance(rule, Together) and isinstance(rule.move, Average)]
+    found = [rule for rule in schedule if isinstance(rule, SyncMixing) and isinstance(rule.move, Average)]
     return found if len(found) == len(schedule) else None
 
 
-def _since_average(averages: Sequence[Together], workers: int, steps: int, clock: Clock) -> NDArray[np.float64]:
+def _since_average(averages: Sequence[SyncMixing], workers: int, steps: int, clock: Clock) -> NDArray[np.float64]:
     """[steps], mean number of local steps of a worker since the start of the last average that was applied."""
     found, last = np.empty(steps), 0
     per_round = workers if clock == "tick" else 1
@@ -172,10 +172,10 @@ def _since_average(averages: Sequence[Together], workers: int, steps: int, clock
 def _known(schedule: Schedule, workers: int, clock: Clock) -> bool:
     """Whether `Recursion` is exact: the schedule determines the moves, which treat all workers alike."""
 
-    def known(rule: Rule) -> bool:
-        if isinstance(rule, WithCenter):  # under `tick` the order of the workers is random
+    def known(rule: MixingRule) -> bool:
+        if isinstance(rule, ServerMixing):  # under `tick` the order of the workers is random
             return clock == "round" or rule.rate == 1
-        if isinstance(rule, WithPeer):
+        if isinstance(rule, PeerMixing):
             return rule.exact and (clock == "tick" or workers <= _MOST_PEERS)
         return not callable(rule.move) and np.allclose(k := matrix([rule.move], workers), symmetrized(k))
 
@@ -236,10 +236,10 @@ class Recursion:
             self._maps[due] = made
         return self._maps[due]
 
-    def _due(self, rule: Rule, step: int) -> bool:
-        if isinstance(rule, WithPeer):
+    def _due(self, rule: MixingRule, step: int) -> bool:
+        if isinstance(rule, PeerMixing):
             return True
-        if not self._ticks or isinstance(rule, WithCenter):
+        if not self._ticks or isinstance(rule, ServerMixing):
             return rule.due(step)
         rounds, rest = divmod(step + 1, self._workers)
         return rest == 0 and rule.due(rounds - 1)
@@ -256,10 +256,10 @@ class Recursion:
                     covariance[np.ix_(rows, rows)] += 1.0
         return np.array([covariance[group].mean() for group in self._groups])
 
-    def _moves(self, rule: Rule, active: Sequence[int]) -> list[Alternatives]:
-        if isinstance(rule, Together):
+    def _moves(self, rule: MixingRule, active: Sequence[int]) -> list[Alternatives]:
+        if isinstance(rule, SyncMixing):
             return [[(1.0, rule.move)]]
-        if isinstance(rule, WithCenter):
+        if isinstance(rule, ServerMixing):
             return [[(1.0, rule.move(worker))] for worker in active]
         if self._ticks:  # one worker represents all
             return [rule.moves()]
@@ -289,7 +289,7 @@ def _mixed(covariance: NDArray[np.float64], alternatives: Alternatives) -> NDArr
     return total
 
 
-def _moved(covariance: NDArray[np.float64], move: Move) -> NDArray[np.float64]:
+def _moved(covariance: NDArray[np.float64], move: MixingOp) -> NDArray[np.float64]:
     """K C K^T, in place."""
     move.apply(covariance)
     move.apply(covariance.T)

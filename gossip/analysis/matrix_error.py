@@ -13,7 +13,7 @@ import math
 import numpy as np
 from numpy.typing import NDArray
 
-from gosgd.gossip.communication_matrices import Matrix, Mix, Push, Together
+from gosgd.gossip.communication_matrices import Matrix, Mix, Push, SyncMixing
 from gosgd.gossip.periods import Exchanges
 from gosgd.gossip.schedules.mixing import centered, rate_of, reads_center
 from gosgd.gossip.schedules.push_sum import Masses
@@ -64,7 +64,7 @@ class _Covariance:
         return (stop - start) * (self.error() + self.growth() * (start + stop - 1) / 2)
 
 
-def expected(rule: Together, workers: int, steps: int, per_round: int) -> NDArray[np.float64]:
+def expected(rule: SyncMixing, workers: int, steps: int, per_round: int) -> NDArray[np.float64]:
     """[steps], the error after each step. In `per_round` steps, each worker makes one update on average."""
     covariance = _Covariance(workers)
     errors = np.empty(steps)

@@ -19,7 +19,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from gosgd.gossip.communication_matrices import Average, Copy, Elastic, Flush, Merge, Mix, Move, Row
+from gosgd.gossip.communication_matrices import Average, Copy, Elastic, Flush, Merge, Mix, MixingOp, Row
 from gosgd.gossip.runtime.trace import check_versions
 from gosgd.utils import format_versions
 from gosgd.utils.errors import UserError
@@ -293,7 +293,7 @@ class Replay:
             trace.next += 1
         return True
 
-    def _move(self, rows: Sequence[str], event: Event, move: Move, part: slice | None = None) -> None:
+    def _move(self, rows: Sequence[str], event: Event, move: MixingOp, part: slice | None = None) -> None:
         """Move some coordinates: K (W - eta V), or K W - eta V if the move uses the weights before the local step."""
         part = slice(None) if part is None else part
         state = {row: vector[part] for row, vector in self.state.items()}
@@ -322,7 +322,7 @@ def _central_parts(event: Event) -> list[tuple[int, slice]]:
     return [(number, slice(*ends)) for number, ends in zip(event["at"], pairwise(event["cuts"]), strict=True)]
 
 
-def _central_moves(row: str, event: Event, part: slice) -> list[tuple[slice, Move]]:
+def _central_moves(row: str, event: Event, part: slice) -> list[tuple[slice, MixingOp]]:
     """Moves of a part with their coordinates: a flush adds up parameters, but averages the buffers behind them."""
     if event["do"] == "elastic":
         return [(part, Elastic([row], CENTER, event["alpha"]))]
@@ -334,7 +334,7 @@ def _central_moves(row: str, event: Event, part: slice) -> list[tuple[slice, Mov
     return [(added, Flush(CENTER, _accumulator(row))), (averaged, Merge(CENTER, row, event["share"]))]
 
 
-def _common_move(rows: list[str], event: Event) -> Move:
+def _common_move(rows: list[str], event: Event) -> MixingOp:
     if event["do"] == "average":
         return Average(rows)
     if event["do"] == "elastic":

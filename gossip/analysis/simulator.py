@@ -21,7 +21,7 @@ import numpy as np
 from numpy.typing import NDArray
 from threadpoolctl import ThreadpoolController
 
-from gosgd.gossip.communication_matrices import Flush, Move, Rule, Schedule, Together, WithCenter
+from gosgd.gossip.communication_matrices import Flush, MixingOp, MixingRule, Schedule, ServerMixing, SyncMixing
 from gosgd.gossip.schedules.push_sum import Masses
 from gosgd.utils.errors import UserError
 from gosgd.utils.usable_processors import usable_processors
@@ -37,7 +37,7 @@ _FEW = 1000
 
 
 @dataclass(frozen=True)
-class Settings:
+class ConsensusSimConfig:
     """Settings of a simulation.
 
     Attributes:
@@ -141,10 +141,10 @@ class Simulation:
         seconds: processor time of these steps.
     """
 
-    def __init__(self, schedule: Schedule, settings: Settings) -> None:
+    def __init__(self, schedule: Schedule, settings: ConsensusSimConfig) -> None:
         self.settings = settings
         self.sent, self.events, self.seconds = 0.0, 0, 0.0
-        may_flush = [rule for rule in schedule if isinstance(rule, WithCenter) or not callable(rule.move)]
+        may_flush = [rule for rule in schedule if isinstance(rule, ServerMixing) or not callable(rule.move)]
         accumulates = any(isinstance(move, Flush) for rule in may_flush for _, move in rule.moves())
         rows = 1 + settings.workers * (1 + accumulates)
         self.state = np.zeros((settings.repeats, rows, settings.dimension), settings.dtype)
@@ -152,7 +152,9 @@ class Simulation:
         self._accumulators = self.state[:, settings.workers + 1 :] if accumulates else None
         self._schedule = schedule
         self._push_sum = Masses(settings.workers)
-        self._in_flight: tuple[int, Move, NDArray[Any]] | None = None  # the round in which it is due, and the snapshot
+        self._in_flight: tuple[int, MixingOp, NDArray[Any]] | None = (
+            None  # the round in which it is due, and the snapshot
+        )
         self._counts = np.zeros((settings.repeats, settings.workers), np.int64)
         self._generator = np.random.default_rng([settings.seed, 1])
         self.peers = random.Random(repr((settings.seed, "peers")))
@@ -170,7 +172,7 @@ class Simulation:
             updates: [R, M, D], or [R, D] with `active`.
             active: [R], the worker of each repeat.
         """
-        began = time.thread_time()
+        start_time = time.thread_time()
         first = int(active is None and step % self.settings.slow > 0)
         turn = Turn(step, self._counts, self._generator, active, first)
         updates = updates[:, first:] if active is None else updates
@@ -183,7 +185,7 @@ class Simulation:
         self.after_update(turn)
         self._counts[turn.rows] += 1
         self.events += updates.size // self.settings.dimension
-        self.seconds += time.thread_time() - began
+        self.seconds += time.thread_time() - start_time
 
     def before_update(self, turn: Turn) -> None:
         """Exchange before the local step."""
@@ -197,9 +199,9 @@ class Simulation:
             if not rule.before:
                 self._exchange(rule, turn)
 
-    def _exchange(self, rule: Rule, turn: Turn) -> None:
+    def _exchange(self, rule: MixingRule, turn: Turn) -> None:
         workers = self.settings.workers
-        if isinstance(rule, Together):
+        if isinstance(rule, SyncMixing):
             move = rule.at(turn.round or 0) if rule.always or turn.round is not None else None
             if self._in_flight is not None and (turn.round == self._in_flight[0] or move is not None):
                 self._apply_delayed(*self._in_flight[1:])
@@ -211,7 +213,7 @@ class Simulation:
                 # With the clock `tick`, a step belongs to one worker, and so does a move with `always`.
                 steps = workers if rule.always and self.settings.clock == "tick" else 1
                 self.sent += len(self.state) * move.vectors / steps
-        elif isinstance(rule, WithCenter):
+        elif isinstance(rule, ServerMixing):
             for repeat, worker in turn.due(rule.due):
                 self._apply(rule.move(worker + 1), repeat)
         elif workers > 1:
@@ -219,7 +221,7 @@ class Simulation:
                 peer = int(self.peers.random() * (workers - 1))
                 self._apply(rule.move(worker + 1, peer + (peer >= worker) + 1), repeat)
 
-    def _apply_delayed(self, move: Move, snapshot: NDArray[Any]) -> None:
+    def _apply_delayed(self, move: MixingOp, snapshot: NDArray[Any]) -> None:
         """w <- K s + a (w - s); see gosgd.gossip.schedules.delayed_mixing."""
         self._in_flight = None
         masses = self._push_sum.values
@@ -228,7 +230,7 @@ class Simulation:
         self.weights *= (masses / self._push_sum.values)[:, None]
         self.state += snapshot
 
-    def _apply(self, move: Move, repeat: int) -> None:
+    def _apply(self, move: MixingOp, repeat: int) -> None:
         move.apply(self.state[repeat])
         self.sent += move.vectors
 
@@ -260,7 +262,7 @@ class Method(Protocol):
         """The schedule of moves for M workers."""
         ...
 
-    def simulation(self, settings: Settings) -> Simulation:
+    def simulation(self, settings: ConsensusSimConfig) -> Simulation:
         """A simulation of the method."""
         ...
 
@@ -304,12 +306,14 @@ class Result:
         return float(levels.mean()), float(levels.std(ddof=1) / len(levels) ** 0.5) if len(levels) > 1 else None
 
 
-def simulate(method: Method, settings: Settings, measure: Iterable[int] | None = None) -> Result:
+def simulate(method: Method, settings: ConsensusSimConfig, measure: Iterable[int] | None = None) -> Result:
     """Simulate a method, see `compare`."""
     return compare([method], settings, measure)[0]
 
 
-def compare(methods: Sequence[Method], settings: Settings, measure: Iterable[int] | None = None) -> list[Result]:
+def compare(
+    methods: Sequence[Method], settings: ConsensusSimConfig, measure: Iterable[int] | None = None
+) -> list[Result]:
     """Simulate methods with the same random updates, which reduces the noise of their differences.
 
     Args:
@@ -357,7 +361,7 @@ def _one_free_processor() -> Iterator[None]:
         yield
 
 
-def _updates(settings: Settings) -> Iterator[tuple[NDArray[Any], NDArray[Any] | None]]:
+def _updates(settings: ConsensusSimConfig) -> Iterator[tuple[NDArray[Any], NDArray[Any] | None]]:
     """Random updates of each step and, with the clock `tick`, the active workers [R]."""
     generator = np.random.Generator(np.random.SFC64([settings.seed, 0]))
     ticks = settings.clock == "tick"

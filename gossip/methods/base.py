@@ -21,7 +21,7 @@ from torch.utils.hooks import RemovableHandle
 from typing_extensions import Self
 
 from gosgd.configs.component_registry import Registry
-from gosgd.gossip.communication.membership.member import Finish, Member
+from gosgd.gossip.communication.membership.member import StopReason, WorkerId
 from gosgd.gossip.communication.membership.published_weights import Published, Publisher
 from gosgd.gossip.communication.queue.mass import share_out
 from gosgd.gossip.communication.transports.base import Transport
@@ -31,13 +31,13 @@ from gosgd.gossip.methods.exchange_runtime import ExchangeRuntime, reserve_share
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.runtime.added_tensor_search import AddedTensorSearch
 from gosgd.gossip.runtime.consensus.consensus_reader import ConsensusReader
-from gosgd.gossip.runtime.health.recovery import Replacement
+from gosgd.gossip.runtime.health.recovery import RecoveryResult
 from gosgd.gossip.runtime.job import Job
-from gosgd.gossip.runtime.kinds.base import Kind
-from gosgd.gossip.runtime.kinds.flags import flags_of, with_flags
 from gosgd.gossip.runtime.lifecycle.hooks import after_each_step, before_training_pass
 from gosgd.gossip.runtime.lifecycle.listener import Listener, StoppedByPeer, listener_of
 from gosgd.gossip.runtime.lifecycle.startup import check_models
+from gosgd.gossip.runtime.traits.base import MethodTraits
+from gosgd.gossip.runtime.traits.flags import flags_of, with_flags
 from gosgd.gossip.weights.consensus_error import Consensus
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.gossip.weights.sharded_replicas import Shard, find_shard
@@ -60,12 +60,12 @@ class Methods(Registry[type["Exchange"]]):
             raise UserError(f"got exchange method {name}, expected a subclass of gosgd.Exchange")
         return found
 
-    def listed(self, suits: Callable[[Kind], object]) -> str:
+    def listed(self, suits: Callable[[MethodTraits], object]) -> str:
         """Name the registered methods whose kind suits, as in `a, b or c`, for a message."""
         *others, last = (name for name in self.names() if suits(self._default_kind(name)))
         return f"{', '.join(others)} or {last}" if others else last
 
-    def _default_kind(self, name: str) -> Kind:
+    def _default_kind(self, name: str) -> MethodTraits:
         """Return the kind that a method has with its default options. Others may select another class."""
         method = self.get(name)
         return method.variant(method.Options.model_construct()).kind
@@ -102,7 +102,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
     """
 
     Options: ClassVar[type[MethodConfig]]
-    kind: ClassVar[Kind] = Kind()
+    kind: ClassVar[MethodTraits] = MethodTraits()
     """How the workers start, resume, evaluate, stop and are restarted."""
     # These flags follow from `kind`. A subclass that sets them instead gets the kind that they describe.
     collective: ClassVar[bool] = False
@@ -148,7 +148,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         self.transport.appear()
         check_models(self.transport)
         self._weights_ready()
-        self.flat.forget_gathered()
+        self.flat.reshard()
         return False
 
     def _weights_ready(self) -> None:
@@ -191,9 +191,9 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
     def _stay(self, timeout_s: float) -> None:
         """Keep exchanging while others train."""
 
-    def _replace_weights(self) -> Replacement:
+    def _replace_weights(self) -> RecoveryResult:
         """Replace weights that have diverged by those of the job. Methods whose workers rejoin implement this."""
-        return Replacement.IMPOSSIBLE
+        return RecoveryResult.IMPOSSIBLE
 
     def _open_transport(self) -> Transport:
         """Open this worker's shared memory and thereby occupy its rank."""
@@ -220,8 +220,8 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
             )
         self.flat.check()
         self.steps += 1
-        self._done += 1
-        self._runtime.after_step(self.steps, self._done, self.exchanges_further_tensors)
+        self._process_steps += 1
+        self._runtime.after_step(self.steps, self._process_steps, self.exchanges_further_tensors)
         self._consensus.publish_if_due()
 
     def _record_move(self, do: str, **fields: Any) -> None:
@@ -287,7 +287,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         self.initial = self._initial_mass()
         self.status.set_initial_mass(self.initial)
         self.steps = 0
-        self._done = 0  # local steps of this process
+        self._process_steps = 0  # local steps of this process
         self._loaded_job_step = 0
         self._left = False
         self._closed = False
@@ -306,11 +306,11 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         return cls
 
     @classmethod
-    def supervision(cls, name: str, options: MethodConfig) -> Kind:
+    def supervision(cls, name: str, options: MethodConfig) -> MethodTraits:
         """Return how a launcher starts and restarts this method's workers. `name` is the method's name in messages."""
         return cls.kind.named(name)
 
-    def _coordination(self) -> Kind:
+    def _coordination(self) -> MethodTraits:
         """Return the interface through which a trainer resumes, evaluates and stops this worker."""
         return self.kind.of_worker(self)
 
@@ -412,7 +412,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
     def continue_at(self, steps: int) -> None:
         """Set the local step count."""
         self.steps = steps
-        self.status.set_steps(steps, self._done)
+        self.status.set_steps(steps, self._process_steps)
 
     def _resume(self, steps: int) -> None:
         self.flat.synchronize()
@@ -428,7 +428,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
     # ---- During training
 
     @property
-    def me(self) -> Member:
+    def me(self) -> WorkerId:
         """This worker's rank and generation, which is the number of earlier processes with this rank."""
         return self.transport.me
 
@@ -651,10 +651,10 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
             self._runtime.finish_training(self.steps, self.exchanges_further_tensors)
             self._stay(timeout_s)
         else:
-            self.status.set_finish(Finish.WITHDRAWN)
+            self.status.set_finish(StopReason.WITHDRAWN)
         self.holds_consensus = self._leave(timeout_s)
         self._left = True
-        self.flat.forget_gathered()
+        self.flat.reshard()
         return self.holds_consensus
 
     def _gets_weights_while_it_stays(self) -> bool:
@@ -683,7 +683,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         if self.flat.vector.device.type != "cpu":
             with contextlib.suppress(RuntimeError):  # the device itself may have failed
                 torch.accelerator.synchronize(self.flat.vector.device)
-        self.status.set_finish(Finish.WITHDRAWN)
+        self.status.set_finish(StopReason.WITHDRAWN)
         self.status.become_gone()
         try:
             self.transport.appear()  # the others may still wait for this worker to start

@@ -15,7 +15,7 @@ from torch import Tensor
 from gosgd.gossip.communication.membership.published_weights import Published
 from gosgd.gossip.methods.base import Exchange
 from gosgd.gossip.methods.method_config import MethodConfig
-from gosgd.gossip.runtime.kinds.lockstep import Lockstep
+from gosgd.gossip.runtime.traits.lockstep import LockstepTraits
 from gosgd.gossip.simulation.central_all_reduce import central_all_reduce
 from gosgd.gossip.weights.consensus_error import Consensus
 from gosgd.gossip.weights.sharded_replicas import Shard
@@ -26,7 +26,7 @@ from gosgd.utils.errors import UserError
 class Collective(Exchange):
     """Exchange in which all workers execute the same torch.distributed operations."""
 
-    kind = Lockstep(shards=True)
+    kind = LockstepTraits(shards=True)
     _group_users: ClassVar[WeakSet[Collective]] = WeakSet()
     """Exchanges of this process in a default process group that the first of them created; the last one leaves it."""
     _joined_group = False
@@ -140,7 +140,7 @@ class Collective(Exchange):
 
     def total_steps(self, earlier: bool = False) -> int:
         """Return the total local steps of all workers, each of which takes the same number."""
-        return (self.steps if earlier else self._done) * self.job.workers
+        return (self.steps if earlier else self._process_steps) * self.job.workers
 
     def broadcast(self, numbers: Sequence[int]) -> list[int]:
         """Broadcast integers from rank 0. All workers must pass the same number of integers."""
@@ -179,7 +179,7 @@ class Collective(Exchange):
             weights = torch.empty_like(self.flat.vector, device="cpu")
         with contextlib.nullcontext() if weights is None else self.flat.replaced(weights):
             dist.broadcast(self.flat.vector, group=self.group, group_src=source)
-            self.flat.forget_gathered()
+            self.flat.reshard()
             yield
 
     def evaluate_and_leave(

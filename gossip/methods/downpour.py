@@ -12,7 +12,7 @@ from typing import Any, ClassVar, Literal
 
 from pydantic import Field
 
-from gosgd.gossip.communication_matrices import CENTER, Copy, Flush, Schedule, WithCenter
+from gosgd.gossip.communication_matrices import CENTER, Copy, Flush, Schedule, ServerMixing
 from gosgd.gossip.methods.base import METHODS
 from gosgd.gossip.methods.server_based import ServerBased, ServerBasedConfig
 
@@ -36,14 +36,16 @@ class DownpourConfig(ServerBasedConfig):
     def exchanges(self, workers: int) -> Schedule:
         """Each worker fetches w~ before its first step and pushes the sum of its updates."""
         return [
-            WithCenter(
+            ServerMixing(
                 "a fetch of worker 1 (a push adds its updates to w~)",
                 lambda worker: Copy(worker, CENTER),
                 Fraction(1, self.n_fetch),
                 before=True,
                 offset=self.n_fetch - 1,
             ),
-            WithCenter("a push of worker 1", lambda worker: Flush(CENTER, workers + worker), Fraction(1, self.n_push)),
+            ServerMixing(
+                "a push of worker 1", lambda worker: Flush(CENTER, workers + worker), Fraction(1, self.n_push)
+            ),
         ]
 
     def copies(self, dimension: int) -> float:

@@ -17,11 +17,11 @@ from pydantic import Field, model_validator
 from torch import Tensor
 from typing_extensions import Self
 
-from gosgd.gossip.communication_matrices import CENTER, Elastic, Schedule, Together, WithCenter, all_workers
+from gosgd.gossip.communication_matrices import CENTER, Elastic, Schedule, ServerMixing, SyncMixing, all_workers
 from gosgd.gossip.methods.base import METHODS, Exchange, log
 from gosgd.gossip.methods.collective import Collective
 from gosgd.gossip.methods.server_based import ServerBased, ServerBasedConfig
-from gosgd.gossip.runtime.kinds.lockstep import Lockstep
+from gosgd.gossip.runtime.traits.lockstep import LockstepTraits
 from gosgd.gossip.weights.weight_means import all_reduce_bytes
 from gosgd.utils.errors import UserError
 
@@ -81,9 +81,9 @@ class EASGDConfig(ServerBasedConfig):
         alpha, rate, before = self.rate(workers), Fraction(1, self.tau), self.order == "before_gradient"
         if self.mode == "sync":
             move = Elastic(all_workers(workers), CENTER, alpha, replicated=True)
-            return [Together(f"elastic averaging of all workers, alpha = {alpha:g}", move, rate, before)]
+            return [SyncMixing(f"elastic averaging of all workers, alpha = {alpha:g}", move, rate, before)]
         event = f"elastic averaging of worker 1, alpha = {alpha:g}"
-        return [WithCenter(event, lambda worker: Elastic([worker], CENTER, alpha), rate, before)]
+        return [ServerMixing(event, lambda worker: Elastic([worker], CENTER, alpha), rate, before)]
 
     def copies(self, dimension: int) -> float:
         """The central variable and the sum of the forces, or a buffer of the server; earlier weights if needed."""
@@ -153,7 +153,7 @@ class EASGD(Exchange):
 class EASGDSync(EASGD, Collective):
     """All workers move together: an all_reduce computes sum_m w_m, and every worker updates its own replica of w~."""
 
-    kind = Lockstep(shards=True, averages_published=False)
+    kind = LockstepTraits(shards=True, averages_published=False)
 
     _restored = False
 

@@ -8,17 +8,17 @@ from collections.abc import Callable
 from torch import nn
 
 from gosgd.gossip.communication.membership.job_view import JobView
-from gosgd.gossip.communication.membership.member import Finish, JobPhase
+from gosgd.gossip.communication.membership.member import JobPhase, StopReason
 from gosgd.gossip.communication.transports.base import Transport
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.runtime.added_tensor_search import AddedTensorSearch
 from gosgd.gossip.runtime.consensus.publishing import Publishing
-from gosgd.gossip.runtime.health.recovery import Replacement
+from gosgd.gossip.runtime.health.recovery import RecoveryResult
 from gosgd.gossip.runtime.health.weight_guard import WeightGuard
 from gosgd.gossip.runtime.job import Job
-from gosgd.gossip.runtime.kinds.base import Kind
 from gosgd.gossip.runtime.lifecycle.shared_memory_space import make_room, shared_memory
 from gosgd.gossip.runtime.tracer import Tracer
+from gosgd.gossip.runtime.traits.base import MethodTraits
 from gosgd.gossip.weights.added_tensors import AddedTensors
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.gossip.weights.sharded_replicas import Shard
@@ -27,7 +27,7 @@ from gosgd.gossip.weights.weight_checks import CHECKED_EVERY, WeightChecks
 _log = logging.getLogger("gosgd")
 
 
-def reserve_shared_memory(job: Job, kind: Kind, options: MethodConfig, flat: FlatParameters) -> None:
+def reserve_shared_memory(job: Job, kind: MethodTraits, options: MethodConfig, flat: FlatParameters) -> None:
     """Find shared memory for the workers of this host. Without a launcher they may never publish their weights."""
     if kind.steps_together:
         return
@@ -58,7 +58,7 @@ class ExchangeRuntime:
         flat: FlatParameters,
         modules: list[nn.Module],
         open_transport: Callable[[], Transport],
-        replace_weights: Callable[[], Replacement] | None,
+        replace_weights: Callable[[], RecoveryResult] | None,
         is_training: Callable[[], bool],
         abandon: Callable[[], None],
     ) -> None:
@@ -94,7 +94,7 @@ class ExchangeRuntime:
         self.added.update(compare_values=True)
         if not exchanges_added:
             self._checks.warn_if_incomplete()
-        self.status.set_finish(Finish.ALL_STEPS_DONE)
+        self.status.set_finish(StopReason.ALL_STEPS_DONE)
 
     def release(self, last: bool, close_transport: Callable[[], None]) -> None:
         """Release the shared memory. Without a launcher, the last worker also removes it."""

@@ -12,12 +12,12 @@ from typing import ClassVar, Literal
 
 from torch import Tensor, nn
 
-from gosgd.gossip.communication_matrices import CENTER, Average, Schedule, Together, all_workers
+from gosgd.gossip.communication_matrices import CENTER, Average, Schedule, SyncMixing, all_workers
 from gosgd.gossip.methods.base import METHODS
 from gosgd.gossip.methods.collective import Collective
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.runtime.devices.data_parallel import data_parallel
-from gosgd.gossip.runtime.kinds.lockstep import Lockstep
+from gosgd.gossip.runtime.traits.lockstep import LockstepTraits
 from gosgd.gossip.simulation.central_all_reduce import central_average_hook
 from gosgd.gossip.weights.added_tensors import CHANGED, KEPT
 from gosgd.gossip.weights.sharded_replicas import average_gradients
@@ -39,7 +39,7 @@ class FullySyncConfig(MethodConfig):
 
     def exchanges(self, workers: int) -> Schedule:
         """All workers and w~ take the mean of the workers after every step."""
-        return [Together("every step", Average(all_workers(workers), CENTER), always=True)]
+        return [SyncMixing("every step", Average(all_workers(workers), CENTER), always=True)]
 
 
 @METHODS.register(FullySyncConfig)
@@ -49,7 +49,7 @@ class FullySync(Collective):
     Options = FullySyncConfig
     options: FullySyncConfig
     # Equal gradients keep the models equal only if they start equal.
-    kind = Lockstep(equal_weights=True, shards=True, averages_published=False)
+    kind = LockstepTraits(equal_weights=True, shards=True, averages_published=False)
     _wrapped = False
 
     def wrap(self, model: nn.Module) -> nn.Module:
@@ -104,4 +104,4 @@ class FullySync(Collective):
 
     def stats(self) -> dict[str, float | None]:
         """Return the bytes that this worker has sent, with one all-reduce of gradients and buffers in each step."""
-        return {"sent_bytes": all_reduce_bytes(self._done * self.flat.vector.nbytes, self.job.workers)}
+        return {"sent_bytes": all_reduce_bytes(self._process_steps * self.flat.vector.nbytes, self.job.workers)}

@@ -11,7 +11,7 @@ from pydantic import model_validator
 from typing_extensions import Self
 
 from gosgd.configs.schema_base import Config
-from gosgd.gossip.analysis.simulator import Settings, Simulation
+from gosgd.gossip.analysis.simulator import ConsensusSimConfig, Simulation
 from gosgd.gossip.communication.transports.vector_layout import default_blocks
 from gosgd.gossip.communication_matrices import Schedule
 from gosgd.gossip.schedules.delayed_mixing import extra_copies
@@ -73,7 +73,7 @@ class MethodConfig(Config):
             " docs/extending/exchange_method.md"
         )
 
-    def simulation(self, settings: Settings) -> Simulation:
+    def simulation(self, settings: ConsensusSimConfig) -> Simulation:
         """Return the simulation of the method. Methods whose moves depend on a state, such as masses, override this."""
         return Simulation(self.exchanges(settings.workers), settings)
 

@@ -11,8 +11,8 @@ from gosgd.gossip.communication.membership.member import JobPhase, State
 from gosgd.gossip.communication.queue import first_weights
 from gosgd.gossip.communication.queue.peers import Peers
 from gosgd.gossip.methods.base import Exchange, log
-from gosgd.gossip.runtime.kinds.peers import Pushing
 from gosgd.gossip.runtime.lifecycle.startup import agree_on_weights, polling_period, wait_for_founders
+from gosgd.gossip.runtime.traits.peers import GossipTraits
 from gosgd.utils.errors import UserError
 from gosgd.utils.usable_processors import overload
 
@@ -33,7 +33,7 @@ class PeerExchange(Exchange):
         queue: the other workers, and the messages between them and this one.
     """
 
-    kind = Pushing(shards=True)
+    kind = GossipTraits(shards=True)
     options: Any
     queue: Peers[Any]
 
@@ -87,14 +87,14 @@ class PeerExchange(Exchange):
         self._maintain()
         if received:
             self._joined()
-        self.flat.forget_gathered()
+        self.flat.reshard()
         return received
 
     def _join(self, interrupted: Callable[[], bool]) -> bool:
         """Wait for the first message, or begin if no worker has weights. Return whether a message arrived."""
-        began = time.monotonic()
-        warned = began
-        others_had_weights = began
+        start_time = time.monotonic()
+        warned = start_time
+        others_had_weights = start_time
         while not interrupted():
             self._maintain()
             if self.status.state == State.ACTIVE:
@@ -118,9 +118,9 @@ class PeerExchange(Exchange):
             if now - warned > 10:
                 warned = now
                 log.warning(
-                    "worker %d: has waited %.0f s for a peer to send the model weights", self.me.rank, now - began
+                    "worker %d: has waited %.0f s for a peer to send the model weights", self.me.rank, now - start_time
                 )
-            time.sleep(pause_after(now - began))
+            time.sleep(pause_after(now - start_time))
         return False
 
     def _is_first_to_begin(self) -> bool:
@@ -171,7 +171,7 @@ class PeerExchange(Exchange):
             ]
             if not training:
                 break
-            done = sum(peer.status.steps_made for peer in training)
+            done = sum(peer.status.process_steps for peer in training)
             if done != progress:
                 progress = done
                 deadline = time.monotonic() + timeout_s

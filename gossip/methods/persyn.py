@@ -12,7 +12,7 @@ from typing import Any, Literal
 
 from pydantic import Field, field_validator
 
-from gosgd.gossip.communication_matrices import Average, Schedule, Together, all_workers
+from gosgd.gossip.communication_matrices import Average, Schedule, SyncMixing, all_workers
 from gosgd.gossip.methods.base import METHODS
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.methods.overlapping import Overlapping, check_overlap
@@ -20,10 +20,10 @@ from gosgd.gossip.weights.weight_means import all_reduce_bytes
 
 
 @lru_cache  # every step asks whether it is due
-def _synchronisation(tau: int | None, rho: float | None, workers: int, delay: int) -> Together:
+def _synchronisation(tau: int | None, rho: float | None, workers: int, delay: int) -> SyncMixing:
     # rho as the decimal number that the user wrote: 0.29 * 100 is less than 29 in floating point.
     rate = Fraction(str(rho)) if tau is None else Fraction(1, tau)
-    return Together("a synchronisation", Average(all_workers(workers)), rate, delay=delay)
+    return SyncMixing("a synchronisation", Average(all_workers(workers)), rate, delay=delay)
 
 
 class PerSynConfig(MethodConfig):

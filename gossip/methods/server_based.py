@@ -21,9 +21,9 @@ from gosgd.gossip.communication.transports.base import Transport
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
 from gosgd.gossip.methods.base import Exchange
 from gosgd.gossip.methods.method_config import MethodConfig
-from gosgd.gossip.runtime.health.recovery import Replacement
-from gosgd.gossip.runtime.kinds.base import Kind
-from gosgd.gossip.runtime.kinds.with_server import WithServer
+from gosgd.gossip.runtime.health.recovery import RecoveryResult
+from gosgd.gossip.runtime.traits.base import MethodTraits
+from gosgd.gossip.runtime.traits.with_server import ParameterServerTraits
 from gosgd.utils.deprecation import warn_deprecated
 
 _POLL_S = 0.1
@@ -64,7 +64,7 @@ class ServerBased(Exchange):
         folder: where the server writes snapshots of w~; see `store_center_in`.
     """
 
-    kind: ClassVar[WithServer] = WithServer(averages_published=False)
+    kind: ClassVar[ParameterServerTraits] = ParameterServerTraits(averages_published=False)
     options: ServerBasedConfig
     client: CentralClient
     folder: Path | None = None
@@ -78,7 +78,7 @@ class ServerBased(Exchange):
         self._remote = hosts if hosts is not None and 0 not in hosts.local_ranks else None
 
     @classmethod
-    def supervision(cls, name: str, options: Any) -> Kind:
+    def supervision(cls, name: str, options: Any) -> MethodTraits:
         """Return how a launcher starts and restarts the workers and the server."""
         kind = cls.kind.named(name)
         kind.restarts_server = options.server_loss == "restart"
@@ -130,14 +130,14 @@ class ServerBased(Exchange):
         if fresh:
             self.flat.vector.copy_(self.client.buffer)
 
-    def _replace_weights(self) -> Replacement:
+    def _replace_weights(self) -> RecoveryResult:
         """Continue with w~, like a restarted worker."""
         at = self.client.fetch() if self._joined else None
         if at is None:  # interrupted while the server was down
-            return Replacement.PENDING
+            return RecoveryResult.PENDING
         self._enter(self.steps, fresh=True)
         self._record_move("fetch", at=at)
-        return Replacement.DONE if self.flat.nonfinite() is None else Replacement.IMPOSSIBLE
+        return RecoveryResult.DONE if self.flat.nonfinite() is None else RecoveryResult.IMPOSSIBLE
 
     def _may_send(self) -> bool:
         """Check the weights before a request, which waits for the device anyway. After a recovery it is omitted."""

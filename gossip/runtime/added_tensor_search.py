@@ -42,11 +42,11 @@ class AddedTensorSearch:
             if tensor is not None and name in values:
                 tensor.data.copy_(values[name])
 
-    def after_step(self, steps_made: int) -> None:
+    def after_step(self, process_steps: int) -> None:
         """Search if it is due."""
-        early = steps_made in (1, 2, 4, 8, 16)
-        if early or steps_made % _SEARCHED_EVERY == 0:
-            self.update(compare_values=early or steps_made % _COMPARED_EVERY == 0)
+        early = process_steps in (1, 2, 4, 8, 16)
+        if early or process_steps % _SEARCHED_EVERY == 0:
+            self.update(compare_values=early or process_steps % _COMPARED_EVERY == 0)
 
     def update(self, compare_values: bool) -> None:
         """Search now, unless this worker is the only one that the job can have."""

@@ -24,7 +24,7 @@ from torch._C._distributed_c10d import FileStore, PrefixStore, Store
 from torch.distributed.rendezvous import rendezvous
 
 from gosgd.gossip.communication.clock import WALL_CLOCK, Clock
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.store.relayed_store import supervised_hosts
 from gosgd.gossip.communication.store.rendezvous import PATIENCE_S, Hosts, group_by_host, interface
 from gosgd.gossip.communication.store.signed_records import SECRET, job_key
@@ -78,11 +78,11 @@ class Job:
     rank: int
     workers: int
     local_rank: int
-    directory: JobDirectory
+    directory: ShmDirectory
     supervised: bool
     hosts: Hosts | None = None
     shard: Shard | None = None
-    server: tuple[str, ...] = ("-m", "gosgd.gossip.communication.parameter_server.server_process")
+    server: tuple[str, ...] = ("-m", "gosgd.gossip.central.server_process")  # a released default; see _compat.py
     clock: Clock = WALL_CLOCK
 
     @classmethod
@@ -105,7 +105,7 @@ class Job:
         count = shard.count if shard else 1
         local_rank, replicas = _integer("LOCAL_RANK", rank) // count, workers // count
         if JOB in os.environ:
-            directory = JobDirectory.open(os.environ[JOB])
+            directory = ShmDirectory.open(os.environ[JOB])
             relayed = supervised_hosts(directory, rank // count, shard.index if shard else 0)
             if shard and shard.index:
                 directory = directory.of_shard(shard.index)
@@ -119,7 +119,7 @@ class Job:
                 )
             if shard and workers > 1:
                 _log.warning("all %d ranks form a single worker, so there is no peer to exchange weights with", workers)
-            return cls(0, 1, local_rank, JobDirectory.create(1, 1), supervised=False, shard=shard)
+            return cls(0, 1, local_rank, ShmDirectory.create(1, 1), supervised=False, shard=shard)
         directory, hosts = _agree(rank, workers, shard)
         several = len(hosts.ranks) > 1
         return cls(rank // count, replicas, local_rank, directory, False, hosts if several else None, shard)
@@ -229,7 +229,7 @@ def _attempt(shard: Shard | None) -> str:
     return f"gosgd/{os.environ.get('TORCHELASTIC_RESTART_COUNT', '0')}/{exchange}"
 
 
-def _agree(rank: int, workers: int, shard: Shard | None) -> tuple[JobDirectory, Hosts]:
+def _agree(rank: int, workers: int, shard: Shard | None) -> tuple[ShmDirectory, Hosts]:
     """Agree with all workers on job directories, through torchrun's store; each exchange has its own."""
     if "MASTER_ADDR" not in os.environ or "MASTER_PORT" not in os.environ:
         raise UserError(

@@ -19,7 +19,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from gosgd.gossip.communication.membership.member import Member
+from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.communication.queue.message import MessageId
 from gosgd.utils import format_versions
 from gosgd.utils.format_versions import TRACE
@@ -27,7 +27,7 @@ from gosgd.utils.format_versions import TRACE
 _log = logging.getLogger("gosgd")
 
 
-def row(member: Member) -> str:
+def row(member: WorkerId) -> str:
     """Name of a worker's row in the stacked state."""
     return f"{member.rank}.{member.generation}"
 
@@ -67,7 +67,7 @@ class Recorder:
     """
 
     def __init__(
-        self, folder: Path, member: Member, updates: bool, about: dict[str, Any], job_step: Callable[[], int] | None
+        self, folder: Path, member: WorkerId, updates: bool, about: dict[str, Any], job_step: Callable[[], int] | None
     ) -> None:
         folder.mkdir(parents=True, exist_ok=True)
         check_versions(folder)

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from gosgd.gossip.communication.membership.member import Member
+from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.runtime.trace import Recorder
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.utils.errors import UserError
@@ -26,7 +26,7 @@ class Tracer:
         lr_factor: returns the factor that the method has applied to the learning rate of the last update.
     """
 
-    def __init__(self, member: Member, flat: FlatParameters, workers: int) -> None:
+    def __init__(self, member: WorkerId, flat: FlatParameters, workers: int) -> None:
         self._member = member
         self._flat = flat
         self._workers = workers
@@ -64,7 +64,7 @@ class Tracer:
 
     def center(self, center: Tensor, step: int) -> None:
         """Record the initial central variable on worker 0. A new job needs no record, because it equals the weights."""
-        if self._recorder is not None and self._member == Member(0, 0) and step > 0:
+        if self._recorder is not None and self._member == WorkerId(0, 0) and step > 0:
             self._recorder.center(center)
 
     def update(self, step: int) -> None:

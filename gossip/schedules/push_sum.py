@@ -14,12 +14,12 @@ from typing import TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from gosgd.gossip.communication_matrices import Mix, Move, Push
+from gosgd.gossip.communication_matrices import Mix, MixingOp, Push
 from gosgd.utils.errors import UserError
 
 _SMALLEST_MASS = 1e-9
 _SQUARINGS = 40
-AnyMove = TypeVar("AnyMove", bound=Move)
+AnyMove = TypeVar("AnyMove", bound=MixingOp)
 
 
 class Masses:

@@ -11,7 +11,7 @@ import time
 from collections.abc import Hashable, Sequence
 
 from gosgd.gossip.communication.membership.job_view import JobView
-from gosgd.gossip.communication.membership.member import Member
+from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.simulation.event_queue import EventQueue
 from gosgd.gossip.simulation.network import Message
@@ -34,15 +34,15 @@ class AsynchronousClock(SimulatedClock):
         self._now = 0.0
         self._polling_time = 0.0
 
-    def start(self, me: Member, view: JobView, times: Sequence[float]) -> None:
-        self._me = me.rank, me.generation
+    def start(self, me: WorkerId, view: JobView, times: Sequence[float]) -> None:
+        self._worker_id = me.rank, me.generation
         network = self._cluster.network()
-        self._turns = Turns(self._job.directory, view, self._me, EventQueue(self._job.workers, network))
+        self._turns = Turns(self._job.directory, view, self._worker_id, EventQueue(self._job.workers, network))
         self._trains = True
         queue = self._own_turn()
         if me.generation == 0 and not queue.skipped:  # after a resume, all continue from the newest checkpoint's time
             queue.network.advance(max(times))
-        queue.wait_until(self._me, queue.network.now)
+        queue.wait_until(self._worker_id, queue.network.now)
         self._pass_turn()
         self._own_turn()
 
@@ -77,7 +77,7 @@ class AsynchronousClock(SimulatedClock):
         self._broadcast_bytes = 0
         end = start + self._step_seconds(self._job.rank, step)
         self._record("compute", start, end)
-        self._own_turn().wait_until(self._me, end)
+        self._own_turn().wait_until(self._worker_id, end)
         self._pass_turn()
 
     def wait_for_turn(self) -> None:
@@ -88,7 +88,7 @@ class AsynchronousClock(SimulatedClock):
         if self._queue is None or self._queue.all_idle:
             time.sleep(seconds)  # the loop may be waiting for a process that takes no turns
         if self._queue is not None:
-            self._queue.wait_for_others(self._me)
+            self._queue.wait_for_others(self._worker_id)
             self._pass_turn()
             self._own_turn()
 
@@ -123,6 +123,6 @@ class AsynchronousClock(SimulatedClock):
 
     def _wait_for_message(self, sender: int, receiver: int, nbytes: int) -> None:
         if self._trains and (nbytes or self._cluster.latency_s):
-            self._own_turn().wait_for_message(self._me, sender, receiver, self.simulated_bytes(nbytes))
+            self._own_turn().wait_for_message(self._worker_id, sender, receiver, self.simulated_bytes(nbytes))
             self._pass_turn()
             self._own_turn()

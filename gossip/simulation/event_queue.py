@@ -10,7 +10,7 @@ from collections import defaultdict
 from gosgd.gossip.simulation.network import Message, Network
 
 Process = tuple[int, int]
-"""The rank and the generation of a worker. Unlike a `Member`, a plain tuple is pickled quickly."""
+"""The rank and the generation of a worker. Unlike a `WorkerId`, a plain tuple is pickled quickly."""
 
 
 class _Agenda:

@@ -131,8 +131,8 @@ class Network:
         arrived = self._table[:, -1] + self._table[:, _LATENCY] <= self.now
         keys = itertools.compress(self.in_flight, arrived)
         deliveries = [
-            Delivery(key, int(sender), int(receiver), began, self.now)
-            for key, (sender, receiver, *_, began, _) in zip(keys, self._table[arrived].tolist(), strict=True)
+            Delivery(key, int(sender), int(receiver), start_time, self.now)
+            for key, (sender, receiver, *_, start_time, _) in zip(keys, self._table[arrived].tolist(), strict=True)
         ]
         if deliveries:
             self.in_flight = list(itertools.compress(self.in_flight, ~arrived))

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from gosgd.gossip.communication.clock import Clock
 from gosgd.gossip.communication.membership.job_view import JobView
-from gosgd.gossip.communication.membership.member import Member
+from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.simulation.cluster import SimulatedCluster
 from gosgd.gossip.simulation.options import SimulateConfig
@@ -69,7 +69,7 @@ class SimulatedClock(Clock, ABC):
             ]
 
     @abstractmethod
-    def start(self, me: Member, view: JobView, times: Sequence[float]) -> None:
+    def start(self, me: WorkerId, view: JobView, times: Sequence[float]) -> None:
         """Start the clock when the worker has its initial weights. `times` are those of a checkpoint, or [0]."""
 
     def finish(self) -> None:

@@ -10,7 +10,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from gosgd.gossip.communication.membership.job_view import JobView
-from gosgd.gossip.communication.membership.member import Member
+from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.simulation.network import Message
 from gosgd.gossip.simulation.options import SimulateConfig
@@ -44,7 +44,7 @@ class SynchronousClock(SimulatedClock):
         self._began = 0.0
         self._members: Collection[int] = range(job.workers)
 
-    def start(self, me: Member, view: JobView, times: Sequence[float]) -> None:
+    def start(self, me: WorkerId, view: JobView, times: Sequence[float]) -> None:
         self._times[:] = times if len(times) == len(self._times) else max(times)
         self._trains = True
 

@@ -23,8 +23,8 @@ import shutil
 from pathlib import Path
 
 from gosgd.gossip.communication.membership.job_view import JobView
-from gosgd.gossip.communication.membership.member import Member
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.member import WorkerId
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.simulation.event_queue import EventQueue, Process
 from gosgd.utils.atomic_files import write_text_in_job
 
@@ -54,10 +54,10 @@ class Turns:
         initial: the queue with which the job begins, unless another worker has already created it.
     """
 
-    def __init__(self, directory: JobDirectory, view: JobView, me: Process, initial: EventQueue) -> None:
+    def __init__(self, directory: ShmDirectory, view: JobView, me: Process, initial: EventQueue) -> None:
         self._directory = directory
         self._view = view
-        self._me = me
+        self._worker_id = me
         self._name = _name(me)
         self._folder = directory.path / "turns"
         self._waiting = self._folder / "waiting"
@@ -133,7 +133,7 @@ class Turns:
         for request in os.listdir(self._waiting):
             (self._waiting / request).unlink(missing_ok=True)
             process = _process(request)
-            if process != self._me and process not in queue:
+            if process != self._worker_id and process not in queue:
                 queue.wait_until(process, queue.network.now)
         return queue
 
@@ -141,7 +141,7 @@ class Turns:
         """Return the seconds after which a worker in its current state loses its turn, or None if it is running."""
         if holder == _NOBODY:
             return 0.0
-        member = Member(*_process(holder))
+        member = WorkerId(*_process(holder))
         if not self._view.has_joined(member.rank):
             return 0.0 if self._directory.given_up(member.rank) else _START_S
         is_dead = self._view.dead(member)
@@ -174,8 +174,8 @@ class Turns:
                 " this run is not reproducible",
                 skipped[0],
             )
-        if self._me not in queue:
-            queue.wait_until(self._me, queue.network.now)
+        if self._worker_id not in queue:
+            queue.wait_until(self._worker_id, queue.network.now)
         self.pass_on(queue)
 
     def close(self) -> None:

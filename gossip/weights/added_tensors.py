@@ -62,7 +62,7 @@ class AddedTensors:
         Args:
             compare_values: whether to look for changes of frozen parameters, which waits for the device.
         """
-        self._flat.forget_gathered()
+        self._flat.reshard()
         local_ids = self._flat.local_ids()
         names: dict[int, str] = {}
         found = []

@@ -121,9 +121,9 @@ class DivergenceWatch:
         first_elements = itemgetter(0, *self._flat.parameter_starts)
         return lambda: math.hypot(*first_elements(values))
 
-    def after_step(self, steps_made: int) -> bool:
+    def after_step(self, process_steps: int) -> bool:
         """Look at the weights after a local step, and return whether `examine` has to be called."""
-        if steps_made == 1 or steps_made % MEASURED_EVERY == 0:
+        if process_steps == 1 or process_steps % MEASURED_EVERY == 0:
             self._read_pending()
             self._pending = self.measure(self._parameters)
             if self._pending.ready():

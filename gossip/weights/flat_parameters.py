@@ -347,7 +347,7 @@ class FlatParameters:
         Raises:
             UserError: it does not.
         """
-        self.forget_gathered()
+        self.reshard()
         local_ids = self.local_ids()
         for name, parameter in self.model.named_parameters():
             if id(parameter) in local_ids:
@@ -358,10 +358,10 @@ class FlatParameters:
                     " exchange was built; add or unfreeze parameters before you build the exchange"
                 )
 
-    def forget_gathered(self) -> None:
+    def reshard(self) -> None:
         """Let the model compute with the present weights, although it has gathered or mirrored earlier ones."""
         self._catch_up()
-        sharded_replicas.forget_gathered(self.model)
+        sharded_replicas.reshard(self.model)
 
     def nonfinite(self) -> str | None:
         """Name of the first parameter with a value that is not finite; reads all weights and waits for the device."""
@@ -388,7 +388,7 @@ class FlatParameters:
         """Give the model the values of `vector` [D]."""
         self._prepare_change()
         self.vector.copy_(vector)
-        self.forget_gathered()
+        self.reshard()
 
     def _prepare_change(self) -> None:
         self._restore_views()
@@ -401,7 +401,7 @@ class FlatParameters:
             kept = mine.clone()
             mine.copy_(theirs)
             theirs.copy_(kept)
-        self.forget_gathered()
+        self.reshard()
 
 
 def _own_storage(part: Tensor) -> Tensor:

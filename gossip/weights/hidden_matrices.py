@@ -9,6 +9,8 @@ from torch import Tensor, nn
 
 from gosgd.utils.errors import UserError
 
+__all__ = ["hidden_matrices"]
+
 _EMBEDDINGS = (nn.Embedding, nn.EmbeddingBag)
 _LINEAR_LAYERS = (nn.Linear, nn.MultiheadAttention, nn.RNNBase, nn.RNNCellBase)
 _CONVOLUTIONS = (nn.Conv1d, nn.Conv2d, nn.Conv3d, nn.ConvTranspose1d, nn.ConvTranspose2d, nn.ConvTranspose3d)

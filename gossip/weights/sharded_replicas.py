@@ -169,7 +169,7 @@ def find_shard(models: Sequence[nn.Module]) -> Shard | None:
             distributed in another way.
     """
     for model in models:
-        forget_gathered(model)  # the gathered weights look like those of an ordinary model
+        reshard(model)  # the gathered weights look like those of an ordinary model
     parameters = (parameter for model in models for parameter in model.parameters())
     sharded: Any = next(filter(is_sharded, parameters), None)
     if sharded is None:
@@ -211,7 +211,7 @@ def replace_memory(model: nn.Module, shards: Sequence[tuple[Any, Tensor]]) -> No
         parameter._local_tensor.data = padded[tuple(map(slice, shape))]
 
 
-def forget_gathered(model: nn.Module) -> None:
+def reshard(model: nn.Module) -> None:
     """Let FSDP2 gather all weights again, although a forward pass without gradients has left some in place."""
     fsdp = sys.modules.get("torch.distributed.fsdp")  # not imported, for the reason in `is_sharded`
     if fsdp is not None:

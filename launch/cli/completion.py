@@ -51,7 +51,7 @@ def script(parser: ArgumentParser, shell: str) -> str:
         parser: of the whole command line; receives the attributes that shtab reads.
         shell: bash, zsh or fish.
     """
-    from gosgd.trainers.config import Run
+    from gosgd.trainers.config import RunConfig
 
     for action in _actions(parser):
         metavar = action.metavar if isinstance(action.metavar, str) else ""
@@ -61,7 +61,7 @@ def script(parser: ArgumentParser, shell: str) -> str:
             action.complete = shtab.DIRECTORY  # type: ignore[attr-defined]
         elif metavar.startswith("FILE"):
             action.complete = shtab.FILE  # type: ignore[attr-defined]
-    keys = " ".join(f"{path}=" for path in sorted({*key_paths(Run)}))
+    keys = " ".join(f"{path}=" for path in sorted({*key_paths(RunConfig)}))
     template = Path(__file__).with_suffix(f".{shell}")
     preamble: Any = {shell: fill_template(template, recipes=" ".join(recipes()), keys=keys)}
     text = str(shtab.complete(parser, shell, preamble=preamble))

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from gosgd.launch.csv_output import Row, write_csv
-from gosgd.launch.errors import DONE, say
+from gosgd.launch.errors import DONE, print_message
 from gosgd.launch.output import check_writable, complete_or_removed, figure_format, number, table
 from gosgd.launch.process_setup import add_working_directory_to_path
 from gosgd.utils.atomic_files import to_json
@@ -81,9 +81,9 @@ def run(given: Namespace) -> int:
             )
         write_csv(given.confusion, _confusion_rows(result.confusion))
     if result.data_summary is not None:
-        say(f"data: {one_line(result.data_summary)}")
+        print_message(f"data: {one_line(result.data_summary)}")
     for warning in result.warnings:
-        say(f"warning: {one_line(warning)}")
+        print_message(f"warning: {one_line(warning)}")
 
     summary = trained.stored_metrics()
     rows = [["", f"{result.samples:,} samples", "when selected" if given.best else "the run's summary"]]

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from gosgd.launch.argument_parser import add_config, duration
-from gosgd.launch.errors import DONE, say
+from gosgd.launch.errors import DONE, print_message
 from gosgd.launch.output import check_plot_file, complete_or_removed
 from gosgd.launch.tools.advice import Cluster, advice_for
 from gosgd.utils.byte_sizes import size as format_size
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from gosgd.gossip.methods.method_config import MethodConfig
     from gosgd.gossip.simulation.options import SimulateConfig
     from gosgd.gossip.weights.flat_parameters import FlatParameters
-    from gosgd.trainers.config import Run
+    from gosgd.trainers.config import RunConfig
 
 _WHOLE = 9
 """Size up to which all rows of a matrix are printed."""
@@ -117,7 +117,7 @@ def run(given: Namespace) -> int:
         )
         assumption = f"{declared} {assumption}".strip()
     for warning in warnings:
-        say(f"warning: {warning}")
+        print_message(f"warning: {warning}")
     flat, memory, unknown = _weights(job, exchange)
     simulate = _simulate_section(given, job)
     with locate_errors(loaded, "simulate"):
@@ -154,30 +154,30 @@ def run(given: Namespace) -> int:
     return DONE
 
 
-def _check_link(given: Namespace, job: Run) -> None:
+def _check_link(args: Namespace, job: RunConfig) -> None:
     workers = job.run.workers
-    if given.step_time is not None and given.bandwidth is None and job.simulate is None:
+    if args.step_time is not None and args.bandwidth is None and job.simulate is None:
         raise UserError(
             "got --step-time without --bandwidth, expected a bandwidth as well, such as --bandwidth 1Gbit/s"
         )
-    if given.step_time == 0:
+    if args.step_time == 0:
         raise UserError("got --step-time 0, expected a time above 0 such as 0.5s")
-    if given.hosts is not None and not 1 <= given.hosts <= workers:
-        raise UserError(f"got --hosts {given.hosts}, expected 1 to {workers}, the number of workers; see --workers")
+    if args.hosts is not None and not 1 <= args.hosts <= workers:
+        raise UserError(f"got --hosts {args.hosts}, expected 1 to {workers}, the number of workers; see --workers")
 
 
-def _simulate_section(given: Namespace, job: Run) -> SimulateConfig | None:
+def _simulate_section(args: Namespace, job: RunConfig) -> SimulateConfig | None:
     """Return the job's `simulate` section as the options change it, or None if neither describes a cluster."""
     from gosgd.gossip.simulation.options import SimulateConfig
 
     changes: dict[str, Any] = {}
-    if given.step_time is not None:
-        changes["step_time"] = given.step_time
-    if given.bandwidth is not None:
-        changes["bandwidth"] = f"{given.bandwidth}B/s"
-    if given.hosts is not None:
-        changes["workers_per_node"] = math.ceil(job.run.workers / given.hosts)
-    if given.hosts == 1:
+    if args.step_time is not None:
+        changes["step_time"] = args.step_time
+    if args.bandwidth is not None:
+        changes["bandwidth"] = f"{args.bandwidth}B/s"
+    if args.hosts is not None:
+        changes["workers_per_node"] = math.ceil(job.run.workers / args.hosts)
+    if args.hosts == 1:
         changes["bandwidth"] = None
     return (job.simulate or SimulateConfig(step_time=_STEP_S)).model_copy(update=changes) if changes else job.simulate
 
@@ -193,7 +193,7 @@ def _link(bytes_per_s: float, hosts: int | None, figures: dict[str, Any], unknow
     return {"bytes_per_s": bytes_per_s, "step_s": step_s, **cluster._asdict(), "advice": advice}
 
 
-def _weights(job: Run, exchange: MethodConfig) -> tuple[FlatParameters | None, dict[str, int], str]:
+def _weights(job: RunConfig, exchange: MethodConfig) -> tuple[FlatParameters | None, dict[str, int], str]:
     """The weights and the bytes of a worker by component, or the reason why they are unknown."""
     from gosgd.launch.jobs.load_config import exchanged_weights
     from gosgd.launch.jobs.memory_check import memory_per_worker, with_replicas

@@ -14,7 +14,15 @@ import signal
 import sys
 from collections.abc import Sequence
 
-from gosgd.launch.errors import DONE, FAILED, convert_path_errors, deprecations_in_one_line, exit_code, report, say
+from gosgd.launch.errors import (
+    DONE,
+    FAILED,
+    convert_path_errors,
+    deprecations_in_one_line,
+    exit_code,
+    print_message,
+    report,
+)
 from gosgd.launch.process_setup import ensure_utf8_mode, restore_standard_streams
 
 _FULL = (errno.ENOSPC, errno.EDQUOT)
@@ -36,7 +44,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         _discard_output()
     except OSError as error:
         _discard_output()
-        say(f"standard output: {error.strerror}")
+        print_message(f"standard output: {error.strerror}")
         return FAILED
     return code
 
@@ -49,7 +57,7 @@ def _run(arguments: Sequence[str] | None) -> int:
         with deprecations_in_one_line(), convert_path_errors():
             return int(given.function(given))
     except KeyboardInterrupt:
-        say("interrupted")
+        print_message("interrupted")
         return 128 + signal.SIGINT
     except BrokenPipeError as error:
         if not _reader_has_ended():  # a pipe of the user's code
@@ -62,7 +70,7 @@ def _run(arguments: Sequence[str] | None) -> int:
         if isinstance(error, OSError) and error.errno in _FULL and not in_users_code(error):
             if error.filename is None:
                 _discard_output()
-            say(f"{error.filename or 'standard output'}: {error.strerror}")
+            print_message(f"{error.filename or 'standard output'}: {error.strerror}")
             return FAILED
         return report(error)
 

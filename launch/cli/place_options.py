@@ -6,7 +6,7 @@ from argparse import ArgumentParser, Namespace
 from pathlib import Path
 
 from gosgd.launch.rendezvous.address import Address, is_address
-from gosgd.launch.rendezvous.launch_targets import Place
+from gosgd.launch.rendezvous.launch_targets import LaunchTarget
 from gosgd.utils.errors import UserError
 
 
@@ -24,7 +24,7 @@ def add_join_and_listen(parser: ArgumentParser, join_note: str) -> None:
     )
 
 
-def given_place(given: Namespace) -> Place:
+def given_place(given: Namespace) -> LaunchTarget:
     """Return the place that `--listen` and `--join` name.
 
     Raises:
@@ -36,11 +36,11 @@ def given_place(given: Namespace) -> Place:
             " a running one"
         )
     if given.listen is not None:
-        return Place(address=Address.parse(given.listen, "--listen"), listens=True)
+        return LaunchTarget(address=Address.parse(given.listen, "--listen"), listens=True)
     if given.join is None:
-        return Place()
+        return LaunchTarget()
     if given.workers is not None and given.workers < 1:
         raise UserError(f"got --workers {given.workers}, expected 1 or more")
     if is_address(given.join) and not Path(given.join).is_dir():
-        return Place(address=Address.parse(given.join, "--join"))
-    return Place(running_in=given.join)
+        return LaunchTarget(address=Address.parse(given.join, "--join"))
+    return LaunchTarget(running_in=given.join)

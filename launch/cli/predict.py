@@ -17,7 +17,7 @@ from argparse import ArgumentParser, Namespace
 from pathlib import Path
 
 from gosgd.launch.csv_output import write_csv, write_rows
-from gosgd.launch.errors import DONE, say
+from gosgd.launch.errors import DONE, print_message
 from gosgd.launch.output import check_writable
 from gosgd.launch.process_setup import add_working_directory_to_path
 from gosgd.utils.errors import UserError, one_line
@@ -68,9 +68,9 @@ def run(given: Namespace) -> int:
             write_rows(stdout, prediction.rows(paths))
         else:
             write_csv(given.out, prediction.rows(paths))
-            say(f"{given.out}: {counted(prediction.samples, 'prediction')}")
+            print_message(f"{given.out}: {counted(prediction.samples, 'prediction')}")
     for warning in prediction.warnings:
-        say(f"warning: {one_line(warning)}")
+        print_message(f"warning: {one_line(warning)}")
     return DONE
 
 

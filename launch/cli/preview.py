@@ -18,11 +18,11 @@ from argparse import ArgumentParser, Namespace
 from typing import TYPE_CHECKING
 
 from gosgd.launch.argument_parser import add_config, add_tokenizer, add_value
-from gosgd.launch.errors import DONE, say
+from gosgd.launch.errors import DONE, print_message
 from gosgd.utils.errors import UserError, one_line
 
 if TYPE_CHECKING:
-    from gosgd.trainers.config import Run
+    from gosgd.trainers.config import RunConfig
     from gosgd.trainers.data.base import Data
     from gosgd.trainers.hub.tokenizer import Tokenizer
 
@@ -79,11 +79,11 @@ def run(given: Namespace) -> int:
     if data.summary is not None:
         print(f"data: {one_line(data.summary)}", file=sys.stderr if given.json else sys.stdout, flush=True)
     for warning in [*data.warnings, *check_images(data, given.all)]:
-        say(f"warning: {one_line(warning)}")
+        print_message(f"warning: {one_line(warning)}")
     return DONE
 
 
-def _read(run: Run, is_whole: bool) -> Data:
+def _read(run: RunConfig, is_whole: bool) -> Data:
     """Read the data so that the values of a table can be recognized, and without keeping all images in memory."""
     from gosgd.trainers.data.text import TextConfig, text_preview
     from gosgd.trainers.run_data import data_of_run
@@ -98,7 +98,7 @@ def _read(run: Run, is_whole: bool) -> Data:
     return data_of_run(run.model_copy(update={"data": config.model_copy(update=changes), "train": train}))
 
 
-def _tokenizer(run: Run, data: Data) -> Tokenizer | None:
+def _tokenizer(run: RunConfig, data: Data) -> Tokenizer | None:
     """Return the tokenizer of the data. For ids of unknown origin, return the one that a pretrained model expects."""
     from gosgd.trainers.hub.tokenizer import load_tokenizer
     from gosgd.trainers.models.pretrained import PretrainedConfig

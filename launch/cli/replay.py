@@ -13,7 +13,7 @@ from argparse import ArgumentParser, Namespace
 from pathlib import Path
 from typing import Any
 
-from gosgd.launch.errors import DONE, RunFailedError, say
+from gosgd.launch.errors import DONE, RunFailedError, print_message
 from gosgd.launch.output import table
 from gosgd.launch.process_setup import add_working_directory_to_path
 from gosgd.utils.atomic_files import to_json
@@ -55,7 +55,7 @@ def run(given: Namespace) -> int:
     if isinstance(exchange, MatrixConfig) and exchange.update_rule() is not None:
         raise UserError(f"{path}: a run with an update rule cannot be replayed; record a run without exchange.rule")
     if custom := custom_class(METHODS.get(exchange.method)):
-        say(
+        print_message(
             f"warning: the code of {custom.__name__} is not run. The replay applies the recorded exchanges, and"
             " may mistake any other weight change made by that class for a local update"
         )

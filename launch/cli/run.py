@@ -26,7 +26,7 @@ from gosgd.launch.argument_parser import NOT_RESUMED, add_resume, add_script_cho
 from gosgd.launch.cli.place_options import add_join_and_listen, given_place
 from gosgd.launch.cli.torchrun_options import TorchrunOptions, add_torchrun_options
 from gosgd.launch.process_setup import is_child_of_torchrun
-from gosgd.launch.rendezvous.launch_targets import Place, launch
+from gosgd.launch.rendezvous.launch_targets import LaunchTarget, launch
 from gosgd.utils.errors import UserError
 
 if TYPE_CHECKING:
@@ -85,19 +85,19 @@ def run(given: Namespace) -> int:
         raise UserError(f"got --workers {given.workers}, expected 1 or more")
     if is_child_of_torchrun():
         workers = int(os.environ["WORLD_SIZE"])
-        if place != Place() or given.workers not in (None, workers):
+        if place != LaunchTarget() or given.workers not in (None, workers):
             raise UserError(
                 f"--join, --listen and --workers cannot be used under torchrun, which started {workers} workers"
                 " already; remove them"
             )
         given.workers = workers
-        place = Place(torchrun=True)
+        place = LaunchTarget(torchrun=True)
     elif of_torchrun.need_torchrun:
         return of_torchrun.start_torchrun(given.workers, given.grace, _command_under_torchrun(given))
     return launch(lambda: _program(given, _rendezvous(place) | of_torchrun.variables()), place)
 
 
-def _rendezvous(place: Place) -> dict[str, str]:
+def _rendezvous(place: LaunchTarget) -> dict[str, str]:
     """Return where the processes of a script on one host can meet by themselves, unless the environment says so."""
     if place.torchrun or place.address is not None:
         return {}
@@ -107,48 +107,48 @@ def _rendezvous(place: Place) -> dict[str, str]:
     return {name: os.environ.get(name, value) for name, value in free.items()}
 
 
-def _command_under_torchrun(given: Namespace) -> list[str]:
+def _command_under_torchrun(args: Namespace) -> list[str]:
     """Return this command without the options that say where it runs."""
     options = [
-        ("--run-dir", given.run_dir),
-        ("--resume", given.resume),
-        ("--steps", given.steps),
-        ("--group-size", given.group_size),
-        *(("--exchange", word) for word in given.exchange or ()),
-        ("--restarts", given.restarts),
-        ("--max-workers", given.max_workers),
-        ("--grace", f"{given.grace:f}"),
-        ("--checkpoint-every", f"{given.checkpoint_every:f}"),
-        ("--log-every", given.log_every),
-        ("--wait-for-restart", None if given.wait_for_restart_s is None else f"{given.wait_for_restart_s:f}"),
+        ("--run-dir", args.run_dir),
+        ("--resume", args.resume),
+        ("--steps", args.steps),
+        ("--group-size", args.group_size),
+        *(("--exchange", word) for word in args.exchange or ()),
+        ("--restarts", args.restarts),
+        ("--max-workers", args.max_workers),
+        ("--grace", f"{args.grace:f}"),
+        ("--checkpoint-every", f"{args.checkpoint_every:f}"),
+        ("--log-every", args.log_every),
+        ("--wait-for-restart", None if args.wait_for_restart_s is None else f"{args.wait_for_restart_s:f}"),
     ]
     words = [f"{name}={value}" for name, value in options if value is not None]
-    return ["run", *words, *(["-m"] if given.is_module else []), "--", *given.script]
+    return ["run", *words, *(["-m"] if args.is_module else []), "--", *args.script]
 
 
-def _program(given: Namespace, environment: Mapping[str, str]) -> ScriptProgram:
+def _program(args: Namespace, environment: Mapping[str, str]) -> ScriptProgram:
     from gosgd.extras.run.config import Script
     from gosgd.extras.run.launcher.script_plan import script_choices
     from gosgd.extras.run.launcher.script_program import ScriptProgram
 
     script = None
-    if given.script:
-        path, *arguments = given.script
-        script = Script(path=path, is_module=given.is_module, arguments=tuple(arguments))
+    if args.script:
+        path, *arguments = args.script
+        script = Script(path=path, is_module=args.is_module, arguments=tuple(arguments))
     return ScriptProgram(
         script=script,
-        workers=given.workers,
-        resume=given.resume,
-        listens=given.listen is not None,
-        folder=given.run_dir,
-        max_workers=given.max_workers,
+        workers=args.workers,
+        resume=args.resume,
+        listens=args.listen is not None,
+        folder=args.run_dir,
+        max_workers=args.max_workers,
         options={
-            "restarts": given.restarts,
-            "grace_s": given.grace,
-            "log_every": given.log_every,
-            "wait_for_restart_s": given.wait_for_restart_s,
-            "checkpoint_every_s": given.checkpoint_every,
+            "restarts": args.restarts,
+            "grace_s": args.grace,
+            "log_every": args.log_every,
+            "wait_for_restart_s": args.wait_for_restart_s,
+            "checkpoint_every_s": args.checkpoint_every,
         },
-        choices=script_choices(given),
+        choices=script_choices(args),
         environment=environment,
     )

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from gosgd.launch.argument_parser import add_tokenizer, add_trust_remote_code, add_value
-from gosgd.launch.errors import DONE, say
+from gosgd.launch.errors import DONE, print_message
 from gosgd.launch.process_setup import add_working_directory_to_path
 from gosgd.utils.errors import UserError
 
@@ -110,25 +110,25 @@ def run(given: Namespace) -> int:
     return DONE
 
 
-def _check_options(given: Namespace) -> None:
-    if given.length < 1:
-        raise UserError(f"--length: got {given.length}, expected 1 or more")
-    if not 0 <= given.seed < 1 << 63:
-        raise UserError(f"--seed: got {given.seed}, expected 0 or more, and less than 2^63")
-    if not 0 <= given.temperature < float("inf"):
-        raise UserError(f"--temperature: got {given.temperature}, expected 0 or more")
+def _check_options(args: Namespace) -> None:
+    if args.length < 1:
+        raise UserError(f"--length: got {args.length}, expected 1 or more")
+    if not 0 <= args.seed < 1 << 63:
+        raise UserError(f"--seed: got {args.seed}, expected 0 or more, and less than 2^63")
+    if not 0 <= args.temperature < float("inf"):
+        raise UserError(f"--temperature: got {args.temperature}, expected 0 or more")
 
 
-def _is_chat(given: Namespace, loaded: TextModel) -> bool:
+def _is_chat(args: Namespace, loaded: TextModel) -> bool:
     """Return whether the text is a user's message."""
-    if given.text_as == "message" and getattr(loaded.tokenizer, "chat_template", None) is None:
+    if args.text_as == "message" and getattr(loaded.tokenizer, "chat_template", None) is None:
         raise UserError(
             "`--as message` needs a chat template, which this model does not have; use --as beginning to continue TEXT"
             " as plain text"
         )
-    if given.text_as is None and loaded.is_guessed and loaded.inputs.is_chat:
-        say(
+    if args.text_as is None and loaded.is_guessed and loaded.inputs.is_chat:
+        print_message(
             "TEXT is taken as a chat message, because the tokenizer has a chat template; to continue it as plain text,"
             " pass `--as beginning`"
         )
-    return loaded.inputs.is_chat if given.text_as is None else bool(given.text_as == "message")
+    return loaded.inputs.is_chat if args.text_as is None else bool(args.text_as == "message")

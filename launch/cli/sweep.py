@@ -69,7 +69,7 @@ def run(given: Namespace) -> int:
     return run_here(given)
 
 
-def _write_array(given: Namespace) -> int:
+def _write_array(args: Namespace) -> int:
     from gosgd.launch.cluster import slurm
     from gosgd.launch.cluster.control_characters import refuse_control_characters
     from gosgd.launch.cluster.slurm_array import write_array
@@ -79,16 +79,16 @@ def _write_array(given: Namespace) -> int:
     from gosgd.launch.sweep.runs import JOBS
 
     def check(entries: Sequence[SweepEntry]) -> list[CheckedRun]:
-        slurm.check_options(given, max(entry.loaded.config.run.grace_s for entry in entries), "run.grace_s")
-        return check_runs(entries, given.gpus_per_run or 0, on_this_host=False)
+        slurm.check_options(args, max(entry.loaded.config.run.grace_s for entry in entries), "run.grace_s")
+        return check_runs(entries, args.gpus_per_run or 0, on_this_host=False)
 
     def write(place: SweepFolder, entries: Sequence[SweepEntry], runs: Sequence[CheckedRun]) -> None:
         task = ["-m", attempt.__name__, str(place.path.absolute())]
-        script = write_array(given, place.path, place.path / JOBS, task, {run.name: needs for run, needs in runs})
+        script = write_array(args, place.path, place.path / JOBS, task, {run.name: needs for run, needs in runs})
         print(script)
-        if given.submit:
+        if args.submit:
             slurm.submit(script)
 
-    folder, wanted = command.plan(given)
+    folder, wanted = command.plan(args)
     refuse_control_characters("--out", folder.path)
-    return command.run_sweep(folder, wanted, check, write, given.dry_run)
+    return command.run_sweep(folder, wanted, check, write, args.dry_run)

@@ -14,7 +14,7 @@ from argparse import ArgumentParser, Namespace
 from collections.abc import Sequence
 from pathlib import Path
 
-from gosgd.launch.errors import DONE, FAILED, RunFailedError, say
+from gosgd.launch.errors import DONE, FAILED, RunFailedError, print_message
 from gosgd.launch.process_setup import is_child_of_torchrun
 from gosgd.utils.errors import UserError
 
@@ -146,12 +146,12 @@ class TorchrunOptions:
         ignored = _WITHOUT_EFFECT if self.need_torchrun else (*_ONLY_WITH_TORCHRUN, *_WITHOUT_EFFECT)
         if names := [name for name in ignored if name in values]:
             logs = "; the logs of all workers are in the run directory" if set(names) & set(_OF_LOGS) else ""
-            say(f"these torchrun options have no effect here: {', '.join(map(_flag, names))}{logs}")
+            print_message(f"these torchrun options have no effect here: {', '.join(map(_flag, names))}{logs}")
 
     def variables(self) -> dict[str, str]:
         """Return the variables of the script that the command sets. Port 0 asks for a free one."""
-        given = {variable: self._values.get(name) for name, variable in _VARIABLES.items()}
-        return {name: value for name, value in given.items() if value and (name, value) != ("MASTER_PORT", "0")}
+        args = {variable: self._values.get(name) for name, variable in _VARIABLES.items()}
+        return {name: value for name, value in args.items() if value and (name, value) != ("MASTER_PORT", "0")}
 
     def start_torchrun(self, workers: int, grace_s: float, command: Sequence[str]) -> int:
         """Run torchrun in this process, with `gosgd COMMAND` in each of its children. Return the exit code.

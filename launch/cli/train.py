@@ -21,12 +21,12 @@ from gosgd.configs import dump
 from gosgd.launch.argument_parser import NOT_RESUMED, add_config, add_resume
 from gosgd.launch.cli.place_options import add_join_and_listen, given_place
 from gosgd.launch.process_setup import is_worker
-from gosgd.launch.rendezvous.launch_targets import Place, launch
+from gosgd.launch.rendezvous.launch_targets import LaunchTarget, launch
 from gosgd.utils.deprecation import warn_deprecated
 from gosgd.utils.errors import UserError
 
 if TYPE_CHECKING:
-    from gosgd.launch.jobs.yaml_program import YamlProgram
+    from gosgd.launch.jobs.yaml_definition import YamlJobDefinition
     from gosgd.launch.supervisor.supervisor import SupervisorCallback
 
 
@@ -83,7 +83,7 @@ def run(given: Namespace) -> int:
                 " already; pass only CONFIG, key=value and --resume"
             )
         given.workers = int(os.environ["WORLD_SIZE"])
-        place = Place(torchrun=True)
+        place = LaunchTarget(torchrun=True)
     background = None
     if given.detach and not place.torchrun:
         from gosgd.launch.supervisor.detach import Background
@@ -92,45 +92,45 @@ def run(given: Namespace) -> int:
     return launch(lambda: _program(given, place, background), place)
 
 
-def _check_options_with_address(given: Namespace) -> None:
-    option = "--join" if given.listen is None else "--listen"
-    if given.hosts is not None or given.run or given.detach or given.dry_run or given.print_config or is_worker():
+def _check_options_with_address(args: Namespace) -> None:
+    option = "--join" if args.listen is None else "--listen"
+    if args.hosts is not None or args.run or args.detach or args.dry_run or args.print_config or is_worker():
         raise UserError(
             f"{option} HOST:PORT cannot be combined with --hosts, --detach, --dry-run, --print-config or torchrun"
         )
-    if given.listen is not None:
+    if args.listen is not None:
         return
-    if given.config is not None:  # argparse takes the first setting for CONFIG
-        given.overrides = [given.config, *given.overrides]
-        given.config = None
-    if given.resume != NOT_RESUMED or not all("=" in override for override in given.overrides):
+    if args.config is not None:  # argparse takes the first setting for CONFIG
+        args.overrides = [args.config, *args.overrides]
+        args.config = None
+    if args.resume != NOT_RESUMED or not all("=" in override for override in args.overrides):
         raise UserError(
             "got --join with CONFIG or --resume, expected only settings of this host (key=value): the configuration"
             " comes from the running job"
         )
 
 
-def _program(given: Namespace, place: Place, callback: SupervisorCallback | None = None) -> YamlProgram:
-    from gosgd.launch.jobs.yaml_program import YamlProgram
+def _program(args: Namespace, place: LaunchTarget, callback: SupervisorCallback | None = None) -> YamlJobDefinition:
+    from gosgd.launch.jobs.yaml_definition import YamlJobDefinition
     from gosgd.launch.supervisor.log_echo import LogEcho
 
     if place.torchrun:
         callback = LogEcho(everything=True)  # as if torchrun had started the workers
-    return YamlProgram(
-        config=given.config, overrides=given.overrides, workers=given.workers, resume=given.resume, callback=callback
+    return YamlJobDefinition(
+        config=args.config, overrides=args.overrides, workers=args.workers, resume=args.resume, callback=callback
     )
 
 
-def _show(given: Namespace, place: Place) -> int:
+def _show(args: Namespace, place: LaunchTarget) -> int:
     """Print the configuration or the plan of the job."""
     from gosgd.launch.jobs.yaml_plan import YamlPlan
     from gosgd.launch.rendezvous.same_host import plan_on_this_host
 
-    program = _program(given, place)
-    if given.print_config and given.join is None:
+    program = _program(args, place)
+    if args.print_config and args.join is None:
         print(dump(program.read().config), end="")
         return 0
     plan, _ = plan_on_this_host(program, place.running_in)
     assert isinstance(plan, YamlPlan)
-    print(dump(plan.run) if given.print_config else f"{plan.describe()}\n", end="")
+    print(dump(plan.run) if args.print_config else f"{plan.describe()}\n", end="")
     return 0

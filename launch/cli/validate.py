@@ -12,7 +12,7 @@ from __future__ import annotations
 from argparse import ArgumentParser, Namespace
 
 from gosgd.launch.argument_parser import add_config
-from gosgd.launch.errors import INVALID_INPUT, say
+from gosgd.launch.errors import INVALID_INPUT, print_message
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -37,7 +37,7 @@ def run(given: Namespace) -> int:
         if len(error.problems) == 1:
             raise
         for problem in error.problems:
-            say(problem)
+            print_message(problem)
         return INVALID_INPUT
     validate(loaded, given.skip_data)
     print(f"{loaded.path}: valid")

@@ -9,7 +9,7 @@ from typing import ClassVar
 from gosgd.gossip.methods import METHODS
 from gosgd.launch.cluster.node_job import NodeJob
 from gosgd.launch.cluster.yaml_job import YamlJob
-from gosgd.launch.errors import say
+from gosgd.launch.errors import print_message
 from gosgd.utils.errors import UserError
 
 
@@ -46,9 +46,9 @@ def check_elastic(job: NodeJob) -> None:
     Raises:
         UserError: they cannot.
     """
-    if not job.method_kind.survives_any_loss:
+    if not job.method_traits.survives_any_loss:
         raise UserError(
-            f"--elastic: got the method {job.method_kind.method}, which needs a fixed set of nodes; expected"
+            f"--elastic: got the method {job.method_traits.method}, which needs a fixed set of nodes; expected"
             f" {METHODS.listed(lambda kind: kind.survives_any_loss)}"
         )
 
@@ -57,14 +57,14 @@ def explain_length(job: NodeJob) -> None:
     """Tell the length or the batch of an elastic job if it differs from that of a job with fixed nodes."""
     if not isinstance(job, YamlJob) or job.nodes == 1:
         return
-    if job.method_kind.divides_batches:
-        say(
+    if job.method_traits.divides_batches:
+        print_message(
             "with --elastic, the global batch size is that of a single node and does not grow when nodes join; set"
             " exchange.batch_size to change it"
         )
     elif steps := job.run.train.steps:
         total = steps * job.workers_per_node
-        say(
+        print_message(
             f"with --elastic, the job takes {total:,} steps in total (train.steps x workers per node), however many"
             " nodes join"
         )

@@ -15,10 +15,10 @@ import yaml
 from gosgd.configs import load
 from gosgd.extras.run.config import ScriptRun
 from gosgd.extras.run.launcher.script_plan import stored_run
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
 
-JobConfig = Run | ScriptRun
+JobConfig = RunConfig | ScriptRun
 
 
 def is_finished(run: JobConfig, directory: RunDirectory) -> bool:
@@ -26,7 +26,7 @@ def is_finished(run: JobConfig, directory: RunDirectory) -> bool:
     if isinstance(run, ScriptRun):
         repeats = stored_run(directory).script == run.script
     else:
-        train, before = run.train, load(directory.resolved, [], Run).config.train
+        train, before = run.train, load(directory.resolved, [], RunConfig).config.train
         repeats = (train.steps, train.epochs, train.monitor) == (before.steps, before.epochs, before.monitor)
     return repeats and directory.summary_of_last_job().get("interrupted") is False
 
@@ -34,7 +34,7 @@ def is_finished(run: JobConfig, directory: RunDirectory) -> bool:
 def main(folder: str, configuration: str) -> int:
     """Return the exit code 0 if the job is finished, and 1 otherwise."""
     is_script = "script" in yaml.safe_load(Path(configuration).read_text())
-    run = load(configuration, [], ScriptRun).config if is_script else load(configuration, [], Run).config
+    run = load(configuration, [], ScriptRun).config if is_script else load(configuration, [], RunConfig).config
     return 0 if is_finished(run, RunDirectory(folder)) else 1
 
 

@@ -17,7 +17,7 @@ from gosgd.launch.cluster.control_characters import refuse_control_characters
 from gosgd.launch.cluster.yaml_job import PORT, check_job
 from gosgd.launch.errors import DONE
 from gosgd.launch.process_setup import python_path
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.utils.errors import UserError
 
 _HOST = re.compile(r"(?:\[([0-9a-fA-F:]+)\]|([\w.-]+))(?::(\d+))?")
@@ -41,7 +41,7 @@ def run(hosts: str, config: str, overrides: Sequence[str], workers: int | None, 
     job = check_job(config, overrides, len(names), workers, resume=resume)
     train = ["-m", "gosgd", "train", config, *overrides]
     train += [] if resume == NOT_RESUMED else ["--resume", resume]
-    address = f"[{names[0]}]" if ":" in names[0] and job.method_kind.rendezvous == "c10d" else names[0]
+    address = f"[{names[0]}]" if ":" in names[0] and job.method_traits.rendezvous == "c10d" else names[0]
     lines = [[*job.arguments(job.run.name, address, port, rank, name), *train] for rank, name in enumerate(names)]
     if here:
         rank = this_host(names)
@@ -57,7 +57,7 @@ def run(hosts: str, config: str, overrides: Sequence[str], workers: int | None, 
     return DONE
 
 
-def _run_torchrun(arguments: list[str], run: Run) -> NoReturn:
+def _run_torchrun(arguments: list[str], run: RunConfig) -> NoReturn:
     """Replace this process by torchrun."""
     os.environ.setdefault("OMP_NUM_THREADS", str(run.train.threads))
     os.environ.setdefault("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", str(math.ceil(run.run.grace_s)))  # from torch 2.12 on

@@ -11,7 +11,7 @@ from gosgd.extras.run.launcher.script_plan import OPTIONS, script_choices
 from gosgd.launch.cluster.elastic import check_elastic
 from gosgd.launch.cluster.node_job import NodeJob
 from gosgd.launch.cluster.yaml_job import YamlJob, check_job
-from gosgd.launch.errors import say
+from gosgd.launch.errors import print_message
 from gosgd.launch.jobs.resources import with_periodic_checkpoints
 from gosgd.trainers.data.images.image_folder import ImageFolderConfig
 from gosgd.trainers.data.sampling.loader_process import default_loader_workers
@@ -43,7 +43,7 @@ def _with_cpus(job: NodeJob, cpus: int | None, option: str) -> NodeJob:
         return replace(job, cpus=cpus or job.cpus)
     cpus = max(job.cpus, _CPUS_PER_DECODING_GPU * job.processes_per_node)
     loaders = default_loader_workers(cpus // job.processes_per_node)
-    say(
+    print_message(
         f"the job requests {cpus} CPUs per node, for {loaders} DataLoader workers per GPU that decode roughly"
         f" {loaders * _IMAGES_PER_LOADER_S:,} ImageNet images/s; raise data.loader_workers if a GPU trains faster, or"
         f" set {option} if the nodes have fewer CPUs"
@@ -51,23 +51,23 @@ def _with_cpus(job: NodeJob, cpus: int | None, option: str) -> NodeJob:
     return replace(job, cpus=cpus)
 
 
-def _job(given: Namespace) -> NodeJob:
-    options = {field: value for field in OPTIONS if (value := getattr(given, field, None)) is not None}
-    if not getattr(given, "is_module", False) and not given.config.endswith(".py"):
+def _job(args: Namespace) -> NodeJob:
+    options = {field: value for field in OPTIONS if (value := getattr(args, field, None)) is not None}
+    if not getattr(args, "is_module", False) and not args.config.endswith(".py"):
         for field in options:
             raise UserError(
-                f"{OPTIONS[field]} applies only to scripts, but got the configuration {given.config}; set the keys"
+                f"{OPTIONS[field]} applies only to scripts, but got the configuration {args.config}; set the keys"
                 " under `run` instead, as in run.dir=DIR"
             )
-        job = check_job(given.config, given.overrides, given.nodes, given.workers_per_node, given.gpus_per_node)
+        job = check_job(args.config, args.overrides, args.nodes, args.workers_per_node, args.gpus_per_node)
         return replace(job, run=with_periodic_checkpoints(job.run))
-    if given.overrides:
+    if args.overrides:
         raise UserError(
-            f"got {given.overrides[0]} after a script, expected the script's arguments at the end, after `--`, as in"
+            f"got {args.overrides[0]} after a script, expected the script's arguments at the end, after `--`, as in"
             " train.py -- --lr 0.1"
         )
-    options |= script_choices(given)
-    script = Script(path=given.config, is_module=given.is_module, arguments=tuple(given.script_arguments))
-    gpus = given.gpus_per_node is not None
-    per_node = given.gpus_per_node if gpus else given.workers_per_node
-    return check_script_job(script, options, given.nodes, per_node, gpus, given.elastic)
+    options |= script_choices(args)
+    script = Script(path=args.config, is_module=args.is_module, arguments=tuple(args.script_arguments))
+    gpus = args.gpus_per_node is not None
+    per_node = args.gpus_per_node if gpus else args.workers_per_node
+    return check_script_job(script, options, args.nodes, per_node, gpus, args.elastic)

@@ -21,7 +21,7 @@ from gosgd.launch.cluster.job_of_command import job_of_command
 from gosgd.launch.cluster.node_job import NodeJob
 from gosgd.launch.cluster.pod_patch import patched, read_patch
 from gosgd.launch.cluster.yaml_job import PORT, YamlJob
-from gosgd.launch.errors import DONE, say
+from gosgd.launch.errors import DONE, print_message
 from gosgd.launch.jobs.library_shared_memory import MIB, NCCL_PER_RANK, describe_needs, library_needs
 from gosgd.launch.jobs.resources import automatic_loaders
 from gosgd.launch.output import fill_template
@@ -76,24 +76,24 @@ def run(given: argparse.Namespace) -> int:
     if getattr(given, "elastic", False):
         explain_length(job)
     if kind == "statefulset" and job.gpus:
-        say(
+        print_message(
             "warning: a StatefulSet keeps its GPUs until it is deleted, even after an error; use --kind job to release"
             " them"
         )
     if kind == "job" and not given.storage_claim:
-        say(
+        print_message(
             "warning: without --storage-claim, the pods keep running after training so that you can copy the results;"
             " delete the job afterwards"
         )
     elif kind != "statefulset" and not given.storage_claim:
-        say("warning: without --storage-claim, the results in /storage are lost when the job ends")
+        print_message("warning: without --storage-claim, the results in /storage are lost when the job ends")
     print(path)
     print("\n".join(_first_commands(job, given, path)))
     return DONE
 
 
 def _default_kind(job: NodeJob) -> str:
-    if not job.method_kind.survives_any_loss:
+    if not job.method_traits.survives_any_loss:
         return "trainjob"
     return "job" if job.gpus else "statefulset"  # a StatefulSet cannot fail or finish, and so never releases its GPUs
 
@@ -225,9 +225,9 @@ def node_memory(job: NodeJob) -> int:
         ) from error
     slots = job.exchange.message_slots(len(vector))
     # The pod of the server has a buffer for each worker of the job. All pods have the same size.
-    workers = job.method_kind.members_on_first_host(job.workers_per_node, job.workers_per_node * job.nodes)
+    workers = job.method_traits.members_on_first_host(job.workers_per_node, job.workers_per_node * job.nodes)
     blocks = job.exchange.blocks_of(len(vector))
-    servers = job.method_kind.servers
+    servers = job.method_traits.servers
     needed = shared_memory(workers, run.run.capacity, vector.nbytes, slots, servers, blocks, job.exchange.publishes)
     needed += sum(_library_needs(job).values())
     spare_mib = _NCCL_MIB if job.gpus else _SPARE_MIB
@@ -247,7 +247,7 @@ def _given_shared_memory(job: NodeJob, given: str) -> int:
         UserError: they do not cover NCCL and the `DataLoader`s, as far as this machine can tell.
     """
     shared = size("--shared-memory", given)
-    needs = {"NCCL": NCCL_PER_RANK * job.processes_per_node} if job.gpus and job.method_kind.steps_together else {}
+    needs = {"NCCL": NCCL_PER_RANK * job.processes_per_node} if job.gpus and job.method_traits.steps_together else {}
     if isinstance(job, YamlJob):
         with contextlib.suppress(Exception):  # the user's code may need files or GPUs that only the pods have
             needs = _library_needs(job)
@@ -257,9 +257,9 @@ def _given_shared_memory(job: NodeJob, given: str) -> int:
 
 
 def _check(given: argparse.Namespace, job: NodeJob, kind: str) -> None:
-    if kind == "statefulset" and not job.method_kind.survives_any_loss:
+    if kind == "statefulset" and not job.method_traits.survives_any_loss:
         raise UserError(
-            f"--kind: got statefulset with exchange.method {job.method_kind.method}, expected job, trainjob or"
+            f"--kind: got statefulset with exchange.method {job.method_traits.method}, expected job, trainjob or"
             " pytorchjob: this method cannot restart a single worker"
         )
     if kind not in ("job", "statefulset") and getattr(given, "elastic", False):

@@ -27,7 +27,7 @@ kubeflow.org/v1 (Kubeflow Training Operator). #}
 # Add or remove pods while they train with: kubectl scale statefulset {{ name }}{{ namespace }} --replicas=N
 {% else %}
 # If pods have several networks, set one with --pod-patch: NCCL_SOCKET_IFNAME, GLOO_SOCKET_IFNAME or UCX_NET_DEVICES.
-{% if job.method_kind.survives_any_loss %}
+{% if job.method_traits.survives_any_loss %}
 # The number of pods is fixed. `gosgd launch kubernetes --elastic` writes a manifest that can be scaled.
 {% endif %}
 {% endif %}

@@ -12,14 +12,14 @@ from pathlib import Path
 from typing import ClassVar
 
 from gosgd.configs import dump
-from gosgd.gossip.runtime.kinds.base import Kind
+from gosgd.gossip.runtime.traits.base import MethodTraits
 from gosgd.launch.cluster.control_characters import refuse_control_characters
 from gosgd.launch.cluster.finished_run import JobConfig, is_finished
-from gosgd.launch.errors import say
-from gosgd.launch.jobs.program import with_directory
+from gosgd.launch.errors import print_message
+from gosgd.launch.jobs.job_definition import with_directory
 from gosgd.launch.jobs.resources import GIB
 from gosgd.launch.supervisor.job_spec import Limits
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.utils.atomic_files import private_folder
 from gosgd.utils.errors import UserError
@@ -36,7 +36,7 @@ class NodeJob(ABC):
 
     Attributes:
         run: the configuration with the total number of workers.
-        method_kind: how the processes of the exchange method are started and restarted.
+        method_traits: how the processes of the exchange method are started and restarted.
         processes_per_node: training processes on each node.
         gpus: whether each of these has a GPU.
         cpus: number of CPUs that a node needs.
@@ -46,7 +46,7 @@ class NodeJob(ABC):
     """What the user can give in place of a finished run."""
 
     run: JobConfig
-    method_kind: Kind
+    method_traits: MethodTraits
     limits: Limits
     nodes: int
     workers_per_node: int
@@ -75,7 +75,7 @@ class NodeJob(ABC):
     def memory(self, option: str) -> int:
         """Return the bytes of memory to ask for on each node. With `option` the user can choose another size."""
         size = self.processes_per_node * (_MEMORY_WITH_GPU if self.gpus else _MEMORY_ON_CPU)
-        say(
+        print_message(
             f"the job requests {size // GIB} GiB per node, a guess because the size of its model and data is unknown;"
             f" set the amount of memory with {option}"
         )
@@ -98,7 +98,7 @@ class NodeJob(ABC):
         if directory.resolved.is_file():
             if is_finished(self.run, directory):
                 raise UserError(f"{setting}: got {directory.path}, whose run is finished; expected {self._INSTEAD}")
-            say(f"the job will resume the existing run in {directory.path}")
+            print_message(f"the job will resume the existing run in {directory.path}")
         try:
             private_folder(directory.path)
             directory.check_owner()
@@ -126,18 +126,18 @@ class NodeJob(ABC):
 
     @property
     def network(self) -> str:
-        """What carries the weights between the nodes; see `Kind.network`."""
-        return self.method_kind.network if self.nodes > 1 else "none"
+        """What carries the weights between the nodes; see `MethodTraits.network`."""
+        return self.method_traits.network if self.nodes > 1 else "none"
 
     @property
     def needs_gpu_check(self) -> bool:
         """Whether the nodes must check their GPUs first, because the job has no `run.device: cuda`."""
-        return self.gpus and not isinstance(self.run, Run)
+        return self.gpus and not isinstance(self.run, RunConfig)
 
     @property
     def survives_node_loss(self) -> bool:
         """Whether the other nodes train on if one fails."""
-        return self.nodes > 1 and self.method_kind.survives_any_loss
+        return self.nodes > 1 and self.method_traits.survives_any_loss
 
     def describe(self) -> str:
         """First line of generated files."""
@@ -146,7 +146,7 @@ class NodeJob(ABC):
         return f"{self.name}: {self._describe_method()} on {nodes} with {workers} each"
 
     def _describe_method(self) -> str:
-        return self.method_kind.method
+        return self.method_traits.method
 
     def arguments(self, name: str, address: str, port: str | int, rank: str | int, here: str = "") -> list[str]:
         """Arguments of torchrun on one node.
@@ -165,7 +165,7 @@ class NodeJob(ABC):
             f"--max-restarts={self.limits.restarts}",
             f"--rdzv-id={name}",
         ]
-        if self.method_kind.rendezvous == "c10d":
+        if self.method_traits.rendezvous == "c10d":
             endpoint = ["--rdzv-backend=c10d", f"--rdzv-endpoint={address}:{port}"]
             endpoint += [f"--local-addr={here}"] if here else []
             # Without is_host, torchrun compares the address with the host's names in DNS, and may find no host at all.

@@ -142,11 +142,11 @@ def seconds(time: str) -> int | None:
     return 86400 * int(days or 0) + 3600 * hours + 60 * minutes + rest
 
 
-def _check(given: argparse.Namespace, job: NodeJob) -> None:
-    check_options(given, job.limits.grace_s, job.setting("grace_s"))
-    job.check_local_files(has_setup=bool(given.setup))
-    if given.port is not None and not 1024 <= given.port < 65536:
-        raise UserError(f"--port: got {given.port}, expected 1024 to 65535")
+def _check(args: argparse.Namespace, job: NodeJob) -> None:
+    check_options(args, job.limits.grace_s, job.setting("grace_s"))
+    job.check_local_files(has_setup=bool(args.setup))
+    if args.port is not None and not 1024 <= args.port < 65536:
+        raise UserError(f"--port: got {args.port}, expected 1024 to 65535")
 
 
 def check_options(given: argparse.Namespace, grace_s: float, grace_setting: str) -> None:

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from gosgd.launch.cluster.slurm import SCRIPT, allocation, memory_option
-from gosgd.launch.errors import say
+from gosgd.launch.errors import print_message
 from gosgd.launch.jobs.resources import Resources
 from gosgd.launch.output import fill_template
 from gosgd.utils.atomic_files import write_atomically
@@ -40,5 +40,7 @@ def write_array(
     )
     write_atomically(script, lambda draft: draft.write_text(text))
     script.chmod(0o700)
-    say(f"tasks: {len(runs)}; CPUs per task: {cpus}; memory: {memory}; GPUs: {gpus or 'none (see --gpus-per-run)'}")
+    print_message(
+        f"tasks: {len(runs)}; CPUs per task: {cpus}; memory: {memory}; GPUs: {gpus or 'none (see --gpus-per-run)'}"
+    )
     return script

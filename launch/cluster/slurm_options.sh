@@ -12,7 +12,7 @@
 {% if job.network == "nixl" %}
 # export UCX_NET_DEVICES=mlx5_0:1
 {% endif %}
-{% if job.method_kind.steps_together %}
+{% if job.method_traits.steps_together %}
 # export {{ "NCCL_SOCKET_IFNAME=ib0" if job.gpus else "GLOO_SOCKET_IFNAME=ib0" }}
 {% endif %}
 {% endif %}

@@ -7,17 +7,17 @@ from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 
-from gosgd.configs import Loaded
+from gosgd.configs import LoadedConfig
 from gosgd.gossip.methods.custom_code import code_without_theory, custom_class
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.launch.cluster.node_job import NodeJob, check_count
-from gosgd.launch.errors import say
+from gosgd.launch.errors import print_message
 from gosgd.launch.jobs.cluster_prediction import traffic_warning
 from gosgd.launch.jobs.load_config import exchange_options, read, run_folder
 from gosgd.launch.jobs.resources import cpus_of, memory_of
 from gosgd.launch.jobs.yaml_plan import Components, build_components
 from gosgd.launch.supervisor.job_spec import limits_of
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.simulation import check_one_host
 from gosgd.utils.errors import UserError, one_line
 
@@ -34,8 +34,8 @@ class YamlJob(NodeJob):
 
     _INSTEAD = "a new directory, or more train.steps"
 
-    run: Run
-    loaded: Loaded[Run]
+    run: RunConfig
+    loaded: LoadedConfig[RunConfig]
     exchange: MethodConfig
 
     def setting(self, name: str) -> str:
@@ -56,7 +56,7 @@ class YamlJob(NodeJob):
         try:
             components = self.components
         except Exception as error:  # the user's code may need files or GPUs that only the nodes have
-            say(
+            print_message(
                 "warning: the job's model or data cannot be built on this machine to estimate the memory:"
                 f" {one_line(str(error))}"
             )
@@ -102,7 +102,9 @@ def check_job(
         check_one_host(run, f"{nodes} nodes")
     if gpus is not None:
         if run.run.device == "cpu":
-            say("warning: with run.device: cpu, the GPUs of --gpus-per-node stay idle; add run.device=cuda to use them")
+            print_message(
+                "warning: with run.device: cpu, the GPUs of --gpus-per-node stay idle; add run.device=cuda to use them"
+            )
         else:
             overrides = [*overrides, "run.device=cuda"]
         workers_per_node, rest = divmod(gpus, run.train.processes)
@@ -117,12 +119,12 @@ def check_job(
     method, exchange = exchange_options(loaded)
     is_predictable = not custom_class(method) and not code_without_theory(method, exchange)
     if is_predictable and (warning := traffic_warning(run, exchange, nodes)):
-        say(f"warning: {warning}")
+        print_message(f"warning: {warning}")
     return YamlJob(
         run=run,
         loaded=loaded,
         exchange=exchange,
-        method_kind=method.supervision(run.exchange.method, exchange),
+        method_traits=method.supervision(run.exchange.method, exchange),
         limits=limits_of(run.run, run.train.threads),
         nodes=nodes,
         workers_per_node=workers_per_node,

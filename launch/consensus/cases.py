@@ -10,7 +10,7 @@ from typing import Any, Literal
 from pydantic import Field
 
 from gosgd.configs.yaml_document import parse
-from gosgd.gossip.communication_matrices import Average, Schedule, WithPeer, messages
+from gosgd.gossip.communication_matrices import Average, PeerMixing, Schedule, messages
 from gosgd.gossip.methods import METHODS
 from gosgd.gossip.methods.custom_code import code_without_theory, custom_class
 from gosgd.gossip.methods.gosgd.automatic_rate import AUTO, FIRST_RHO
@@ -19,7 +19,7 @@ from gosgd.gossip.methods.matrix.options import MatrixConfig
 from gosgd.gossip.methods.method_comparison import Variant, variants
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.rules.execution.loading import has_merge_hook, names_rule
-from gosgd.gossip.runtime.kinds.base import Kind
+from gosgd.gossip.runtime.traits.base import MethodTraits
 from gosgd.gossip.schedules import sources
 from gosgd.gossip.schedules.graphs import GRAPHS
 from gosgd.utils.errors import UserError, suggestion
@@ -37,7 +37,7 @@ class PairwiseConfig(MethodConfig):
 
     def exchanges(self, workers: int) -> Schedule:
         """A worker and a random other worker take their mean."""
-        rule = WithPeer("a mean of workers 1 and 2", lambda worker, peer: Average([worker, peer]), self.rho)
+        rule = PeerMixing("a mean of workers 1 and 2", lambda worker, peer: Average([worker, peer]), self.rho)
         return [rule] if workers > 1 else []
 
     @classmethod
@@ -72,7 +72,7 @@ class Case:
             return f"level and theory follow the schedule that {custom.__name__} declares; only --real runs its code"
         return ""
 
-    def method_kind(self) -> Kind:
+    def method_traits(self) -> MethodTraits:
         """Return how the processes of the live workers are started."""
         assert self.live is not None
         return METHODS.get(self.live).variant(self.config).supervision(self.method, self.config)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
-from gosgd.gossip.analysis.simulator import Settings
+from gosgd.gossip.analysis.simulator import ConsensusSimConfig
 from gosgd.launch.consensus.curve import Curve, since
 
 _TOLERANCE = 0.02
@@ -13,7 +13,7 @@ _TOLERANCE = 0.02
 _ROUNDING_ERROR = 1e-6
 
 
-def has_converged(curve: Curve, settings: Settings) -> bool:
+def has_converged(curve: Curve, settings: ConsensusSimConfig) -> bool:
     """Return whether the error is as large at the end as in the middle, within the tolerance or its noise."""
     if curve.level < _ROUNDING_ERROR * settings.dimension * settings.variance:
         return True

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from gosgd.gossip.analysis.simulator import Settings
+from gosgd.gossip.analysis.simulator import ConsensusSimConfig
 from gosgd.launch.consensus.cases import Case
 
 
@@ -43,6 +43,6 @@ class Curve:
         return self.messages if self.case.code else self.case.messages
 
 
-def since(settings: Settings) -> int:
+def since(settings: ConsensusSimConfig) -> int:
     """First step of the last half, over which levels are computed."""
     return settings.steps // 2 + 1

@@ -15,8 +15,8 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from gosgd import gossip
-from gosgd.gossip.analysis.simulator import Settings
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.analysis.simulator import ConsensusSimConfig
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.runtime.job import Job
 from gosgd.launch.consensus.cases import Case
 from gosgd.launch.consensus.curve import Curve
@@ -41,10 +41,10 @@ class RandomModel(nn.Module):
 class LiveWorker:
     """A worker process that runs one case after another."""
 
-    def __init__(self, rank: int, settings: Settings) -> None:
+    def __init__(self, rank: int, settings: ConsensusSimConfig) -> None:
         self._rank, self._settings = rank, settings
 
-    def build(self, case: Case, directory: JobDirectory) -> None:
+    def build(self, case: Case, directory: ShmDirectory) -> None:
         """Start a method with all weights 0."""
         settings = self._settings
         job = Job(self._rank, settings.workers, self._rank, directory, supervised=True)
@@ -93,7 +93,7 @@ class LiveWorker:
         return sent
 
 
-def check(cases: Sequence[Case], settings: Settings, reason: str = "--real") -> None:
+def check(cases: Sequence[Case], settings: ConsensusSimConfig, reason: str = "--real") -> None:
     """Check that live processes support the methods, the clock and the number of workers.
 
     Args:
@@ -120,16 +120,16 @@ def check(cases: Sequence[Case], settings: Settings, reason: str = "--real") -> 
         )
 
 
-def measure(cases: Sequence[Case], settings: Settings) -> list[Curve]:
+def measure(cases: Sequence[Case], settings: ConsensusSimConfig) -> list[Curve]:
     """One live run of each case, with the consensus error after every step."""
     with sigterm_raises(), WorkerPool(settings.workers, LiveWorker, settings) as pool:
         return [_measure(pool, case, settings) for case in cases]
 
 
-def _measure(pool: WorkerPool, case: Case, settings: Settings) -> Curve:
-    directory = JobDirectory.create(settings.workers, settings.workers)
+def _measure(pool: WorkerPool, case: Case, settings: ConsensusSimConfig) -> Curve:
+    directory = ShmDirectory.create(settings.workers, settings.workers)
     try:
-        case.method_kind().serve_in_this_process(directory)
+        case.method_traits().serve_in_this_process(directory)
         pool.call("build", case, directory)
         made = [_error_and_workers(pool.call("step", step)) for step in range(settings.steps)]
         sent = pool.call("close")

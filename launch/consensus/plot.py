@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from gosgd.gossip.analysis.simulator import Settings
+from gosgd.gossip.analysis.simulator import ConsensusSimConfig
 from gosgd.launch.consensus.convergence import has_converged
 from gosgd.launch.consensus.curve import Curve
 from gosgd.launch.consensus.results import describe_experiment
@@ -21,7 +21,7 @@ _DOTS = 100
 _THEORY_COLOR = "0.8"
 
 
-def draw(path: Path, curves: list[Curve], live: list[Curve], settings: Settings) -> None:
+def draw(path: Path, curves: list[Curve], live: list[Curve], settings: ConsensusSimConfig) -> None:
     """Draw means with a band of two standard errors, theory in grey behind them, and live runs as dots.
 
     Args:

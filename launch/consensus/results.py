@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from gosgd.gossip.analysis.simulator import Settings
+from gosgd.gossip.analysis.simulator import ConsensusSimConfig
 from gosgd.gossip.methods.gosgd.automatic_rate import AUTO
 from gosgd.launch.consensus.cases import Case
 from gosgd.launch.consensus.convergence import has_converged
@@ -12,7 +12,7 @@ from gosgd.launch.consensus.curve import Curve, since
 from gosgd.launch.output import table
 
 
-def describe_experiment(settings: Settings) -> str:
+def describe_experiment(settings: ConsensusSimConfig) -> str:
     """Return the heading of the table and the plot."""
     text = f"consensus error of {settings.workers} workers"
     if settings.slow > 1:
@@ -22,7 +22,7 @@ def describe_experiment(settings: Settings) -> str:
     return text
 
 
-def convergence_warning(curves: list[Curve], settings: Settings) -> str | None:
+def convergence_warning(curves: list[Curve], settings: ConsensusSimConfig) -> str | None:
     """Name the levels that depend on `--steps`. Without communication, more steps would not help."""
     cases = [curve.case for curve in curves if curve.reported_messages != 0 and not has_converged(curve, settings)]
     if not cases:
@@ -34,7 +34,7 @@ def convergence_warning(curves: list[Curve], settings: Settings) -> str | None:
     )
 
 
-def document(curves: list[Curve], live: list[Curve], settings: Settings) -> dict[str, Any]:
+def document(curves: list[Curve], live: list[Curve], settings: ConsensusSimConfig) -> dict[str, Any]:
     """The results for `--json`."""
     return {
         "runs": [_run(curve, settings, 1 if curve.case.code else settings.repeats) for curve in curves],
@@ -42,7 +42,7 @@ def document(curves: list[Curve], live: list[Curve], settings: Settings) -> dict
     }
 
 
-def _run(curve: Curve, settings: Settings, repeats: int) -> dict[str, Any]:
+def _run(curve: Curve, settings: ConsensusSimConfig, repeats: int) -> dict[str, Any]:
     return {
         "method": curve.case.method,
         "rho": curve.case.rho,
@@ -79,7 +79,7 @@ def _rounded(value: float, digits: int = 4) -> str:
     return format(float(f"{value:.{digits}g}"), "g")
 
 
-def report(curves: list[Curve], live: list[Curve], settings: Settings) -> str:
+def report(curves: list[Curve], live: list[Curve], settings: ConsensusSimConfig) -> str:
     """The table that the command prints; levels are divided by dimension and variance."""
     scale = settings.dimension * settings.variance
     measured = {id(curve.case): curve for curve in live}

@@ -8,13 +8,13 @@ import sys
 from pathlib import Path
 
 from gosgd.gossip.analysis import expected_error
-from gosgd.gossip.analysis.simulator import Settings, compare
+from gosgd.gossip.analysis.simulator import ConsensusSimConfig, compare
 from gosgd.gossip.methods.matrix.options import MatrixConfig
 from gosgd.launch.consensus import live_workers
 from gosgd.launch.consensus.cases import Case, cases
 from gosgd.launch.consensus.curve import Curve, since
 from gosgd.launch.consensus.results import convergence_warning, document, report
-from gosgd.launch.errors import DONE, say
+from gosgd.launch.errors import DONE, print_message
 from gosgd.launch.output import check_plot_file, check_writable, complete_or_removed
 from gosgd.launch.process_setup import add_working_directory_to_path
 from gosgd.utils.byte_sizes import size
@@ -40,7 +40,7 @@ def run(given: argparse.Namespace) -> int:
     if given.slow > 1:
         for case in chosen:
             if case.live:
-                case.method_kind().check_unequal_speeds()
+                case.method_traits().check_unequal_speeds()
     if given.plot is not None:
         check_plot_file(Path(given.plot))
     if given.json not in (None, "-"):
@@ -54,7 +54,7 @@ def run(given: argparse.Namespace) -> int:
     for case in {case.method: case for case in chosen}.values():
         unapplied = case.config.option_warnings() if isinstance(case.config, MatrixConfig) else []
         for warning in [*unapplied, *case.config.warnings(settings.workers)]:
-            say(f"warning: {warning}")
+            print_message(f"warning: {warning}")
     simulated = iter(_simulated([case for case in chosen if not case.code], settings))
     measured = live_workers.measure(executed, settings) if executed else []
     of_code = (curve for curve in measured if curve.case.code)
@@ -62,7 +62,7 @@ def run(given: argparse.Namespace) -> int:
     live = measured if given.real else []
     print(report(curves, live, settings), file=sys.stderr if given.json == "-" else sys.stdout, flush=True)
     if unconverged := convergence_warning(curves, settings):
-        say(f"warning: {unconverged}")
+        print_message(f"warning: {unconverged}")
     if given.json is not None:
         text = json.dumps(document(curves, live, settings), allow_nan=False)
         if given.json == "-":
@@ -78,29 +78,29 @@ def run(given: argparse.Namespace) -> int:
     return DONE
 
 
-def _settings(given: argparse.Namespace) -> Settings:
+def _settings(args: argparse.Namespace) -> ConsensusSimConfig:
     for name in ("workers", "dim", "steps", "repeats", "slow"):
-        if getattr(given, name) < 1:
-            raise UserError(f"--{name}: got {getattr(given, name)}, expected at least 1")
-    if given.seed < 0:
-        raise UserError(f"--seed: got {given.seed}, expected 0 or more")
+        if getattr(args, name) < 1:
+            raise UserError(f"--{name}: got {getattr(args, name)}, expected at least 1")
+    if args.seed < 0:
+        raise UserError(f"--seed: got {args.seed}, expected 0 or more")
     low, high = _VARIANCES
-    if not low <= given.variance <= high:
-        raise UserError(f"--variance: got {given.variance:g}, expected {low:g} to {high:g}")
-    return Settings(
-        given.workers,
-        given.dim,
-        given.steps,
-        clock=given.clock,
-        delivery=given.delivery,
-        variance=given.variance,
-        repeats=given.repeats,
-        seed=given.seed,
-        slow=given.slow,
+    if not low <= args.variance <= high:
+        raise UserError(f"--variance: got {args.variance:g}, expected {low:g} to {high:g}")
+    return ConsensusSimConfig(
+        args.workers,
+        args.dim,
+        args.steps,
+        clock=args.clock,
+        delivery=args.delivery,
+        variance=args.variance,
+        repeats=args.repeats,
+        seed=args.seed,
+        slow=args.slow,
     )
 
 
-def _check_memory(settings: Settings, methods: int) -> None:
+def _check_memory(settings: ConsensusSimConfig, methods: int) -> None:
     # Updates; for each method the weights, the messages and the measurement.
     needed = 4 * settings.repeats * settings.workers * settings.dimension * (3 + 2 * methods)
     there = available_memory()
@@ -112,7 +112,7 @@ def _check_memory(settings: Settings, methods: int) -> None:
         )
 
 
-def _measured(chosen: list[Case], settings: Settings) -> range:
+def _measured(chosen: list[Case], settings: ConsensusSimConfig) -> range:
     """Every step, or with many steps every p-th, where the prime p divides no method's period."""
     stride = settings.steps // _POINTS + 1
     periods = [settings.workers, *(round(1 / case.rho) for case in chosen if case.rho)]
@@ -124,7 +124,7 @@ def _measured(chosen: list[Case], settings: Settings) -> range:
     return range(settings.steps, 0, -stride)[::-1]
 
 
-def _simulated(chosen: list[Case], settings: Settings) -> list[Curve]:
+def _simulated(chosen: list[Case], settings: ConsensusSimConfig) -> list[Curve]:
     if not chosen:
         return []
     measured = _measured(chosen, settings)

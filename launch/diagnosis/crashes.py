@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from gosgd.configs.user_code_location import CodeOrigin, origin_of
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.launch.diagnosis.local_ranks import StackFiles
 from gosgd.launch.diagnosis.rank_state import DiagnosisFiles
 from gosgd.launch.diagnosis.stacks import dumped_stacks, in_loader_process, place_in
@@ -26,7 +26,7 @@ class Crashes:
         self._kills = out_of_memory_kills()
         self._errors: dict[int, list[str]] = {}
 
-    def explain(self, job: JobDirectory, worker: int, code: int, step: int, output: Sequence[str]) -> str:
+    def explain(self, job: ShmDirectory, worker: int, code: int, step: int, output: Sequence[str]) -> str:
         """Return words that continue `worker N was killed by ...`, or none. Call it once for a failure.
 
         Args:

@@ -7,7 +7,7 @@ import time
 from collections.abc import Mapping, Sequence
 
 from gosgd.gossip.communication.membership.job_view import JobView
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.launch.diagnosis.deadlocks import is_deadlock, likely_mistake
 from gosgd.launch.diagnosis.findings import Finding
 from gosgd.launch.diagnosis.local_ranks import LocalRanks, StackFiles
@@ -30,7 +30,7 @@ class HangWatch:
         deadlock: the lines about a proven deadlock, or none.
     """
 
-    def __init__(self, job: JobDirectory, stacks: StackFiles, patience: Patience) -> None:
+    def __init__(self, job: ShmDirectory, stacks: StackFiles, patience: Patience) -> None:
         self._view = JobView.open(job)
         self._files = DiagnosisFiles(job)
         self._stacks = stacks

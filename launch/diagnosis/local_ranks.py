@@ -11,7 +11,14 @@ from pathlib import Path
 
 from gosgd.launch.diagnosis.patience import Patience
 from gosgd.launch.diagnosis.rank_state import DUMP_SIGNAL, Activity, DiagnosisFiles, ProcessReport, RankState
-from gosgd.launch.diagnosis.stacks import Place, Stack, dumped_stacks, format_stack, in_loader_process, place_in
+from gosgd.launch.diagnosis.stacks import (
+    SourceLocation,
+    Stack,
+    dumped_stacks,
+    format_stack,
+    in_loader_process,
+    place_in,
+)
 
 _DUMP_S = 0.5
 """Time in which `faulthandler` answers, unless the process is stuck in the kernel."""
@@ -39,7 +46,7 @@ class LocalRanks:
         self._files = files
         self._patience = patience
         self._folder = Path.cwd()
-        self._dumped: dict[int, tuple[object, Place | None, str]] = {}
+        self._dumped: dict[int, tuple[object, SourceLocation | None, str]] = {}
         self._stacks: dict[int, str] = {}
 
     def states(self, workers: Mapping[int, int | None]) -> list[RankState]:
@@ -84,7 +91,7 @@ class LocalRanks:
         else:
             self._dumped.pop(state.rank, None)
 
-    def _dump_once(self, report: ProcessReport, occasion: object) -> Place | None:
+    def _dump_once(self, report: ProcessReport, occasion: object) -> SourceLocation | None:
         """Return the line of a process that holds the lock, or of its loader process. Each gets one signal."""
         rank = report.state.rank
         if rank not in self._dumped or self._dumped[rank][0] != occasion:
@@ -93,13 +100,13 @@ class LocalRanks:
         _, place, self._stacks[rank] = self._dumped[rank]
         return place
 
-    def _dump_worker(self, report: ProcessReport) -> tuple[Place | None, str]:
+    def _dump_worker(self, report: ProcessReport) -> tuple[SourceLocation | None, str]:
         # Linux gives the signal to the thread that is named. In the main thread it could end a system call early.
         stacks = self._dump(report.state.rank, report.thread)
         text = "".join(f"{title}\n{format_stack(stack, self._folder)}" for title, stack in stacks.items())
         return place_in([*stacks.values()][-1], self._folder) if stacks else None, text
 
-    def _dump_loaders(self, report: ProcessReport) -> tuple[Place | None, str]:
+    def _dump_loaders(self, report: ProcessReport) -> tuple[SourceLocation | None, str]:
         """Look for the first loader process that is in the user's code. The others have done their work."""
         place, text = None, report.stacks
         for pid in children_of(report.state.pid):

@@ -10,9 +10,9 @@ from pathlib import Path
 
 from pydantic import BaseModel
 
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.launch.diagnosis.findings import Finding
-from gosgd.launch.diagnosis.stacks import Place
+from gosgd.launch.diagnosis.stacks import SourceLocation
 from gosgd.launch.diagnosis.waits import Counts, Wait
 from gosgd.utils.atomic_files import write_text_in_job
 
@@ -65,8 +65,8 @@ class RankState(BaseModel):
     time: float = 0.0
     progress: tuple[int, ...] = ()
     activity: Activity = Activity.STARTS
-    place: Place | None = None
-    loader: Place | None = None
+    place: SourceLocation | None = None
+    loader: SourceLocation | None = None
     wait: Wait | None = None
     is_still: bool = False
     begun: Counts = {}
@@ -113,7 +113,7 @@ class HostDiagnosis(BaseModel):
 class DiagnosisFiles:
     """The files of one host, in its job directory. A write is skipped if the job has ended or the memory is full."""
 
-    def __init__(self, job: JobDirectory) -> None:
+    def __init__(self, job: ShmDirectory) -> None:
         self._folder = job.of_all_shards().path
 
     def write_report(self, report: ProcessReport) -> None:

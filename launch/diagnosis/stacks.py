@@ -32,7 +32,7 @@ Stack = tuple[StackFrame, ...]
 """The innermost frame comes last."""
 
 
-class Place(NamedTuple):
+class SourceLocation(NamedTuple):
     """A line for the user.
 
     Attributes:
@@ -105,7 +105,7 @@ def text_of(frame: StackFrame, folder: Path) -> str:
     return linecache.getline(str(folder / frame.file), frame.line).strip()
 
 
-def place_in(stack: Stack, folder: Path) -> Place | None:
+def place_in(stack: Stack, folder: Path) -> SourceLocation | None:
     """Return the innermost line of the user's code. Without one, a library other than torch or gosgd stands for it."""
     of_user = [one for one in stack if origin_of(one.file) is CodeOrigin.USER]
     of_libraries = [one for one in stack if origin_of(one.file) is CodeOrigin.LIBRARY and "/torch/" not in one.file]
@@ -117,7 +117,7 @@ def place_in(stack: Stack, folder: Path) -> Place | None:
     if len(text) > _LONGEST_TEXT:
         text = f"{text[: _LONGEST_TEXT - 3]}..."
     position, caller = _position(frames[-1], folder), _position(frames[0], folder)
-    return Place(position, text, caller if caller != position else "")
+    return SourceLocation(position, text, caller if caller != position else "")
 
 
 def _position(frame: StackFrame, folder: Path) -> str:

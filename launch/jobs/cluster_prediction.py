@@ -14,7 +14,16 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from gosgd.gossip.communication_matrices import Copy, Flush, Mix, Move, Schedule, Together, WithCenter, as_one_rule
+from gosgd.gossip.communication_matrices import (
+    Copy,
+    Flush,
+    Mix,
+    MixingOp,
+    Schedule,
+    ServerMixing,
+    SyncMixing,
+    as_one_rule,
+)
 from gosgd.gossip.methods.balanced_sync.exchange import BalancedSyncConfig
 from gosgd.gossip.methods.fully_sync import FullySyncConfig
 from gosgd.gossip.methods.gosgd.options import GoSGDConfig
@@ -27,7 +36,7 @@ from gosgd.gossip.simulation.options import SimulateConfig
 from gosgd.gossip.simulation.synchronous_clock import SynchronousClock
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.gossip.weights.weight_means import all_reduce_bytes
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.utils.errors import UserError
 
 _ROUNDS, _MOST_STEPS = 60, 2000
@@ -50,7 +59,7 @@ class Prediction(NamedTuple):
     skipped: float = 0.0
 
 
-def predict(run: Run, exchange: MethodConfig, cluster: SimulateConfig, flat: FlatParameters | None) -> Prediction:
+def predict(run: RunConfig, exchange: MethodConfig, cluster: SimulateConfig, flat: FlatParameters | None) -> Prediction:
     """Predict a built-in method. Without `flat`, only `cluster.model_size` gives the result a meaningful scale.
 
     Raises:
@@ -64,15 +73,15 @@ def predict(run: Run, exchange: MethodConfig, cluster: SimulateConfig, flat: Fla
         return job.with_gradient_all_reduce(exchange.split if isinstance(exchange, BalancedSyncConfig) else None)
     if isinstance(exchange, GoSGDConfig):
         return job.with_pushes(exchange)
-    if any(isinstance(rule, WithCenter) for rule in schedule):
+    if any(isinstance(rule, ServerMixing) for rule in schedule):
         return job.with_server(schedule)
     return job.with_rounds(schedule)
 
 
-def traffic_warning(run: Run, exchange: MethodConfig, nodes: int) -> str | None:
+def traffic_warning(run: RunConfig, exchange: MethodConfig, nodes: int) -> str | None:
     """Return one line with the remedy if a job sends more bytes between nodes than DDP would."""
 
-    def node_bytes(job: Run, options: MethodConfig) -> float:
+    def node_bytes(job: RunConfig, options: MethodConfig) -> float:
         cluster = SimulateConfig(step_time=1.0, workers_per_node=job.run.workers // nodes)
         try:
             return predict(job, options, cluster, None).node_bytes
@@ -99,7 +108,7 @@ def traffic_warning(run: Run, exchange: MethodConfig, nodes: int) -> str | None:
 class _DryRun(SynchronousClock):
     """The clock of worker 0, to which one process reports what the workers of a method would."""
 
-    def __init__(self, run: Run, exchange: MethodConfig, options: SimulateConfig, flat: FlatParameters) -> None:
+    def __init__(self, run: RunConfig, exchange: MethodConfig, options: SimulateConfig, flat: FlatParameters) -> None:
         self._ranks = range(run.run.workers)
         train = run.train
         job = Job(0, run.run.workers, 0, cast(Any, None), supervised=False)  # this clock uses no job directory
@@ -139,8 +148,8 @@ class _DryRun(SynchronousClock):
     def with_rounds(self, schedule: Schedule) -> Prediction:
         """Predict a method whose workers exchange their weights together."""
         rule = as_one_rule(schedule, len(self._ranks)) if len(schedule) > 1 else next(iter(schedule), None)
-        rounds = _rounds(rule) if isinstance(rule, Together) and len(self._ranks) > 1 else []
-        if not isinstance(rule, Together) or not rounds:
+        rounds = _rounds(rule) if isinstance(rule, SyncMixing) and len(self._ranks) > 1 else []
+        if not isinstance(rule, SyncMixing) or not rounds:
             return Prediction(0.0, float(self._mean_step_seconds().max()))
         sent = np.zeros(self._cluster.nodes)
         steps = 0
@@ -154,7 +163,7 @@ class _DryRun(SynchronousClock):
             steps += interval
         return Prediction(float(sent.max()) / steps, max(self.times()) / steps)
 
-    def _report(self, move: Move, sent: np.ndarray) -> None:
+    def _report(self, move: MixingOp, sent: np.ndarray) -> None:
         """Report an exchange to the clock, and add its inter-node bytes to `sent`."""
         traffic = MixingTraffic.of(move, self._flat.vector) if isinstance(move, Mix) else None
         nbytes = self._flat.vector.nbytes if traffic is None else traffic.nbytes
@@ -224,7 +233,7 @@ class _DryRun(SynchronousClock):
         return Prediction(float(busiest), float(1 / np.mean(steps_per_s)))
 
 
-def _rounds(rule: Together) -> list[tuple[Move, int]]:
+def _rounds(rule: SyncMixing) -> list[tuple[MixingOp, int]]:
     """Return the first exchanges, in whole periods if these are short, each with the steps until the next one."""
     if callable(rule.move):
         exchanges = rule.search(2 * _ROUNDS)

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from gosgd.configs import Loaded
+from gosgd.configs import LoadedConfig
 from gosgd.configs.loader import flatten
 from gosgd.launch.argument_parser import NOT_RESUMED
 from gosgd.launch.jobs.config_on_resume import assignment
@@ -17,7 +17,7 @@ from gosgd.launch.jobs.file_digests import PATH_KEY
 from gosgd.launch.jobs.join_handshake import JobDescription
 from gosgd.launch.jobs.load_config import read, run_folder
 from gosgd.launch.jobs.yaml_plan import YamlPlan, make_plan
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.preprocessing import Encoding
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.utils.errors import UserError
@@ -45,7 +45,9 @@ HOST_SETTINGS = (
 """Keys that concern only one host, besides paths."""
 
 
-def plan_with_host_settings(job: JobDescription, overrides: Sequence[str], workers: int, whole: Run | None) -> YamlPlan:
+def plan_with_host_settings(
+    job: JobDescription, overrides: Sequence[str], workers: int, whole: RunConfig | None
+) -> YamlPlan:
     """Check a running job with the settings of this host.
 
     Args:
@@ -79,24 +81,24 @@ def plan_with_host_settings(job: JobDescription, overrides: Sequence[str], worke
     return plan
 
 
-def _as_overrides(own: Run, of_job: Run) -> list[str]:
+def _as_overrides(own: RunConfig, of_job: RunConfig) -> list[str]:
     differences = _differences(own, of_job)
     differences.pop("run.workers", None)
     _refuse_settings_of_job(differences, of_job)
     return [assignment(key, value) for key, value in differences.items()]
 
 
-def _values(run: Run) -> dict[str, Any]:
+def _values(run: RunConfig) -> dict[str, Any]:
     return flatten(run.model_dump(mode="json"))
 
 
-def _differences(own: Run, of_job: Run) -> dict[str, Any]:
+def _differences(own: RunConfig, of_job: RunConfig) -> dict[str, Any]:
     """Return the values of this host for the keys in which it differs from the job."""
     here, there = _values(own), _values(of_job)
     return {key: here.get(key) for key in here | there if here.get(key) != there.get(key)}
 
 
-def _refuse_settings_of_job(differences: dict[str, Any], of_job: Run) -> None:
+def _refuse_settings_of_job(differences: dict[str, Any], of_job: RunConfig) -> None:
     for key, value in differences.items():
         if key not in HOST_SETTINGS and not PATH_KEY.fullmatch(key):
             raise UserError(
@@ -106,7 +108,7 @@ def _refuse_settings_of_job(differences: dict[str, Any], of_job: Run) -> None:
             )
 
 
-def _same_samples_per_step(own: Run, of_job: Run, job: JobDescription) -> list[str]:
+def _same_samples_per_step(own: RunConfig, of_job: RunConfig, job: JobDescription) -> list[str]:
     """Return the overrides with which a host that has another batch size makes the steps of the job."""
     batch_size = _values(own).get("data.batch_size")
     if batch_size == _values(of_job).get("data.batch_size"):
@@ -126,7 +128,7 @@ def _same_samples_per_step(own: Run, of_job: Run, job: JobDescription) -> list[s
     return overrides
 
 
-def _plan_in_own_directory(loaded: Loaded[Run], job: JobDescription, workers: int) -> YamlPlan:
+def _plan_in_own_directory(loaded: LoadedConfig[RunConfig], job: JobDescription, workers: int) -> YamlPlan:
     """Check the job on this host. Its run directory must be new, or that of an earlier part in the same run."""
     directory = RunDirectory(run_folder(loaded, NOT_RESUMED))
     returns = job.has_used(directory)

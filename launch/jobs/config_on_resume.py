@@ -10,12 +10,12 @@ from typing import Any
 
 from pydantic import BaseModel, ValidationError
 
-from gosgd.configs import ConfigError, Custom, Loaded
+from gosgd.configs import ConfigError, Custom, LoadedConfig
 from gosgd.configs.error_messages import problems
 from gosgd.configs.loader import flatten
 from gosgd.configs.references import escaped
 from gosgd.gossip.methods import METHODS
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.optim.parameter_patterns import GroupOptions
 from gosgd.trainers.run_files.run_directory import RESOLVED
 from gosgd.utils.errors import KeyPath, clip, dotted
@@ -29,7 +29,7 @@ def assignment(key: str, value: Any) -> str:
     return f"{key}={_text(escaped(value))}"
 
 
-def with_stored_settings(given: Loaded[Run], stored: Run) -> Loaded[Run]:
+def with_stored_settings(given: LoadedConfig[RunConfig], stored: RunConfig) -> LoadedConfig[RunConfig]:
     """A configuration in which each key that the user has not set has its stored value instead of the default.
 
     Raises:
@@ -47,16 +47,16 @@ def with_stored_settings(given: Loaded[Run], stored: Run) -> Loaded[Run]:
         if dotted((*parents, name)) != _LOCATION:
             section[name] = value
     try:
-        config = Run.model_validate_json(json.dumps(data, default=str))
+        config = RunConfig.model_validate_json(json.dumps(data, default=str))
     except ValidationError as error:
         place = f"{given.path} with the stored settings of the run"
-        raise ConfigError(*(f"{place}: {problem.text}" for problem in problems(error, Run))) from None
+        raise ConfigError(*(f"{place}: {problem.text}" for problem in problems(error, RunConfig))) from None
     # The run's own file lacks only the keys of later releases, so the user has deleted nothing.
     kept = [] if given.path.name == RESOLVED else _kept_settings_warnings(given.config, config)
     return dataclasses.replace(given, config=config, data=data, warnings=[*given.warnings, *kept])
 
 
-def _kept_settings_warnings(given: Run, resumed: Run) -> list[str]:
+def _kept_settings_warnings(given: RunConfig, resumed: RunConfig) -> list[str]:
     """Name what a new run would do differently, because deleting a key from the file looks like an ablation.
 
     The section `run` is left out: `--workers` and the intervals of logs are rarely repeated in a resume.
@@ -114,7 +114,7 @@ def _sections(name: str, given: Any, stored: Any) -> Iterator[tuple[KeyPath, Bas
                 yield (name, index), entry, same
 
 
-def defaults_of_new_method(stored: Run, overrides: Sequence[str]) -> list[str]:
+def defaults_of_new_method(stored: RunConfig, overrides: Sequence[str]) -> list[str]:
     """Overrides for the options that the stored method left null, but the method in the overrides needs.
 
     For example, `persyn` with `tau` stores `rho: null`, which `gosgd` refuses.
@@ -128,7 +128,7 @@ def defaults_of_new_method(stored: Run, overrides: Sequence[str]) -> list[str]:
     return [assignment(f"exchange.{name}", fields[name].default) for name in unused if fields[name].default is not None]
 
 
-def changed_settings(stored: Run, run: Run) -> list[str]:
+def changed_settings(stored: RunConfig, run: RunConfig) -> list[str]:
     """One sentence for each key whose value differs from the stored one."""
     before, after = (flatten(one.model_dump(mode="json")) for one in (stored, run))
     sentences = []

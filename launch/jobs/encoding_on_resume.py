@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import contextlib
 
-from gosgd.launch.errors import say
+from gosgd.launch.errors import print_message
 from gosgd.launch.jobs.load_config import stored_config
 from gosgd.trainers.checkpoints.final_model import weights_file
 from gosgd.trainers.checkpoints.model_inputs import stored_inputs
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.images.image_folder import ImageFolderConfig
 from gosgd.trainers.data.preprocessing import FITTED_OPTIONS, Encoding
 from gosgd.trainers.data.tables.options import TableConfig
@@ -17,7 +17,7 @@ from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.utils.errors import UserError
 
 
-def encoding_to_resume(run: Run, directory: RunDirectory) -> Encoding | None:
+def encoding_to_resume(run: RunConfig, directory: RunDirectory) -> Encoding | None:
     """Return the encoding of the checkpoints; None if there are none, so that it can be fitted again.
 
     Raises:
@@ -42,13 +42,13 @@ def encoding_to_resume(run: Run, directory: RunDirectory) -> Encoding | None:
     return stored_encoding(directory) or _of_earlier_release(stored, directory)
 
 
-def _of_earlier_release(stored: Run, directory: RunDirectory) -> Encoding | None:
+def _of_earlier_release(stored: RunConfig, directory: RunDirectory) -> Encoding | None:
     """Recover the encoding. gosgd 0.6 stored it only with the final model, and earlier releases not at all."""
     with contextlib.suppress(UserError):
         if (inputs := stored_inputs(weights_file(directory.final))) is not None:
             return inputs
     if isinstance(stored.data, TableConfig | ImageFolderConfig):
-        say(
+        print_message(
             f"warning: {directory.path} is from an earlier gosgd release that did not save the data preprocessing, so"
             " the preprocessing is fitted again; the data must still have the same classes and categories"
         )

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from gosgd.configs.loader import flatten
 from gosgd.launch.jobs.local_files import LocalFiles
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.base import FilesConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
 
@@ -19,7 +19,7 @@ _USERS_OBJECT = re.compile(r"[\w.]+:[\w.]+")
 _OTHER_FILE_KEYS = ("exchange.schedule", "data.labels", "data.test_labels")
 
 
-def file_digests(run: Run, output: Path) -> dict[str, str]:
+def file_digests(run: RunConfig, output: Path) -> dict[str, str]:
     """Return a digest for each module, data file and matrix of the user that a configuration names.
 
     Args:

@@ -29,7 +29,7 @@ class JobDescription(BaseModel):
         capacity: number of ranks.
         workers, steps, samples, parameters: see `JobSpec`.
         files: the code and the data of the first host.
-        encoding: see `ProgramPlan`.
+        encoding: see `JobPlan`.
     """
 
     id: str
@@ -64,7 +64,7 @@ class Proposal(BaseModel):
         identity: that of this directory; see `RunDirectory.identity`.
         resume: whether the workers continue from checkpoints.
         files: the code and the data of that host.
-        encoding: see `ProgramPlan`.
+        encoding: see `JobPlan`.
     """
 
     config: str

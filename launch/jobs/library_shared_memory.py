@@ -8,7 +8,7 @@ from collections.abc import Mapping
 
 from gosgd.gossip.communication.membership.shm_directory import root
 from gosgd.gossip.methods.balanced_sync.exchange import BalancedSyncConfig
-from gosgd.trainers.config import Run, method_kind_of_run, method_options_of_run
+from gosgd.trainers.config import RunConfig, method_kind_of_run, method_options_of_run
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.data.loader_memory import DEV_SHM, LoaderQueue
 from gosgd.utils.errors import UserError
@@ -18,7 +18,9 @@ NCCL_PER_RANK = 33 * MIB
 """The operation pool of NCCL's proxy thread. GPUs without peer access need additional buffers."""
 
 
-def library_needs(run: Run, data: Data, workers: int, gpus: int, loader_workers: int | None = None) -> dict[str, int]:
+def library_needs(
+    run: RunConfig, data: Data, workers: int, gpus: int, loader_workers: int | None = None
+) -> dict[str, int]:
     """Return the peak bytes by purpose, for a host with this number of workers and GPUs.
 
     Args:
@@ -41,7 +43,7 @@ def library_needs(run: Run, data: Data, workers: int, gpus: int, loader_workers:
     return {purpose: count for purpose, count in needs.items() if count}
 
 
-def _with_batches_of_a_step(queue: LoaderQueue, run: Run, data: Data) -> LoaderQueue:
+def _with_batches_of_a_step(queue: LoaderQueue, run: RunConfig, data: Data) -> LoaderQueue:
     """Account for gradient accumulation, and for the common batch of `balanced_sync`."""
     method, accumulated = method_options_of_run(run), run.train.grad_accum_steps
     if not queue.workers or not isinstance(method, BalancedSyncConfig):

@@ -13,17 +13,17 @@ import torch
 from pydantic import BaseModel
 from torch import nn
 
-from gosgd.configs import ConfigError, Custom, Loaded, import_object, load
+from gosgd.configs import ConfigError, Custom, LoadedConfig, import_object, load
 from gosgd.configs.loader import RECIPES, recipes
 from gosgd.configs.user_code_location import is_mistake, message
 from gosgd.gossip.methods import METHODS, Exchange
 from gosgd.gossip.methods.method_config import MethodConfig
-from gosgd.gossip.runtime.kinds.base import Kind
+from gosgd.gossip.runtime.traits.base import MethodTraits
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.launch.argument_parser import NOT_RESUMED
 from gosgd.launch.jobs.config_on_resume import assignment, defaults_of_new_method, with_stored_settings
 from gosgd.launch.process_setup import add_working_directory_to_path
-from gosgd.trainers.config import Run, method_kind_of_run, options
+from gosgd.trainers.config import RunConfig, method_kind_of_run, options
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.local_step import regularizer_setup
 from gosgd.trainers.local_step.train_step import build_model, needs_check
@@ -38,15 +38,17 @@ class _Request(NamedTuple):
     recipe: str | None
     overrides: Sequence[str]
     workers: int | None
-    given: Loaded[Run]
+    given: LoadedConfig[RunConfig]
 
 
 @dataclasses.dataclass(frozen=True)
-class _Requested(Loaded[Run]):
+class _Requested(LoadedConfig[RunConfig]):
     request: _Request
 
 
-def read(config: str, overrides: Sequence[str], workers: int | None = None, resume: str = NOT_RESUMED) -> Loaded[Run]:
+def read(
+    config: str, overrides: Sequence[str], workers: int | None = None, resume: str = NOT_RESUMED
+) -> LoadedConfig[RunConfig]:
     """Load a configuration.
 
     Args:
@@ -74,18 +76,18 @@ def read(config: str, overrides: Sequence[str], workers: int | None = None, resu
     return _complete(_Request(recipe, overrides, workers, _load(config, first, workers)), resume)
 
 
-def _load(source: str | Path, overrides: Sequence[str], workers: int | None) -> Loaded[Run]:
-    return load(source, overrides, Run, known={} if workers is None else {"run.workers": workers})
+def _load(source: str | Path, overrides: Sequence[str], workers: int | None) -> LoadedConfig[RunConfig]:
+    return load(source, overrides, RunConfig, known={} if workers is None else {"run.workers": workers})
 
 
-def for_resuming(loaded: Loaded[Run], resume: str) -> Loaded[Run]:
+def for_resuming(loaded: LoadedConfig[RunConfig], resume: str) -> LoadedConfig[RunConfig]:
     """The configuration that `read` would have returned with this value of `resume`."""
     if resume != NOT_RESUMED and isinstance(loaded, _Requested):
         return _complete(loaded.request, resume)
     return loaded
 
 
-def _complete(request: _Request, resume: str) -> Loaded[Run]:
+def _complete(request: _Request, resume: str) -> LoadedConfig[RunConfig]:
     """Add the stored settings and the number of workers, and import the custom components."""
     found = request.given if resume == NOT_RESUMED else _load_resumed(request, resume)
     loaded, workers = _Requested(**vars(found), request=request), request.workers
@@ -96,7 +98,7 @@ def _complete(request: _Request, resume: str) -> Loaded[Run]:
     return loaded if resume == NOT_RESUMED else _with_stored_whole_batch(loaded, resume)
 
 
-def import_custom_components(loaded: Loaded[Run]) -> None:
+def import_custom_components(loaded: LoadedConfig[RunConfig]) -> None:
     """Import the user's components.
 
     Raises:
@@ -142,7 +144,7 @@ def _with_workers(loaded: _Requested, workers: int) -> _Requested:
     return dataclasses.replace(loaded, config=run.model_copy(update={"run": asked_for}))
 
 
-def stored_config(directory: RunDirectory) -> Run | None:
+def stored_config(directory: RunDirectory) -> RunConfig | None:
     """The configuration of the last job of a run; None if no job has used the directory.
 
     Raises:
@@ -151,7 +153,7 @@ def stored_config(directory: RunDirectory) -> Run | None:
     directory.check_version()
     if not directory.resolved.is_file():
         return None
-    run = regularizer_setup.with_earlier_values(load(directory.resolved, [], Run).config)
+    run = regularizer_setup.with_earlier_values(load(directory.resolved, [], RunConfig).config)
     if not isinstance(run.exchange, MethodConfig):  # a method of the user
         return run
     stored_keys = run.exchange.model_fields_set
@@ -159,7 +161,7 @@ def stored_config(directory: RunDirectory) -> Run | None:
     return run.model_copy(update={"exchange": run.exchange.model_copy(update=missing)})
 
 
-def _load_resumed(request: _Request, resume: str) -> Loaded[Run]:
+def _load_resumed(request: _Request, resume: str) -> LoadedConfig[RunConfig]:
     """Load a configuration in which the keys that the user has not set have the values of the resumed run."""
     recipe, overrides, workers, given = request
     directory = RunDirectory(run_folder(given, resume))
@@ -181,7 +183,7 @@ def _is_of_another_recipe(text: str, recipe: str) -> bool:
     return name is not None and name[1] != recipe and name[1] in recipes()
 
 
-def run_folder(loaded: Loaded[Run], resume: str) -> Path:
+def run_folder(loaded: LoadedConfig[RunConfig], resume: str) -> Path:
     """Path of the run directory: `--resume DIR`, `run.dir`, that of a run whose configuration is given, or runs/NAME.
 
     Raises:
@@ -190,7 +192,7 @@ def run_folder(loaded: Loaded[Run], resume: str) -> Path:
     run = loaded.config
     own, where = RunDirectory(loaded.path.parent), run.run.dir
     of_a_run = loaded.path.name == RESOLVED and own.job_number() >= 0  # otherwise the file is a copy
-    if resume != NOT_RESUMED and of_a_run and where == load(loaded.path, [], Run).config.run.dir:
+    if resume != NOT_RESUMED and of_a_run and where == load(loaded.path, [], RunConfig).config.run.dir:
         if resume == "auto":
             return own.path
         where = None  # the run may have been moved or copied since
@@ -210,7 +212,7 @@ def run_folder(loaded: Loaded[Run], resume: str) -> Path:
     return path
 
 
-def exchange_options(loaded: Loaded[Run]) -> tuple[type[Exchange], MethodConfig]:
+def exchange_options(loaded: LoadedConfig[RunConfig]) -> tuple[type[Exchange], MethodConfig]:
     """Class and options of the exchange method, checked for the number of workers.
 
     Raises:
@@ -223,20 +225,20 @@ def exchange_options(loaded: Loaded[Run]) -> tuple[type[Exchange], MethodConfig]
     return method.variant(given), given
 
 
-def method_kind_of(loaded: Loaded[Run]) -> Kind:
+def method_kind_of(loaded: LoadedConfig[RunConfig]) -> MethodTraits:
     """Return how the processes of the exchange method are started and restarted."""
     method, exchange = exchange_options(loaded)
     return method.supervision(loaded.config.exchange.method, exchange)
 
 
-def planned_model(run: Run, data: Data) -> nn.Module:
+def planned_model(run: RunConfig, data: Data) -> nn.Module:
     """The model of a run, without memory for its weights if only their sizes matter."""
     sizes_suffice = not (needs_check(run) or run.regularizers or any(custom_components(run)))
     with torch.device("meta") if sizes_suffice else contextlib.nullcontext():
         return build_model(run, data)
 
 
-def exchanged_weights(run: Run, data: Data) -> tuple[FlatParameters, nn.Module]:
+def exchanged_weights(run: RunConfig, data: Data) -> tuple[FlatParameters, nn.Module]:
     """The weights that a worker exchanges, and its model."""
     model = planned_model(run, data)
     regularizers = regularizer_setup.build(run, model, data)
@@ -255,7 +257,7 @@ def custom_components(config: BaseModel) -> Iterator[tuple[str, str]]:
 
 
 @contextlib.contextmanager
-def locate_errors(loaded: Loaded[Run], section: str | None = None) -> Iterator[None]:
+def locate_errors(loaded: LoadedConfig[RunConfig], section: str | None = None) -> Iterator[None]:
     """Prefix user errors with the file and line of a section, or with the override that set it."""
     try:
         yield
@@ -269,7 +271,7 @@ def locate_errors(loaded: Loaded[Run], section: str | None = None) -> Iterator[N
         raise ConfigError(": ".join([*where, text])) from error
 
 
-def _place_in_section(loaded: Loaded[Run], section: str, text: str) -> list[str]:
+def _place_in_section(loaded: LoadedConfig[RunConfig], section: str, text: str) -> list[str]:
     """The override whose key or path an error names, else the place of the section unless it is in a recipe."""
     name = [] if text.startswith(f"{section}.") else [section]
     for key, place in loaded.places.items():

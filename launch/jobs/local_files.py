@@ -16,7 +16,7 @@ from pathlib import Path
 
 from pydantic import BaseModel
 
-from gosgd.launch.errors import say
+from gosgd.launch.errors import print_message
 from gosgd.launch.jobs.imported_modules import ScriptCommand, imported_names, module_files, users_folders
 
 _BLOCK_BYTES = 1 << 16
@@ -81,7 +81,7 @@ class LocalFiles(BaseModel):
         """Tell the user which files are not those of the job's first host."""
         for what, names in (("code", self.other_code(of_job)), ("data", _differing(self.data, of_job.data))):
             if names:
-                say(
+                print_message(
                     f"warning: this host has different {what} from the first host of the job, in {', '.join(names)};"
                     " all hosts train one model, so stop gosgd on this host unless the difference is intended"
                 )

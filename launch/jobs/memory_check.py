@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.launch.supervisor.fork_server import METHOD
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.optim import optimizers
 from gosgd.utils.byte_sizes import size
 from gosgd.utils.errors import UserError
@@ -30,7 +30,7 @@ _MOST_OPTIMIZER_STATES = 4
 
 
 def memory_per_worker(
-    run: Run,
+    run: RunConfig,
     exchange: MethodConfig,
     flat: FlatParameters,
     parameters: Iterable[Tensor],
@@ -68,7 +68,7 @@ def memory_per_worker(
     }
 
 
-def process_memory(run: Run, on_gpu: bool) -> int:
+def process_memory(run: RunConfig, on_gpu: bool) -> int:
     """Return the bytes that the processes of a worker need without a model and data."""
     is_fork = not on_gpu and os.environ.get(METHOD) != "spawn"
     return run.train.processes * (_FORK_BYTES if is_fork else _INTERPRETER_BYTES)
@@ -86,7 +86,7 @@ def in_host_memory(components: dict[str, int]) -> dict[str, int]:
     return {name: components.get(name, 0) for name in _ON_HOST}
 
 
-def _optimizer_state(run: Run, trained: Iterable[Tensor], model: nn.Module | None = None) -> int:
+def _optimizer_state(run: RunConfig, trained: Iterable[Tensor], model: nn.Module | None = None) -> int:
     """Bytes of the optimizer's state after a step with parameters that have no memory."""
     groups = [{"params": list(trained)}]
     if model is not None and isinstance(run.optimizer, optimizers.OptimizerConfig):

@@ -13,7 +13,7 @@ from gosgd.launch.jobs.memory_check import in_host_memory, memory_per_worker, wi
 from gosgd.launch.jobs.yaml_plan import Components
 from gosgd.regularizers.layer_selection import in_evaluation
 from gosgd.trainers import tasks
-from gosgd.trainers.config import Run, method_kind_of_run
+from gosgd.trainers.config import RunConfig, method_kind_of_run
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.data.batch import map_tensors
 from gosgd.trainers.data.images.image_folder import ImageFolderConfig
@@ -44,7 +44,7 @@ class Resources(NamedTuple):
     gpus: int
 
 
-def with_periodic_checkpoints(run: Run) -> Run:
+def with_periodic_checkpoints(run: RunConfig) -> RunConfig:
     """Give `run.checkpoint_every` a value unless the user has. It does not depend on data, which may be elsewhere."""
     if "checkpoint_every" in run.run.model_fields_set:
         return run
@@ -54,14 +54,14 @@ def with_periodic_checkpoints(run: Run) -> Run:
     return run.model_copy(update={"run": run.run.model_copy(update={"checkpoint_every": every})})
 
 
-def cpus_of(run: Run, workers: int, gpus: int, data: Data | None = None) -> int:
+def cpus_of(run: RunConfig, workers: int, gpus: int, data: Data | None = None) -> int:
     """Return the CPUs for the workers of one host, which has this number of GPUs for them."""
     loaders = _DECODING_CPUS if _loaders_follow_cpus(run, data) else _fixed_loaders(run, data)
     busy = workers * run.train.processes * (run.train.threads + loaders)
     return max(busy + gpus, CPUS_PER_GPU * gpus)  # the driver of a GPU needs one
 
 
-def memory_of(run: Run, components: Components, workers: int, on_gpus: bool, cpus: int | None = None) -> int:
+def memory_of(run: RunConfig, components: Components, workers: int, on_gpus: bool, cpus: int | None = None) -> int:
     """Estimate the bytes of memory for the workers of one host, including shared memory, in whole GiB.
 
     This process has imported the same libraries and read the same data as a worker will, so its peak stands for both.
@@ -97,27 +97,27 @@ def memory_of(run: Run, components: Components, workers: int, on_gpus: bool, cpu
     return math.ceil(_MARGIN * total / GIB) * GIB
 
 
-def automatic_loaders(run: Run, data: Data, workers: int, cpus: int) -> int | None:
+def automatic_loaders(run: RunConfig, data: Data, workers: int, cpus: int) -> int | None:
     """Return the `DataLoader` workers of each process on a host with these CPUs; None if they do not depend on CPUs."""
     if not _loaders_follow_cpus(run, data):
         return None
     return default_loader_workers(cpus // (workers * run.train.processes))
 
 
-def _loaders_follow_cpus(run: Run, data: Data | None) -> bool:
+def _loaders_follow_cpus(run: RunConfig, data: Data | None) -> bool:
     if not isinstance(run.data, ImageFolderConfig) or run.data.loader_workers is not None:
         return False
     return not run.data.in_memory if data is None else data.loader_workers > 0
 
 
-def _fixed_loaders(run: Run, data: Data | None) -> int:
+def _fixed_loaders(run: RunConfig, data: Data | None) -> int:
     given: int | None = getattr(run.data, "loader_workers", None)
     if given is not None:
         return given
     return 0 if data is None else data.loader_workers
 
 
-def _activations(run: Run, components: Components) -> int:
+def _activations(run: RunConfig, components: Components) -> int:
     """Estimate the bytes of a training step or an evaluation from the outputs of the layers for an example.
 
     Training keeps all outputs, and an evaluation about four at a time. The loss needs as many copies of the logits.

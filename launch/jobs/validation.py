@@ -6,9 +6,9 @@ import dataclasses
 from collections.abc import Sequence
 from pathlib import Path
 
-from gosgd.configs import ConfigError, Loaded, load
+from gosgd.configs import ConfigError, LoadedConfig, load
 from gosgd.configs.loader import RECIPES
-from gosgd.launch.errors import say
+from gosgd.launch.errors import print_message
 from gosgd.launch.jobs.yaml_plan import (
     build_components,
     check_settings,
@@ -17,12 +17,12 @@ from gosgd.launch.jobs.yaml_plan import (
     visible_gpus,
 )
 from gosgd.regularizers import Regularizer
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.base import FilesConfig
 from gosgd.trainers.data.files.downloads import MissingFilesError
 
 
-def validate(loaded: Loaded[Run], skip_data: bool) -> None:
+def validate(loaded: LoadedConfig[RunConfig], skip_data: bool) -> None:
     """Check a job, and print its warnings and its regularized layers.
 
     Raises:
@@ -44,14 +44,14 @@ def validate(loaded: Loaded[Run], skip_data: bool) -> None:
             return
     _, exchange = check_settings(loaded)
     report_settings(loaded, exchange)
-    say(f"warning: the data and the model were not checked ({reason})")
+    print_message(f"warning: the data and the model were not checked ({reason})")
 
 
-def _missing_data_of_recipe(loaded: Loaded[Run]) -> str | None:
+def _missing_data_of_recipe(loaded: LoadedConfig[RunConfig]) -> str | None:
     """Describe the placeholder for the user's data in a recipe, if it has been neither created nor overridden."""
     if loaded.path.parent != RECIPES:
         return None
-    original = load(loaded.path, [], Run).config.data
+    original = load(loaded.path, [], RunConfig).config.data
     for key in ("path", "root"):
         path = getattr(loaded.config.data, key, None)
         if path is not None and path == getattr(original, key, None) and not Path(path).exists():
@@ -59,7 +59,7 @@ def _missing_data_of_recipe(loaded: Loaded[Run]) -> str | None:
     return None
 
 
-def _without_download(loaded: Loaded[Run]) -> Loaded[Run]:
+def _without_download(loaded: LoadedConfig[RunConfig]) -> LoadedConfig[RunConfig]:
     run = loaded.config
     if not isinstance(run.data, FilesConfig):
         return loaded
@@ -67,7 +67,7 @@ def _without_download(loaded: Loaded[Run]) -> Loaded[Run]:
     return dataclasses.replace(loaded, config=run.model_copy(update={"data": data}))
 
 
-def _print_regularized_layers(run: Run, regularizers: Sequence[Regularizer]) -> None:
+def _print_regularized_layers(run: RunConfig, regularizers: Sequence[Regularizer]) -> None:
     for config, regularizer in zip(run.regularizers, regularizers, strict=True):
         layers = regularizer.describe_layers()
         longest = max(map(len, layers), default=0)

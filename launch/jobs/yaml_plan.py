@@ -11,12 +11,12 @@ import torch
 from torch import nn
 from torch.nn.parameter import is_lazy
 
-from gosgd.configs import Loaded, dump
+from gosgd.configs import LoadedConfig, dump
 from gosgd.configs.loader import flatten
 from gosgd.gossip.communication.membership import open_file_limit
-from gosgd.gossip.communication.membership.member import Member
+from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.communication.membership.memory_fence import load as load_fence
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.methods import METHODS, Exchange
 from gosgd.gossip.methods.gosgd.options import GoSGDConfig
 from gosgd.gossip.methods.method_config import MethodConfig
@@ -25,10 +25,11 @@ from gosgd.gossip.runtime.devices.device_assignment import require_gpu
 from gosgd.gossip.runtime.lifecycle.shared_memory_space import check_room, shared_memory
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.launch.argument_parser import NOT_RESUMED
-from gosgd.launch.errors import say
+from gosgd.launch.errors import print_message
 from gosgd.launch.jobs.config_on_resume import changed_settings
 from gosgd.launch.jobs.encoding_on_resume import encoding_to_resume
 from gosgd.launch.jobs.file_digests import PATH_KEY, file_digests, recorded_digests, with_changes
+from gosgd.launch.jobs.job_definition import JobPlan, fallback_to_host_memory, with_directory
 from gosgd.launch.jobs.library_shared_memory import check_library_room, library_needs
 from gosgd.launch.jobs.load_config import (
     custom_components,
@@ -48,7 +49,6 @@ from gosgd.launch.jobs.memory_check import (
     process_memory,
     with_replicas,
 )
-from gosgd.launch.jobs.program import ProgramPlan, fallback_to_host_memory, with_directory
 from gosgd.launch.process_setup import may_have_own_gpu
 from gosgd.launch.supervisor.job_spec import Command, Fallback, limits_of
 from gosgd.regularizers import Regularizer
@@ -59,7 +59,7 @@ from gosgd.trainers.checkpoints.model_folder import has_adapter, tokenizer_warni
 from gosgd.trainers.checkpoints.personal_warm_start import personal_layer_warnings
 from gosgd.trainers.checkpoints.selection import check_size, find_common_step
 from gosgd.trainers.checkpoints.warm_start import WarmStart
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.base import CustomData, FilesConfig, split_options
 from gosgd.trainers.data.preprocessing import Encoding
 from gosgd.trainers.data.sampling.partitions import OwnConfig, seed_of
@@ -87,7 +87,7 @@ from gosgd.utils.usable_memory import allocated_memory
 
 
 @dataclass(frozen=True, kw_only=True)
-class YamlPlan(ProgramPlan):
+class YamlPlan(JobPlan):
     """A YAML job that has been checked.
 
     Attributes:
@@ -95,13 +95,13 @@ class YamlPlan(ProgramPlan):
         criterion: of `train.monitor`, if the job has it.
     """
 
-    loaded: Loaded[Run]
+    loaded: LoadedConfig[RunConfig]
     exchange: MethodConfig
     dataset: SharedDataset
     criterion: Criterion | None = None
 
     @property
-    def run(self) -> Run:
+    def run(self) -> RunConfig:
         """The configuration."""
         return self.loaded.config
 
@@ -119,7 +119,9 @@ class YamlPlan(ProgramPlan):
         self.record_held_out_digest()
         for name in earlier:
             if files[name] != earlier[name]:
-                say(f"warning: {name} has changed since this run last trained; the run continues with the new version")
+                print_message(
+                    f"warning: {name} has changed since this run last trained; the run continues with the new version"
+                )
 
     def record_held_out_digest(self) -> None:
         """Pass the digest on to the workers, unless a launcher that shares the run directory has done so."""
@@ -192,7 +194,7 @@ class YamlPlan(ProgramPlan):
         )
 
 
-def files_of(run: Run) -> LocalFiles:
+def files_of(run: RunConfig) -> LocalFiles:
     """Read the user's modules, and the files that the settings of the data name."""
     settings = flatten({"data": run.data.model_dump(mode="json")})
     if isinstance(run.data, FilesConfig):  # the folder of a published data set may hold others too
@@ -215,7 +217,9 @@ class Components(NamedTuple):
     data_bytes: int = 0
 
 
-def check_settings(loaded: Loaded[Run], stored: Run | None = None) -> tuple[type[Exchange], MethodConfig]:
+def check_settings(
+    loaded: LoadedConfig[RunConfig], stored: RunConfig | None = None
+) -> tuple[type[Exchange], MethodConfig]:
     """Make the checks that need neither the data nor the model, and return the exchange method with its options.
 
     Args:
@@ -239,7 +243,10 @@ def check_settings(loaded: Loaded[Run], stored: Run | None = None) -> tuple[type
 
 
 def build_components(
-    loaded: Loaded[Run], accelerators: bool, encoding: Encoding | None = None, stored: Run | None = None
+    loaded: LoadedConfig[RunConfig],
+    accelerators: bool,
+    encoding: Encoding | None = None,
+    stored: RunConfig | None = None,
 ) -> Components:
     """Make the checks of a job that depend neither on its host nor on its run directory, also for `gosgd validate`.
 
@@ -255,7 +262,7 @@ def build_components(
         allocated = allocated_memory()
         data = data_of_run(run, encoding)
         data_bytes = max(0, round(allocated_memory() - allocated, -7))  # rounded, so that the advice is repeatable
-        batches = training_batches(run, data, Member(0, 0), run.run.workers)
+        batches = training_batches(run, data, WorkerId(0, 0), run.run.workers)
     with locate_errors(loaded, "train"):
         _check_batch_size(run, data.batch_size)
     with locate_errors(loaded, "task" if run.task else "data"):
@@ -285,47 +292,47 @@ def build_components(
     return Components(method, exchange, data, model, flat, steps, warm_start, regularizers, data_bytes)
 
 
-def visible_gpus(run: Run) -> int:
+def visible_gpus(run: RunConfig) -> int:
     """Return the number of GPUs on this host that a job may use."""
     return torch.accelerator.device_count() if run.run.device != "cpu" else 0
 
 
-def report_settings(loaded: Loaded[Run], exchange: MethodConfig | None) -> None:
+def report_settings(loaded: LoadedConfig[RunConfig], exchange: MethodConfig | None) -> None:
     """Print the warnings about the configuration, and about the exchange if its options are given."""
     run = loaded.config
     with locate_errors(loaded, "exchange"):
         of_exchange = [] if exchange is None else list(exchange.with_seed(run.seed).warnings(run.run.workers))
     for warning in [*of_exchange, *loaded.warnings]:
-        say(f"warning: {warning}")
+        print_message(f"warning: {warning}")
 
 
-def report_components(run: Run, components: Components, has_checkpoint: bool = False) -> None:
+def report_components(run: RunConfig, components: Components, has_checkpoint: bool = False) -> None:
     """Print what was read from the user's files, and the warnings about the data and the model."""
     data = components.data
     if data.summary is not None:
-        say(f"data: {one_line(data.summary)}")
+        print_message(f"data: {one_line(data.summary)}")
     for warning in [
         *data.warnings,
         *monitor_warnings(run, components.steps),
         tokenizer_warning(components.model, data),
     ]:
         if warning:
-            say(f"warning: {one_line(warning)}")
+            print_message(f"warning: {one_line(warning)}")
     if has_checkpoint:  # it replaces the initial weights
         return
     for line in components.warm_start:
-        say(one_line(line))
+        print_message(one_line(line))
     if run.train.init_from is not None or isinstance(run.model, PretrainedConfig):
         for warning in fine_tuning_warnings(components.exchange):
-            say(f"warning: {warning}")
+            print_message(f"warning: {warning}")
 
 
 def make_plan(
-    loaded: Loaded[Run],
+    loaded: LoadedConfig[RunConfig],
     resume: str,
     workers: int | None = None,
     here: int | None = None,
-    job: JobDirectory | None = None,
+    job: ShmDirectory | None = None,
     components: Components | None = None,
     encoding: Encoding | None = None,
 ) -> YamlPlan:
@@ -365,14 +372,14 @@ def make_plan(
         check_size(directory.checkpoints, flat.dimension)
         _check_same_shards(run, directory)
         _check_same_clock(run, directory)
-    method_kind = method.supervision(run.exchange.method, exchange)
+    method_traits = method.supervision(run.exchange.method, exchange)
     workers_here = here or run.run.workers
     if workers_here < run.run.workers:
         check_one_host(run, "several hosts")
-    started = workers or method_kind.members_on_first_host(workers_here, run.run.workers)
-    needed = _shared_memory_of(run, exchange, flat, method_kind.servers, started, workers_here, accelerators, job)
+    started = workers or method_traits.members_on_first_host(workers_here, run.run.workers)
+    needed = _shared_memory_of(run, exchange, flat, method_traits.servers, started, workers_here, accelerators, job)
     if warning := check_room(needed, job):
-        say(warning)
+        print_message(warning)
     check_library_room(library_needs(run, data, workers or workers_here, gpus), needed)
     try:
         _check_memory_of(run, components, workers_here, gpus, exact=False)
@@ -380,7 +387,7 @@ def make_plan(
         _check_memory_of(run, components, workers_here, gpus, exact=True)
     open_file_limit.check(workers_here, exchange.message_slots(flat.dimension))
     load_fence()  # refuses processors for which a library is missing
-    method_kind.check_host()
+    method_traits.check_host()
     going_on = resume != NOT_RESUMED
     with locate_errors(loaded):
         criterion = _monitor_criterion(run, data, directory)
@@ -392,7 +399,7 @@ def make_plan(
         dataset=SharedDataset(run.data, data),
         criterion=criterion,
         directory=directory,
-        method_kind=method_kind,
+        method_traits=method_traits,
         limits=limits_of(run.run, run.train.threads),
         workers=run.run.workers,
         resume=going_on,
@@ -413,7 +420,7 @@ def make_plan(
     return plan
 
 
-def _monitor_criterion(run: Run, data: datasets.Data, directory: RunDirectory) -> Criterion | None:
+def _monitor_criterion(run: RunConfig, data: datasets.Data, directory: RunDirectory) -> Criterion | None:
     """Return how this job compares models.
 
     Raises:
@@ -427,7 +434,7 @@ def _monitor_criterion(run: Run, data: datasets.Data, directory: RunDirectory) -
     return criterion_of(run, data, None if continues_without else held_out_digest(run, data))
 
 
-def _has_same_data(run: Run, directory: RunDirectory) -> bool:
+def _has_same_data(run: RunConfig, directory: RunDirectory) -> bool:
     """Return whether the data settings, the task and the user's files are those of the last job."""
     stored, recorded = stored_config(directory), recorded_digests(directory)
     if stored is None:
@@ -438,7 +445,7 @@ def _has_same_data(run: Run, directory: RunDirectory) -> bool:
     return before == now and all(recorded.get(name, digest).endswith(digest) for name, digest in files.items())
 
 
-def _check_same_shards(run: Run, directory: RunDirectory) -> None:
+def _check_same_shards(run: RunConfig, directory: RunDirectory) -> None:
     """Refuse to resume if the same `data.partition` would now give the workers other samples."""
     partition = split_options(run.data).partition
     if partition is None or isinstance(partition, OwnConfig) or not any(directory.checkpoints.glob("worker-*/step-*")):
@@ -454,7 +461,7 @@ def _check_same_shards(run: Run, directory: RunDirectory) -> None:
         )
 
 
-def _check_same_clock(run: Run, directory: RunDirectory) -> None:
+def _check_same_clock(run: RunConfig, directory: RunDirectory) -> None:
     """Reject a resume that would join simulated and wall-clock time in one learning curve."""
     stored = stored_config(directory)
     if stored is not None and (stored.simulate is None) != (run.simulate is None):
@@ -465,21 +472,21 @@ def _check_same_clock(run: Run, directory: RunDirectory) -> None:
         )
 
 
-def _bytes_of_final_model(run: Run, model: nn.Module, flat: FlatParameters) -> int:
+def _bytes_of_final_model(run: RunConfig, model: nn.Module, flat: FlatParameters) -> int:
     """Return the size of the weights in final/. An adapter is saved without its pretrained base."""
     only_adapter = isinstance(run.model, PretrainedConfig) and has_adapter(model)
     return sum(weight.nbytes for weight in model.parameters() if weight in flat or not only_adapter)
 
 
 def _shared_memory_of(
-    run: Run,
+    run: RunConfig,
     exchange: MethodConfig,
     flat: FlatParameters,
     servers: int,
     started: int,
     here: int,
     accelerators: bool,
-    job: JobDirectory | None,
+    job: ShmDirectory | None,
 ) -> int:
     """Return the bytes of shared memory that `started` workers need, on a host that has `here` workers in all."""
     memory = exchange.message_memory()
@@ -491,7 +498,7 @@ def _shared_memory_of(
     return shared_memory(started, run.run.capacity, flat.vector.nbytes, slots, servers, blocks, exchange.publishes)
 
 
-def _check_memory_of(run: Run, components: Components, here: int, gpus: int, exact: bool) -> None:
+def _check_memory_of(run: RunConfig, components: Components, here: int, gpus: int, exact: bool) -> None:
     """Check that the workers of this host fit into its memory and into its GPUs."""
     exchange, flat, model = components.exchange, components.flat, components.model
     memory = memory_per_worker(run, exchange, flat, model.parameters(), model, exact)
@@ -514,7 +521,7 @@ def _check_memory_of(run: Run, components: Components, here: int, gpus: int, exa
     )
 
 
-def _check_processes(run: Run, method: type[Exchange], exchange: MethodConfig) -> None:
+def _check_processes(run: RunConfig, method: type[Exchange], exchange: MethodConfig) -> None:
     """Check that the processes of a worker can train together.
 
     Raises:
@@ -556,7 +563,7 @@ def _check_processes(run: Run, method: type[Exchange], exchange: MethodConfig) -
         )
 
 
-def _check_batch_size(run: Run, batch_size: int) -> None:
+def _check_batch_size(run: RunConfig, batch_size: int) -> None:
     key, processes = run.train.processes_key, run.train.processes
     if batch_size % processes:
         raise UserError(

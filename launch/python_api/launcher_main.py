@@ -18,7 +18,7 @@ from gosgd.configs import stored_objects
 from gosgd.configs.user_code_location import is_mistake, message
 from gosgd.launch import process_setup
 from gosgd.launch.errors import RunFailedError, convert_path_errors, deprecations_in_one_line
-from gosgd.launch.rendezvous.launch_targets import Place, launch
+from gosgd.launch.rendezvous.launch_targets import LaunchTarget, launch
 
 if TYPE_CHECKING:
     from gosgd.launch.python_api.requested_run import RequestedRun
@@ -89,7 +89,7 @@ def _train(request: Request) -> Path:
 
         return RequestedRun(request.config, request.overrides, request.workers, request.resume)
 
-    launch(lambda: requested().program, Place())
+    launch(lambda: requested().program, LaunchTarget())
     return requested().finished_directory()
 
 

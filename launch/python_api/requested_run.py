@@ -8,7 +8,7 @@ from pathlib import Path
 from gosgd.launch.errors import RunFailedError
 from gosgd.launch.jobs.config_on_resume import changed_settings
 from gosgd.launch.jobs.load_config import run_folder, stored_config
-from gosgd.launch.jobs.yaml_program import YamlProgram
+from gosgd.launch.jobs.yaml_definition import YamlJobDefinition
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.utils.errors import UserError
 
@@ -21,7 +21,7 @@ class RequestedRun:
     """
 
     def __init__(self, config: str, overrides: Sequence[str], workers: int | None, resume: str) -> None:
-        self.program = YamlProgram(config=config, overrides=overrides, workers=workers, resume=resume)
+        self.program = YamlJobDefinition(config=config, overrides=overrides, workers=workers, resume=resume)
         loaded = self.program.read()
         self._config = loaded.config
         self._directory = RunDirectory(run_folder(loaded, resume))

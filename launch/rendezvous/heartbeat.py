@@ -12,7 +12,7 @@ from typing import Any
 from torch.distributed import DistError
 
 from gosgd.gossip.communication.store.rendezvous import PATIENCE_S, Hosts
-from gosgd.launch.errors import say
+from gosgd.launch.errors import print_message
 
 _BEAT_S = 5.0
 _POLL_S = 0.05
@@ -45,7 +45,7 @@ def get_while_alive(hosts: Hosts, name: str, writer: int) -> Any:
     Raises:
         TimeoutError: that rank has been silent for `PATIENCE_S`, or the store is lost.
     """
-    began = heard_at = time.monotonic()
+    start_time = heard_at = time.monotonic()
     key, last_beat, has_explained = f"heartbeat/{writer}", None, False
     # A blocking wait would lock the connection to the store, which this rank's own heartbeat needs.
     with contextlib.suppress(DistError):  # `get` explains a lost store
@@ -55,8 +55,8 @@ def get_while_alive(hosts: Hosts, name: str, writer: int) -> Any:
                 last_beat, heard_at = beat, now
             if now - heard_at > PATIENCE_S:
                 raise TimeoutError(f"worker {writer}'s host has not answered within {PATIENCE_S:.0f} s")
-            if now - began > _NOTICE_S and not has_explained:
+            if now - start_time > _NOTICE_S and not has_explained:
                 has_explained = True
-                say(f"waiting for worker {writer}'s host, which is preparing the data and the model")
+                print_message(f"waiting for worker {writer}'s host, which is preparing the data and the model")
             time.sleep(_POLL_S)
     return hosts.get(name, PATIENCE_S)

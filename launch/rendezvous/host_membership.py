@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.store.relayed_store import HostFile
 from gosgd.launch.diagnosis.rank_state import HostDiagnosis
 from gosgd.launch.errors import RunFailedError
@@ -31,10 +31,10 @@ class HostMembership(JobMembership):
         """Whether the job has no other hosts."""
         return self._relay is None
 
-    def _connect(self, job: JobDirectory, key: bytes, elastic: bool, interface: str | None) -> None:
+    def _connect(self, job: ShmDirectory, key: bytes, elastic: bool, interface: str | None) -> None:
         """Tell the workers about the other hosts, after the relay has claimed the ranks."""
         assert self._relay is not None
-        generations = [self._relay.roster.ranks[rank].generations for rank in self.ranks]
+        generations = [self._relay.host_table.ranks[rank].generations for rank in self.ranks]
         HostFile(key.hex(), list(self.ranks), generations, elastic, interface).write(job)
         self._relay.start(job, self._plan.liveness_reports(job))
 

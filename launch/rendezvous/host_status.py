@@ -9,7 +9,7 @@ from pydantic import BaseModel
 from gosgd.gossip.communication.membership.host_members import JobMembers
 from gosgd.gossip.communication.membership.job_view import JobView
 from gosgd.gossip.communication.membership.mailboxes import sent_messages
-from gosgd.gossip.communication.membership.member import Member, State
+from gosgd.gossip.communication.membership.member import State, WorkerId
 from gosgd.gossip.communication.queue.mass import TOTAL
 from gosgd.launch.diagnosis.rank_state import HostDiagnosis
 
@@ -83,7 +83,7 @@ class WorkerWatch:
         """Return the status of the newest member of every rank."""
         return [self._status(member) for member in self._view.members()]
 
-    def _status(self, member: Member) -> WorkerStatus:
+    def _status(self, member: WorkerId) -> WorkerStatus:
         status = self._view.status(member)
         dead = not status.gone and self._view.dead(member)
         messages = sent_messages(self._members.open(member), self._members.capacity, self._members.blocks)
@@ -91,11 +91,11 @@ class WorkerWatch:
             rank=member.rank,
             generation=member.generation,
             state="dead" if dead else State(status.state).name.lower(),
-            steps=status.steps_made,
+            steps=status.process_steps,
             finished=status.finished,
             mass=status.held_mass * self._members.blocks / TOTAL,
             messages=messages,
-            quiet_s=self._seconds_unchanged(member.rank, (member, status.state, status.steps_made, messages)),
+            quiet_s=self._seconds_unchanged(member.rank, (member, status.state, status.process_steps, messages)),
             part=status.part,
             step=status.step,
         )

@@ -19,7 +19,7 @@ class RankUse(BaseModel):
     generations: int
 
 
-class Roster(BaseModel):
+class HostTable(BaseModel):
     """The hosts of a job and their ranks.
 
     Attributes:

@@ -12,7 +12,7 @@ from gosgd.gossip.communication.store.signed_records import SECRET, Records, job
 from gosgd.launch.jobs.join_handshake import JobDescription, check_versions
 from gosgd.launch.rendezvous.encrypted_records import EncryptedRecords, check_encryption
 from gosgd.launch.rendezvous.host_status import HostStatus
-from gosgd.launch.rendezvous.host_table import Roster
+from gosgd.launch.rendezvous.host_table import HostTable
 from gosgd.launch.rendezvous.relay import CHALLENGES, ROSTER, status_record
 from gosgd.launch.rendezvous.tcp_store import StoreClient, StoreLostError
 from gosgd.utils.errors import UserError
@@ -99,7 +99,7 @@ class JobAddress:
             time.sleep(_POLL_S)
         return job
 
-    def read_hosts(self) -> tuple[JobDescription, Roster, dict[str, HostStatus]]:
+    def read_hosts(self) -> tuple[JobDescription, HostTable, dict[str, HostStatus]]:
         """Return the job at this address, its roster, and the last status of each host by its id.
 
         Raises:
@@ -108,14 +108,14 @@ class JobAddress:
             StoreLostError: the store does not answer.
         """
 
-        def read(store: Store) -> tuple[JobDescription, Roster, dict[str, HostStatus]]:
+        def read(store: Store) -> tuple[JobDescription, HostTable, dict[str, HostStatus]]:
             job = self._read_job(store)
             records = self._records(store, job)
             if job is None or (stored := records.read(ROSTER)) is None:
                 raise self._not_begun()
-            roster = Roster.model_validate(stored)
-            statuses = {host: records.read(status_record(host)) for host in roster.hosts}
-            return job, roster, {host: HostStatus.model_validate(one) for host, one in statuses.items() if one}
+            host_table = HostTable.model_validate(stored)
+            statuses = {host: records.read(status_record(host)) for host in host_table.hosts}
+            return job, host_table, {host: HostStatus.model_validate(one) for host, one in statuses.items() if one}
 
         return self.client.use(read)
 
@@ -148,12 +148,12 @@ class JobAddress:
         stored = records.read(ROSTER)
         if stored is None:
             return False
-        roster = Roster.model_validate(stored)
-        if roster.finished:
+        host_table = HostTable.model_validate(stored)
+        if host_table.finished:
             raise self._ended("has ended")
-        if not roster.hosts:
+        if not host_table.hosts:
             raise self._ended("has been stopped on all hosts")
-        statuses = [status for host in roster.hosts if (status := records.read(status_record(host)))]
+        statuses = [status for host in host_table.hosts if (status := records.read(status_record(host)))]
         answering = [status for status in statuses if challenge in status["answers"]]
         if any(status["ending"] for status in answering):
             raise UserError(

@@ -15,10 +15,10 @@ from gosgd.launch.rendezvous.address import Address
 from gosgd.launch.workers.worker_main import run_as_worker
 
 if TYPE_CHECKING:
-    from gosgd.launch.jobs.program import Program
+    from gosgd.launch.jobs.job_definition import JobDefinition
 
 
-class Place(NamedTuple):
+class LaunchTarget(NamedTuple):
     """Where a job starts. With the defaults it is a new job on this host.
 
     Attributes:
@@ -34,7 +34,7 @@ class Place(NamedTuple):
     torchrun: bool = False
 
 
-def launch(make_program: Callable[[], Program], place: Place) -> int:
+def launch(make_program: Callable[[], JobDefinition], place: LaunchTarget) -> int:
     """Check the job of a program, run this launcher's part of it, and return the exit code.
 
     Raises:
@@ -61,7 +61,7 @@ def launch(make_program: Callable[[], Program], place: Place) -> int:
         return program.supervise(plan, fork_server, membership)
 
 
-def _launch_under_torchrun(make_program: Callable[[], Program]) -> int:
+def _launch_under_torchrun(make_program: Callable[[], JobDefinition]) -> int:
     with signals_blocked():
         import_torch()
         from gosgd.launch.rendezvous.torchrun_handshake import run_child

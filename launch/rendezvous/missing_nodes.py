@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 from gosgd.launch.diagnosis.local_ranks import children_of
 from gosgd.launch.diagnosis.patience import Patience
-from gosgd.launch.errors import say
+from gosgd.launch.errors import print_message
 from gosgd.launch.rendezvous.address import Address
 from gosgd.launch.rendezvous.tcp_store import StoreClient, StoreLostError
 
@@ -22,7 +22,7 @@ def naming_missing_nodes(options: Namespace) -> Iterator[None]:
 
     def explain() -> None:
         if not children_of(os.getpid()):
-            say(f"the job has not started after {seconds:.0f} s; {_describe_wait(options)}")
+            print_message(f"the job has not started after {seconds:.0f} s; {_describe_wait(options)}")
 
     timer = threading.Timer(seconds, explain)
     timer.daemon = True

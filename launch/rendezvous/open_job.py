@@ -8,17 +8,17 @@ import secrets
 from collections.abc import Sequence
 from functools import partial
 
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.store.rendezvous import interface
 from gosgd.gossip.communication.store.signed_records import SECRET, secret_file
 from gosgd.gossip.communication.transports.remote.nixl import check_installed
 from gosgd.gossip.methods import METHODS
-from gosgd.launch.errors import DONE, say
+from gosgd.launch.errors import DONE, print_message
+from gosgd.launch.jobs.job_definition import JobDefinition, JobPlan
 from gosgd.launch.jobs.join_handshake import JobDescription, earlier_part, own_versions
-from gosgd.launch.jobs.program import Program, ProgramPlan
 from gosgd.launch.rendezvous.address import Address
 from gosgd.launch.rendezvous.host_membership import HostMembership, RanksLostError
-from gosgd.launch.rendezvous.host_table import Roster
+from gosgd.launch.rendezvous.host_table import HostTable
 from gosgd.launch.rendezvous.job_address import JobAddress, NoJobError, key_for
 from gosgd.launch.rendezvous.relay import Relay
 from gosgd.launch.rendezvous.tcp_store import AddressTakenError, StoreClient, StoreLostError, serve
@@ -32,7 +32,7 @@ _REFILL_S = 3.0
 """Time in which the hosts of a running job notice that its store is back, and fill it."""
 
 
-def listen(address: Address, program: Program, fork_server: ForkServer) -> int:
+def listen(address: Address, program: JobDefinition, fork_server: ForkServer) -> int:
     """Run a job that other hosts can join, and return the exit code. If the job is running already, join it.
 
     This process serves the address, unless another one does.
@@ -62,19 +62,19 @@ def listen(address: Address, program: Program, fork_server: ForkServer) -> int:
             print(finished)
             return DONE
         plan.check_that_workers_can_join("--listen")
-        if not plan.method_kind.survives_any_loss:
+        if not plan.method_traits.survives_any_loss:
             raise UserError(
-                f"--listen: got a job with the method {plan.method_kind.method}, which needs a fixed set of hosts;"
+                f"--listen: got a job with the method {plan.method_traits.method}, which needs a fixed set of hosts;"
                 f" to let hosts join and leave, use {METHODS.listed(lambda kind: kind.survives_any_loss)}"
             )
         try:
             return program.supervise(plan, fork_server, ElasticMembership(plan, place, _record(plan, program.command)))
         except RanksLostError as error:
-            say(f"{error}; rejoining")
+            print_message(f"{error}; rejoining")
         return _take_part(place, _find_job(place), program, fork_server)
 
 
-def join(address: Address, program: Program, fork_server: ForkServer) -> int:
+def join(address: Address, program: JobDefinition, fork_server: ForkServer) -> int:
     """Add this host to the job at an address, and return the exit code.
 
     Raises:
@@ -102,7 +102,7 @@ def _unreachable(address: Address, error: StoreLostError) -> UserError:
     )
 
 
-def _record(plan: ProgramPlan, command: str) -> JobDescription:
+def _record(plan: JobPlan, command: str) -> JobDescription:
     return JobDescription(
         id=secrets.token_hex(8),
         run=earlier_part(plan.directory).get("run") or secrets.token_hex(8),
@@ -119,7 +119,7 @@ def _record(plan: ProgramPlan, command: str) -> JobDescription:
     )
 
 
-def _take_part(place: JobAddress, job: JobDescription, program: Program, fork_server: ForkServer) -> int:
+def _take_part(place: JobAddress, job: JobDescription, program: JobDefinition, fork_server: ForkServer) -> int:
     """Run workers in a running job. If their ranks are given away while this host is cut off, run others."""
     while True:
         if job.command != program.command:
@@ -132,7 +132,7 @@ def _take_part(place: JobAddress, job: JobDescription, program: Program, fork_se
         try:
             return program.supervise(plan, fork_server, ElasticMembership(plan, place, job, workers))
         except RanksLostError as error:
-            say(f"{error}; rejoining")
+            print_message(f"{error}; rejoining")
         job = _find_job(place)
 
 
@@ -151,7 +151,7 @@ class ElasticMembership(HostMembership):
         self._record = job
         self._joining = joining
 
-    def enter(self) -> JobDirectory:
+    def enter(self) -> ShmDirectory:
         """Create the run directory and the job directory of this host, and get ranks for its workers.
 
         Raises:
@@ -163,10 +163,10 @@ class ElasticMembership(HostMembership):
         earlier_host = earlier_part(plan.directory).get("host")
         plan.prepare_directory()  # its lock proves that the earlier host with this directory has ended
         try:
-            self._job = JobDirectory.create(record.capacity, record.workers)
+            self._job = ShmDirectory.create(record.capacity, record.workers)
             if not self._joining:
                 self._place.announce(record)
-            self.ranks = relay.claim(lambda roster: self._choose_ranks(roster, earlier_host))
+            self.ranks = relay.claim(lambda host_table: self._choose_ranks(host_table, earlier_host))
         except (UserError, StoreLostError) as error:
             plan.directory.discard()
             raise _unreachable(address, error) if isinstance(error, StoreLostError) else error from None
@@ -180,18 +180,18 @@ class ElasticMembership(HostMembership):
         self._connect(self._job, key_for(f"workers of job {record.id}"), elastic=True, interface=network)
         return self._job
 
-    def _choose_ranks(self, roster: Roster, earlier_host: str | None) -> Sequence[int]:
+    def _choose_ranks(self, host_table: HostTable, earlier_host: str | None) -> Sequence[int]:
         """Return the ranks of the founders, or the lowest free ones. A host that returns prefers its earlier ranks."""
         if not self._joining:
             return range(self._record.workers)
-        if roster.finished:
+        if host_table.finished:
             raise UserError(f"cannot join {self._place.client.address}: the job has just ended")
         earlier = []
         if earlier_host is not None:
-            earlier = roster.ranks_of(earlier_host)
-            roster.remove(earlier_host)
+            earlier = host_table.ranks_of(earlier_host)
+            host_table.remove(earlier_host)
         capacity = self._record.capacity
-        free = sorted(roster.free_ranks(capacity), key=lambda rank: rank not in earlier)
+        free = sorted(host_table.free_ranks(capacity), key=lambda rank: rank not in earlier)
         if len(free) < self._joining:
             raise UserError(
                 f"got --workers {self._joining}, expected at most {len(free)}: the job allows {capacity} workers"

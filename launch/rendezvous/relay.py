@@ -20,12 +20,12 @@ from torch._C._distributed_c10d import Store
 from gosgd.gossip.communication.membership.host_members import JobMembers
 from gosgd.gossip.communication.membership.job_history import JobHistory
 from gosgd.gossip.communication.membership.job_view import JobView
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.store.relayed_store import RelayedStore
 from gosgd.gossip.communication.store.signed_records import Records
 from gosgd.launch.diagnosis.rank_state import DiagnosisFiles, HostDiagnosis
 from gosgd.launch.rendezvous.host_status import HostStatus, WorkerWatch
-from gosgd.launch.rendezvous.host_table import Roster
+from gosgd.launch.rendezvous.host_table import HostTable
 from gosgd.launch.rendezvous.tcp_store import StoreClient, StoreLostError
 from gosgd.launch.supervisor.exit_message import describe_ranks
 from gosgd.launch.supervisor.job_spec import LivenessReports
@@ -79,7 +79,7 @@ class Relay:
 
     Attributes:
         host: id of this host in the roster.
-        roster: the newest known one.
+        host_table: the newest known one.
         news: lines for the user, oldest first.
         replaced: whether the ranks of this host have been given to another one.
     """
@@ -92,14 +92,14 @@ class Relay:
         self._records_in = records_in
         self.host = secrets.token_hex(8)
         self._name = socket.gethostname()
-        self.roster = Roster()
+        self.host_table = HostTable()
         self.news: deque[str] = deque()
         self.replaced = False
         self._ranks: Sequence[int] = ()
         self._others: dict[str, _OtherHost] = {}
         self._own_records: dict[str, str] = {}
         self._generations: dict[int, int] = {}
-        self._edition = 0
+        self._version = 0
         self._beat = 0
         self._lost = False
         self._finished = False
@@ -108,7 +108,7 @@ class Relay:
 
     # ---- called by the supervisor
 
-    def claim(self, choose: Callable[[Roster], Sequence[int]]) -> Sequence[int]:
+    def claim(self, choose: Callable[[HostTable], Sequence[int]]) -> Sequence[int]:
         """Enter this host into the roster, and return its ranks.
 
         Args:
@@ -118,14 +118,14 @@ class Relay:
             StoreLostError: the store does not answer.
         """
 
-        def add(roster: Roster) -> None:
-            roster.add(self.host, self._name, choose(roster))
+        def add(host_table: HostTable) -> None:
+            host_table.add(self.host, self._name, choose(host_table))
 
-        self.roster = self._client.use(lambda store: self._change_roster(self._records_in(store), add))
-        self._ranks = self.roster.ranks_of(self.host)
+        self.host_table = self._client.use(lambda store: self._change_roster(self._records_in(store), add))
+        self._ranks = self.host_table.ranks_of(self.host)
         return self._ranks
 
-    def start(self, directory: JobDirectory, liveness: LivenessReports | None = None) -> None:
+    def start(self, directory: ShmDirectory, liveness: LivenessReports | None = None) -> None:
         """Begin to pass on the records of the workers in a job directory."""
         self._directory = directory
         self._members = JobMembers(directory)
@@ -137,10 +137,10 @@ class Relay:
 
     def ranks_elsewhere(self) -> list[int]:
         """Return the ranks of the other hosts, as far as they are known to be in the job."""
-        roster = self.roster
-        if roster.finished:
+        host_table = self.host_table
+        if host_table.finished:
             return []
-        return sorted(rank for host in roster.hosts if host != self.host for rank in roster.ranks_of(host))
+        return sorted(rank for host in host_table.hosts if host != self.host for rank in host_table.ranks_of(host))
 
     def diagnoses(self) -> list[HostDiagnosis]:
         """Return where the ranks of each other host are."""
@@ -168,7 +168,7 @@ class Relay:
         pause = 0.0
         while not self._leaving.wait(pause) and not self.replaced:
             self._round()
-            pause = max(_PERIOD_S, _PERIOD_PER_HOST_S * len(self.roster.hosts))
+            pause = max(_PERIOD_S, _PERIOD_PER_HOST_S * len(self.host_table.hosts))
         with contextlib.suppress(StoreLostError):
             self._use(self._say_farewell)
         self._members.close()
@@ -214,7 +214,7 @@ class Relay:
         own_records = self._files.own_records()
         if own_records != self._own_records:
             self._own_records = own_records
-            self._edition += 1
+            self._version += 1
         self._beat += 1
         history = JobHistory.read(self._directory)
         # A worker that was restarted while the store was lost may be known only to the workers of other hosts.
@@ -223,7 +223,7 @@ class Relay:
         return HostStatus(
             beat=self._beat,
             time=time.time(),
-            edition=self._edition,
+            edition=self._version,
             answers=[],
             job_steps=self._view.position(),
             length=self._length(),
@@ -237,9 +237,9 @@ class Relay:
 
     def _exchange(self, records: Records, status: HostStatus) -> None:
         """Write the records of this host, and read those of the others."""
-        before = self.roster
-        self.roster = self._change_roster(records, lambda roster: self._keep_place(roster, status))
-        if self.roster.ranks_of(self.host) != self._ranks:
+        before = self.host_table
+        self.host_table = self._change_roster(records, lambda host_table: self._keep_place(host_table, status))
+        if self.host_table.ranks_of(self.host) != self._ranks:
             self.replaced = True
             return
         stored = records.read(status_record(self.host))
@@ -247,38 +247,38 @@ class Relay:
             records.put(_relayed_record(self.host), {"edition": status.edition, "records": self._own_records})
         status.answers = records.read(CHALLENGES) or []
         records.put(status_record(self.host), status.model_dump(mode="json"))
-        for host in self._others.keys() - self.roster.hosts.keys():
+        for host in self._others.keys() - self.host_table.hosts.keys():
             self._forget(records, host, quietly=status.ending)
-        for host in self.roster.hosts.keys() - {self.host}:
+        for host in self.host_table.hosts.keys() - {self.host}:
             self._read(records, host, is_new=host not in before.hosts)
 
-    def _change_roster(self, records: Records, change: Callable[[Roster], None]) -> Roster:
+    def _change_roster(self, records: Records, change: Callable[[HostTable], None]) -> HostTable:
         def changed(stored: Any) -> Any:
-            known = [self.roster] if stored is None else [Roster.model_validate(stored), self.roster]
-            newest = max(known, key=lambda roster: roster.version)
-            roster = newest.model_copy(deep=True)
-            change(roster)
-            if roster != newest:
-                roster.version += 1
-            return roster.model_dump(mode="json")
+            known = [self.host_table] if stored is None else [HostTable.model_validate(stored), self.host_table]
+            newest = max(known, key=lambda host_table: host_table.version)
+            host_table = newest.model_copy(deep=True)
+            change(host_table)
+            if host_table != newest:
+                host_table.version += 1
+            return host_table.model_dump(mode="json")
 
-        return Roster.model_validate(records.update(ROSTER, changed))
+        return HostTable.model_validate(records.update(ROSTER, changed))
 
-    def _keep_place(self, roster: Roster, status: HostStatus) -> None:
+    def _keep_place(self, host_table: HostTable, status: HostStatus) -> None:
         """Keep this host in the roster unless another one has got its ranks, and remove silent hosts."""
-        last_users = {roster.ranks[rank].host for rank in self._ranks if rank in roster.ranks}
+        last_users = {host_table.ranks[rank].host for rank in self._ranks if rank in host_table.ranks}
         if last_users - {self.host}:
             return
-        roster.add(self.host, self._name, self._ranks)
-        roster.count_generations(self._generations)
-        roster.count_generations({worker.rank: worker.generation + 1 for worker in status.workers})
+        host_table.add(self.host, self._name, self._ranks)
+        host_table.count_generations(self._generations)
+        host_table.count_generations({worker.rank: worker.generation + 1 for worker in status.workers})
         for host, other in self._others.items():
             if time.monotonic() - other.heard_at > LEASE_S:
-                roster.remove(host)
+                host_table.remove(host)
 
     def _read(self, records: Records, host: str, is_new: bool) -> None:
         if host not in self._others:
-            description = f"{self.roster.hosts[host]} ({describe_ranks(self.roster.ranks_of(host))})"
+            description = f"{self.host_table.hosts[host]} ({describe_ranks(self.host_table.ranks_of(host))})"
             self._others[host] = _OtherHost(description, time.monotonic())
             if is_new:
                 self.news.append(f"host {description} has joined")
@@ -308,12 +308,12 @@ class Relay:
     def _say_farewell(self, records: Records) -> None:
         generations = {member.rank: member.generation + 1 for member in self._view.members()}
 
-        def remove(roster: Roster) -> None:
-            roster.count_generations(generations)
-            roster.remove(self.host)
-            roster.finished |= self._finished
+        def remove(host_table: HostTable) -> None:
+            host_table.count_generations(generations)
+            host_table.remove(self.host)
+            host_table.finished |= self._finished
 
-        self.roster = self._change_roster(records, remove)
+        self.host_table = self._change_roster(records, remove)
         _delete_records(records, self.host)
 
 

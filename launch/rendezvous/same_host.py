@@ -5,13 +5,13 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from gosgd.launch.jobs.program import Program, ProgramPlan
+from gosgd.launch.jobs.job_definition import JobDefinition, JobPlan
 from gosgd.launch.supervisor.job_membership import JobMembership
 from gosgd.trainers.run_files.run_directory import RunDirectory, Running
 from gosgd.utils.errors import UserError
 
 
-def plan_on_this_host(program: Program, running_in: str | None) -> tuple[ProgramPlan, JobMembership]:
+def plan_on_this_host(program: JobDefinition, running_in: str | None) -> tuple[JobPlan, JobMembership]:
     """Plan a new job, or further workers for the job that is running in a run directory.
 
     Further workers start in the folder in which the job was started, so that relative paths stay valid.

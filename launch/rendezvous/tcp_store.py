@@ -128,10 +128,10 @@ class StoreClient:
 
 def _time_lookup(place: tuple[str, int]) -> float:
     """Return the seconds that the resolver needs for the name of a numeric address."""
-    began = time.monotonic()
+    start_time = time.monotonic()
     with contextlib.suppress(OSError):
         socket.getnameinfo(place, socket.NI_NUMERICSERV)
-    return time.monotonic() - began
+    return time.monotonic() - start_time
 
 
 def _reason(error: Exception) -> str:

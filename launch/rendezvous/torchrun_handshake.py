@@ -20,9 +20,9 @@ from gosgd.configs import dump
 from gosgd.gossip.communication.store.rendezvous import PATIENCE_S, Hosts
 from gosgd.gossip.runtime.job import Job
 from gosgd.launch.argument_parser import NOT_RESUMED
-from gosgd.launch.errors import FAILED, INVALID_INPUT, convert_path_errors, report, say
+from gosgd.launch.errors import FAILED, INVALID_INPUT, convert_path_errors, print_message, report
+from gosgd.launch.jobs.job_definition import JobDefinition, JobPlan
 from gosgd.launch.jobs.join_handshake import Proposal, check_versions, own_versions
-from gosgd.launch.jobs.program import Program, ProgramPlan
 from gosgd.launch.process_setup import is_child_of_torchrun, log_to_stderr
 from gosgd.launch.rendezvous.heartbeat import get_while_alive, heartbeat
 from gosgd.launch.rendezvous.torchrun_node import is_first_of_node, supervise_node, wait_for_supervisor
@@ -48,7 +48,7 @@ class _Verdict(BaseModel):
     refusal: str = ""
 
 
-def run_child(program: Program) -> int:
+def run_child(program: JobDefinition) -> int:
     """Run this child of torchrun, and return its exit code."""
     may_supervise = is_child_of_torchrun() and is_first_of_node()
     # The fork server comes before the threads of the store and the modules of the user.
@@ -59,7 +59,7 @@ def run_child(program: Program) -> int:
             with convert_path_errors():
                 job = Job.from_environment()
         except (UserError, TimeoutError) as error:
-            say(str(error))
+            print_message(str(error))
             return INVALID_INPUT
         try:
             return _run_in_job(program, job, fork_server)
@@ -70,13 +70,13 @@ def run_child(program: Program) -> int:
             job.directory.release()
 
 
-def _run_in_job(program: Program, job: Job, fork_server: ForkServer | None) -> int:
+def _run_in_job(program: JobDefinition, job: Job, fork_server: ForkServer | None) -> int:
     plan, verdict = _agree(program, job)
     if verdict is None:
         return FAILED  # rank 0 has printed the reason
     if verdict.refusal:
         if fork_server is not None and job.rank != min(job.local_ranks):  # of another torchrun on the same machine
-            say(verdict.refusal)
+            print_message(verdict.refusal)
         _end_together(job)
         return INVALID_INPUT
     directory = RunDirectory(verdict.directory)
@@ -94,7 +94,7 @@ def _run_in_job(program: Program, job: Job, fork_server: ForkServer | None) -> i
     return supervise_node(plan, job, partial(program.supervise, plan, fork_server))
 
 
-def _agree(program: Program, job: Job) -> tuple[ProgramPlan | None, _Verdict | None]:
+def _agree(program: JobDefinition, job: Job) -> tuple[JobPlan | None, _Verdict | None]:
     """Return the plan on rank 0, and the verdict of this host unless the process that should give it has failed."""
     path = job.directory.path / _VERDICT
     if job.rank != min(job.local_ranks):
@@ -114,12 +114,12 @@ def _agree(program: Program, job: Job) -> tuple[ProgramPlan | None, _Verdict | N
         verdict = _Verdict(directory=str(directory.path.absolute()), resume=resume)
     except (UserError, TimeoutError) as error:
         verdict = _Verdict(refusal=str(error))
-        say(verdict.refusal)  # first, because torchrun ends this process as soon as another child has ended
+        print_message(verdict.refusal)  # first, because torchrun ends this process as soon as another child has ended
     write_atomically(path, lambda draft: draft.write_text(verdict.model_dump_json()))
     return plan, verdict
 
 
-def _plan_as_rank_0(program: Program, job: Job) -> ProgramPlan:
+def _plan_as_rank_0(program: JobDefinition, job: Job) -> JobPlan:
     """Check and prepare the job, and let the other hosts agree to it.
 
     Raises:
@@ -137,7 +137,7 @@ def _plan_as_rank_0(program: Program, job: Job) -> ProgramPlan:
         with convert_path_errors():
             plan = program.plan_new(job)
             if hosts is not None:
-                plan.method_kind.check_network()
+                plan.method_traits.check_network()
             plan.prepare_directory()
     except BaseException as error:  # also one in the user's code: the other hosts would wait for minutes
         if hosts is not None:
@@ -150,7 +150,7 @@ def _plan_as_rank_0(program: Program, job: Job) -> ProgramPlan:
     return plan
 
 
-def _propose(plan: ProgramPlan, hosts: Hosts) -> str:
+def _propose(plan: JobPlan, hosts: Hosts) -> str:
     """Return the first objection of another host, which is empty if all agree."""
     proposal = Proposal(
         config=dump(plan.loaded.config),
@@ -173,7 +173,7 @@ def _propose(plan: ProgramPlan, hosts: Hosts) -> str:
     return objection
 
 
-def _answer(program: Program, hosts: Hosts, rank: int) -> tuple[RunDirectory, bool]:
+def _answer(program: JobDefinition, hosts: Hosts, rank: int) -> tuple[RunDirectory, bool]:
     """Answer the proposal of rank 0. Return the run directory of this host, and whether the workers resume.
 
     Raises:
@@ -221,7 +221,7 @@ def _note_for_restart(directory: RunDirectory) -> None:
         note.write_text(str(directory.path.absolute()))
 
 
-def _continuing_after_restart(program: Program) -> Program:
+def _continuing_after_restart(program: JobDefinition) -> JobDefinition:
     """Return the program that continues the run of an earlier start by the same torchrun, if that has begun one.
 
     torchrun also restarts its children after a refusal. They must not continue a run that they may not overwrite.

@@ -19,7 +19,7 @@ from pathlib import Path
 from types import FrameType
 from typing import TextIO
 
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.store.signed_records import Records
 from gosgd.gossip.runtime.job import Job
 from gosgd.launch.errors import FAILED, RunFailedError, report
@@ -78,7 +78,7 @@ class TorchrunMembership(HostMembership):
         self.ranks = node_ranks()
         self._placements: dict[int, Placement] = {}
 
-    def enter(self) -> JobDirectory:
+    def enter(self) -> ShmDirectory:
         """Wait for the other children of torchrun, and connect this host with the others.
 
         Raises:
@@ -90,7 +90,7 @@ class TorchrunMembership(HostMembership):
         self._placements[job.rank] = _own_placement()
         if job.hosts is not None and self._relay is not None:
             try:
-                self._relay.claim(lambda roster: self.ranks)
+                self._relay.claim(lambda host_table: self.ranks)
             except StoreLostError as error:
                 raise RunFailedError(
                     f"the connection to torchrun's store was lost before the workers started ({error})"

@@ -13,7 +13,7 @@ import matplotlib
 
 from gosgd.launch.report import group_charts, worker_charts
 from gosgd.launch.report.axes import Figure
-from gosgd.launch.report.groups import Group, group_runs
+from gosgd.launch.report.groups import SeedGroup, group_runs
 from gosgd.launch.report.run_reader import RunData
 
 _STYLE: Any = {
@@ -33,7 +33,7 @@ _STYLE: Any = {
 }
 _PAPER_STYLE: Any = _STYLE | {"font.size": 8, "legend.fontsize": 7.5, "lines.linewidth": 1.1}
 _DPI = 120
-_CHARTS: dict[str, Callable[[Sequence[Group]], Iterable[Figure]]] = {
+_CHARTS: dict[str, Callable[[Sequence[SeedGroup]], Iterable[Figure]]] = {
     "final": group_charts.final_results,
     "consensus-model": group_charts.consensus_model,
     "local-models": group_charts.local_models,
@@ -51,7 +51,7 @@ class Picture(NamedTuple):
     pdf: bytes
 
 
-def figures(name: str, groups: Sequence[Group]) -> list[Figure]:
+def figures(name: str, groups: Sequence[SeedGroup]) -> list[Figure]:
     """Draw a plot, which has no figure if the runs lack its data, and several if there are many groups."""
     with matplotlib.rc_context(_STYLE):
         drawn = list(_CHARTS[name](groups))
@@ -69,7 +69,7 @@ def pictures(runs: Sequence[RunData]) -> Iterator[tuple[str, list[Picture]]]:
             yield name, [Picture(*_save(figure, _STYLE, "png", "pdf")) for figure in drawn]
 
 
-def paper_figures(groups: Sequence[Group]) -> dict[str, bytes]:
+def paper_figures(groups: Sequence[SeedGroup]) -> dict[str, bytes]:
     """Return each panel that compares the groups as a PDF, by its file name."""
     files = {}
     counts: Counter[str] = Counter()

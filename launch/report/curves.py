@@ -10,7 +10,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from gosgd.launch.report.run_reader import SIMULATED, Line, RunData, job_step
+from gosgd.launch.report.run_reader import SIMULATED, MetricsLine, RunData, job_step
 
 Array = NDArray[np.float64]
 
@@ -31,14 +31,14 @@ class Band(NamedTuple):
     deviation: Array | None
 
 
-def lines_by_step(run: RunData, lines: Sequence[Line]) -> dict[int, Line]:
+def lines_by_step(run: RunData, lines: Sequence[MetricsLine]) -> dict[int, MetricsLine]:
     """Sort lines by their step. Of a step that was repeated after a restart, the last line counts."""
     # In simulated time a step repeats only if a straggler of `none` takes over the evaluations, much later.
     ordered = reversed(lines) if run.is_simulated else lines
     return dict(sorted({job_step(line): line for line in ordered}.items()))
 
 
-def curve_of(run: RunData, lines: Sequence[Line], key: str) -> Curve | None:
+def curve_of(run: RunData, lines: Sequence[MetricsLine], key: str) -> Curve | None:
     """Return a value of lines."""
     by_step = lines_by_step(run, [line for line in lines if key in line])
     kept = list(by_step.values())

@@ -15,7 +15,7 @@ from gosgd.launch.report import axes, tables
 from gosgd.launch.report.axes import Axes, Figure
 from gosgd.launch.report.colors import DISTINCT, color_of
 from gosgd.launch.report.curves import Band, Curve, band_of, curve_of, evaluation_curve, worker_curve
-from gosgd.launch.report.groups import Group, split_of
+from gosgd.launch.report.groups import SeedGroup, split_of
 from gosgd.launch.report.local_models import LOCAL
 from gosgd.launch.report.run_reader import RunData
 
@@ -33,7 +33,7 @@ class _Column(NamedTuple):
     groups: set[int]
 
 
-def _columns(groups: Sequence[Group]) -> list[_Column]:
+def _columns(groups: Sequence[SeedGroup]) -> list[_Column]:
     """Return the columns, with bytes last. Simulated and wall-clock time never share an axis."""
     every = {group.number for group in groups}
     simulated = {group.number for group in groups if group.is_simulated}
@@ -55,7 +55,7 @@ class _Row(NamedTuple):
     target: float | None
 
 
-def final_results(groups: Sequence[Group]) -> Iterator[Figure]:
+def final_results(groups: Sequence[SeedGroup]) -> Iterator[Figure]:
     """Draw the metrics of the final models: each run, and the mean and deviation of each group."""
     if columns := _final_columns(groups):
         labels, height = _group_ticks(groups, 50)
@@ -65,17 +65,17 @@ def final_results(groups: Sequence[Group]) -> Iterator[Figure]:
         yield figure
 
 
-def consensus_model(groups: Sequence[Group]) -> Iterator[Figure]:
+def consensus_model(groups: Sequence[SeedGroup]) -> Iterator[Figure]:
     """Draw the evaluations on held-out data."""
     return _figures(groups, _held_out_rows(groups, "", tables.CONSENSUS_MODEL))
 
 
-def local_models(groups: Sequence[Group]) -> Iterator[Figure]:
+def local_models(groups: Sequence[SeedGroup]) -> Iterator[Figure]:
     """Draw the mean over the local models on held-out data."""
     return _figures(groups, _held_out_rows(groups, LOCAL, tables.LOCAL_MODELS))
 
 
-def losses(groups: Sequence[Group]) -> Iterator[Figure]:
+def losses(groups: Sequence[SeedGroup]) -> Iterator[Figure]:
     """Draw the training loss and the held-out loss in one panel, in which overfitting shows as a growing gap."""
     rows = _loss_rows(groups)
     for shown in _in_tens(groups, rows[:1]):
@@ -86,7 +86,7 @@ def losses(groups: Sequence[Group]) -> Iterator[Figure]:
         yield figure
 
 
-def training(groups: Sequence[Group]) -> Iterator[Figure]:
+def training(groups: Sequence[SeedGroup]) -> Iterator[Figure]:
     """Draw the metrics of the training batches. A report of one run also shows each worker."""
     rows = [row for row in _training_rows(groups) if row.bands]
     run, *other_runs = (run for group in groups for run in group.runs)
@@ -97,12 +97,12 @@ def training(groups: Sequence[Group]) -> Iterator[Figure]:
         yield figure
 
 
-def consensus_error(groups: Sequence[Group]) -> Iterator[Figure]:
+def consensus_error(groups: Sequence[SeedGroup]) -> Iterator[Figure]:
     """Draw the consensus error at the evaluations, without the 0 before the first step."""
     return _figures(groups, _error_rows(groups))
 
 
-def single_panels(groups: Sequence[Group]) -> Iterator[tuple[str, Figure]]:
+def single_panels(groups: Sequence[SeedGroup]) -> Iterator[tuple[str, Figure]]:
     """Yield each panel of the plots above as a figure for a paper. A name repeats for every ten groups."""
     for result in _final_columns(groups):
         labels, height = _group_ticks(groups, 20)
@@ -127,18 +127,18 @@ def single_panels(groups: Sequence[Group]) -> Iterator[tuple[str, Figure]]:
                 yield f"{row.title} by {column.title}", figure
 
 
-def _final_columns(groups: Sequence[Group]) -> list[tables.Column]:
+def _final_columns(groups: Sequence[SeedGroup]) -> list[tables.Column]:
     return tables.task_columns(groups, 2) if any(len(group.finished) > 1 for group in groups) else []
 
 
-def _group_ticks(groups: Sequence[Group], width: int) -> tuple[list[str], float]:
+def _group_ticks(groups: Sequence[SeedGroup], width: int) -> tuple[list[str], float]:
     """Return the labels of a vertical axis of groups, and the inches that its panel needs."""
     labels = [axes.wrapped(_legend_label(group), width) for group in groups]
     lines = 1 + max(label.count("\n") for label in labels)
     return labels, 0.6 + (0.08 + 0.16 * lines) * len(groups)
 
 
-def _draw_final(axis: Axes, groups: Sequence[Group], labels: Sequence[str], column: tables.Column) -> None:
+def _draw_final(axis: Axes, groups: Sequence[SeedGroup], labels: Sequence[str], column: tables.Column) -> None:
     values = [tables.values(group, column.key) for group in groups]
     for group, own in zip(groups, values, strict=True):
         mean, std, count = tables.statistic(group, column.key)
@@ -156,7 +156,7 @@ def _draw_final(axis: Axes, groups: Sequence[Group], labels: Sequence[str], colu
     axis.set_ylim(len(groups) - 0.4, -0.6)
 
 
-def _draw_losses(axis: Axes, rows: Sequence[_Row], shown: Sequence[Group]) -> None:
+def _draw_losses(axis: Axes, rows: Sequence[_Row], shown: Sequence[SeedGroup]) -> None:
     for row, linestyle in zip(rows, ("-", "--"), strict=True):
         axis.plot([], [], color="#5b6675", label=row.title, linestyle=linestyle)
         for group in shown:
@@ -176,24 +176,24 @@ def _on_two_lines(title: str) -> str:
     return title.replace(": ", ":\n")
 
 
-def _held_out_rows(groups: Sequence[Group], prefix: str, model: str) -> list[_Row]:
+def _held_out_rows(groups: Sequence[SeedGroup], prefix: str, model: str) -> list[_Row]:
     names = dict.fromkeys(["accuracy", "mae", "loss", *tables.metric_names(groups, 2)])
     split = split_of(groups)
     return [_row(groups, f"{model}: {split} {name}", evaluation_curve, f"test_{prefix}{name}") for name in names]
 
 
-def _loss_rows(groups: Sequence[Group]) -> list[_Row]:
+def _loss_rows(groups: Sequence[SeedGroup]) -> list[_Row]:
     return [
         _row(groups, f"{tables.CONSENSUS_MODEL}: {split_of(groups)}", evaluation_curve, "test_loss"),
         _row(groups, f"{tables.LOCAL_MODELS}: training", worker_curve, "loss"),
     ]
 
 
-def _training_rows(groups: Sequence[Group]) -> list[_Row]:
+def _training_rows(groups: Sequence[SeedGroup]) -> list[_Row]:
     return [_row(groups, f"{tables.LOCAL_MODELS}: training {key}", worker_curve, key) for key in ("loss", "accuracy")]
 
 
-def _error_rows(groups: Sequence[Group]) -> list[_Row]:
+def _error_rows(groups: Sequence[SeedGroup]) -> list[_Row]:
     def read(run: RunData, key: str) -> Curve | None:
         return curve_of(run, [line for line in run.evaluations if line["step"]], key)
 
@@ -204,7 +204,7 @@ def _error_rows(groups: Sequence[Group]) -> list[_Row]:
     return [_row(groups, "consensus error: before the exchange", read, "consensus_error"), after]
 
 
-def _row(groups: Sequence[Group], title: str, read: Callable[[RunData, str], Curve | None], key: str) -> _Row:
+def _row(groups: Sequence[SeedGroup], title: str, read: Callable[[RunData, str], Curve | None], key: str) -> _Row:
     bands = {}
     has_results = any(group.finished for group in groups)
     for group in groups:
@@ -216,7 +216,7 @@ def _row(groups: Sequence[Group], title: str, read: Callable[[RunData, str], Cur
     return _Row(key, title, bands, target.value if target and target.key == key else None)
 
 
-def _figures(groups: Sequence[Group], rows: Sequence[_Row]) -> Iterator[Figure]:
+def _figures(groups: Sequence[SeedGroup], rows: Sequence[_Row]) -> Iterator[Figure]:
     """Yield a figure for every ten groups. Each has the others in grey."""
     rows = [row for row in rows if row.bands]
     columns = _columns_with_data(groups, rows)
@@ -230,14 +230,14 @@ def _figures(groups: Sequence[Group], rows: Sequence[_Row]) -> Iterator[Figure]:
         yield figure
 
 
-def _in_tens(groups: Sequence[Group], rows: Sequence[_Row]) -> Iterator[list[Group]]:
+def _in_tens(groups: Sequence[SeedGroup], rows: Sequence[_Row]) -> Iterator[list[SeedGroup]]:
     """Yield the groups that have curves, in sets with distinct colours."""
     with_curves = [group for group in groups if any(group.number in row.bands for row in rows)]
     for _, shown in itertools.groupby(with_curves, lambda group: group.number // DISTINCT):
         yield list(shown)
 
 
-def _columns_with_data(groups: Sequence[Group], rows: Sequence[_Row]) -> list[_Column]:
+def _columns_with_data(groups: Sequence[SeedGroup], rows: Sequence[_Row]) -> list[_Column]:
     has_bytes = any((band.mean.sent_bytes > 0).any() for row in rows for band in row.bands.values())
     return _columns(groups) if has_bytes else _columns(groups)[:-1]
 
@@ -251,7 +251,7 @@ def _label_column(axis: Axes, column: _Column, rows: Sequence[_Row]) -> None:
         axis.xaxis.set_major_formatter(EngFormatter(sep=""))
 
 
-def _draw_row(panels: Sequence[Axes], columns: Sequence[_Column], row: _Row, shown: Sequence[Group]) -> None:
+def _draw_row(panels: Sequence[Axes], columns: Sequence[_Column], row: _Row, shown: Sequence[SeedGroup]) -> None:
     numbers = {group.number for group in shown}
     opacity = min(0.18, 0.7 / len(shown))  # bands that overlap must not hide the curves
     for axis, column in zip(panels, columns, strict=True):
@@ -286,7 +286,7 @@ def _draw_workers(panels: Sequence[Axes], columns: Sequence[_Column], run: RunDa
                 axis.plot(getattr(curve, column.field), curve.values, color=color_of(0), alpha=0.25, linewidth=0.8)
 
 
-def _legend_below(figure: Figure, groups: Sequence[Group]) -> None:
+def _legend_below(figure: Figure, groups: Sequence[SeedGroup]) -> None:
     characters = int(figure.get_figwidth() * 72 / (_CHARACTER_EM * matplotlib.rcParams["legend.fontsize"]))
     labels = [axes.wrapped(_legend_label(group), min(60, characters - 8)) for group in groups]
     handles = [Line2D([], [], **_style(group.number) | {"markersize": 5}) for group in groups]
@@ -299,7 +299,7 @@ def _legend_below(figure: Figure, groups: Sequence[Group]) -> None:
     figure.set_figheight(figure.get_figheight() + 0.2 * -(-lines // columns))
 
 
-def _legend_label(group: Group) -> str:
+def _legend_label(group: SeedGroup) -> str:
     if len(group.finished) == len(group.runs):
         return group.label
     if group.finished:

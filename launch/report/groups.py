@@ -21,7 +21,7 @@ _NAMES = (*_SELECTORS, "schedule", "variant", "first run", FILES)
 
 
 @dataclass(frozen=True)
-class Group:
+class SeedGroup:
     """Runs with one configuration and different seeds.
 
     Attributes:
@@ -51,7 +51,7 @@ class Group:
         return self.finished or [run for run in self.runs if run.workers]
 
 
-def group_runs(runs: Sequence[RunData]) -> list[Group]:
+def group_runs(runs: Sequence[RunData]) -> list[SeedGroup]:
     """Return the groups in the order of their first runs."""
     members: dict[tuple[str, int], list[RunData]] = defaultdict(list)
     seen: Counter[tuple[str, str]] = Counter()
@@ -69,10 +69,10 @@ def group_runs(runs: Sequence[RunData]) -> list[Group]:
         labels = _labels(firsts, settings)
     if len({run.split for run in firsts}) > 1:  # no heading can name the split
         labels = [f"{label} ({run.split})" for label, run in zip(labels, firsts, strict=True)]
-    return list(map(Group, range(len(firsts)), labels, settings, members.values()))
+    return list(map(SeedGroup, range(len(firsts)), labels, settings, members.values()))
 
 
-def split_of(groups: Sequence[Group]) -> str:
+def split_of(groups: Sequence[SeedGroup]) -> str:
     """Return the data on which all groups were evaluated, or `held-out` if they differ."""
     first, *others = {group.runs[0].split for group in groups}
     return "held-out" if others else first

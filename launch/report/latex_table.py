@@ -7,7 +7,7 @@ import unicodedata
 from collections.abc import Sequence
 
 from gosgd.launch.report import tables
-from gosgd.launch.report.groups import Group
+from gosgd.launch.report.groups import SeedGroup
 from gosgd.launch.report.notes import notes
 
 _MOST_COLUMNS = 7
@@ -37,7 +37,7 @@ def escape(text: str) -> str:
     return "".join(_ESCAPES.get(character, character) for character in text)
 
 
-def latex_table(groups: Sequence[Group]) -> bytes:
+def latex_table(groups: Sequence[SeedGroup]) -> bytes:
     """Return the table of the terminal as a `tabular`, with its notes as comments for the caption."""
     headings, titles, *rows = tables.summary_rows(groups)
     if len(titles) > _MOST_COLUMNS:

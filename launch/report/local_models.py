@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-Line = dict[str, Any]
+MetricsLine = dict[str, Any]
 LOCAL = "local_"
 _FINAL = math.inf
 
@@ -24,21 +24,21 @@ class LocalEvaluations(NamedTuple):
         incomplete: the number of evaluations that are left out because a worker is missing.
     """
 
-    lines: Sequence[Line] = ()
-    final: Line | None = None
+    lines: Sequence[MetricsLine] = ()
+    final: MetricsLine | None = None
     incomplete: int = 0
 
 
 def average_local_models(
-    evaluations: Sequence[Line],
-    workers: dict[int, list[Line]],
-    config: Line,
-    environment: Line,
-    summary: Line,
-    events: Sequence[Line],
+    evaluations: Sequence[MetricsLine],
+    workers: dict[int, list[MetricsLine]],
+    config: MetricsLine,
+    environment: MetricsLine,
+    summary: MetricsLine,
+    events: Sequence[MetricsLine],
 ) -> LocalEvaluations:
     """Match the workers' lines with the evaluations of the consensus model. The arguments are those of `RunData`."""
-    by_step: dict[float, dict[int, Line]] = defaultdict(dict)
+    by_step: dict[float, dict[int, MetricsLine]] = defaultdict(dict)
     for rank, lines in workers.items():
         evaluated = [line for line in lines if "test_loss" in line]
         for line in evaluated:
@@ -58,7 +58,7 @@ def average_local_models(
     averaged = []
     for step, mean in means.items():
         parts = [consensus[step], *by_step[step].values()]
-        times: Line = {
+        times: MetricsLine = {
             key: max(part[key] for part in parts) for key in ("time", "simulated_seconds") if key in parts[0]
         }
         metrics = {f"test_{name}": value for name, value in mean.items()}
@@ -66,20 +66,20 @@ def average_local_models(
     return LocalEvaluations(averaged, means.get(_FINAL), len(matched) - len(means))
 
 
-def _ends_training(line: Line, config: Line, environment: Line, summary: Line) -> bool:
+def _ends_training(line: MetricsLine, config: MetricsLine, environment: MetricsLine, summary: MetricsLine) -> bool:
     if "eval_step" in line:
         return bool(line.get("eval_final"))
     position = line["step" if config.get("train.stop") == "each" else "job_step"]
     return bool(summary) and (summary.get("stopped_early") or position >= environment.get("steps", summary["steps"]))
 
 
-def _evaluation_step(line: Line, config: Line) -> int:
+def _evaluation_step(line: MetricsLine, config: MetricsLine) -> int:
     """Return `eval_step`, which run directories before version 9 lack."""
     every = config.get("run.eval_every") or 1
     return int(line.get("eval_step", line["job_step"] // every * every))
 
 
-def _mean(lines: Sequence[Line]) -> Line:
+def _mean(lines: Sequence[MetricsLine]) -> MetricsLine:
     """Weight the workers by their held-out samples. A metric is None if it is not finite for one of them."""
     counts = [line.get("eval_count", 1) for line in lines]
     mean = {}

@@ -6,14 +6,14 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 
 from gosgd.launch.report.file_versions import FILES, changed_files
-from gosgd.launch.report.groups import Group, split_of
+from gosgd.launch.report.groups import SeedGroup, split_of
 from gosgd.launch.report.run_reader import FINISHED, RunData
 from gosgd.trainers.data.summary_line import listed
 
 EDGE_MARK = "*"
 
 
-def notes(groups: Sequence[Group]) -> Iterator[str]:
+def notes(groups: Sequence[SeedGroup]) -> Iterator[str]:
     """Yield what a reader must know about the numbers of the tables."""
     runs = [run for group in groups for run in group.runs]
     if (target := runs[0].target) is not None:
@@ -41,7 +41,7 @@ def notes(groups: Sequence[Group]) -> Iterator[str]:
         yield f"may not be reproducible, because of a failure or a resume: {listed(disturbed)}"
 
 
-def _tuning_notes(groups: Sequence[Group]) -> Iterator[str]:
+def _tuning_notes(groups: Sequence[SeedGroup]) -> Iterator[str]:
     labels = defaultdict(list)
     for group in groups:
         if criterion := group.runs[0].tuning.criterion:

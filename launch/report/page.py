@@ -18,7 +18,7 @@ from gosgd.launch.report.colors import color_of
 from gosgd.launch.report.groups import as_text, group_runs, split_of
 from gosgd.launch.report.latex_table import latex_table
 from gosgd.launch.report.notes import notes
-from gosgd.launch.report.run_reader import FIGURES, Line, RunData
+from gosgd.launch.report.run_reader import FIGURES, MetricsLine, RunData
 from gosgd.trainers.data.summary_line import counted
 from gosgd.utils.errors import UserError
 
@@ -133,7 +133,7 @@ def _subject(run: RunData) -> str:
     return f"{run.config.get('model.name')} on {run.config.get('data.name')}"
 
 
-def _event(run: RunData, event: Line) -> list[str]:
+def _event(run: RunData, event: MetricsLine) -> list[str]:
     """Row of the table of events."""
     process = f"worker {event['worker']}" if "worker" in event else "server"
     cause = "".join(f"{name} {event[key]}" for name, key in _CAUSES if key in event)

@@ -25,7 +25,7 @@ from gosgd.trainers.run_files.run_directory import RESOLVED, RunDirectory, read_
 from gosgd.trainers.run_files.run_summary import task_figures
 from gosgd.utils.errors import UserError
 
-Line = dict[str, Any]
+MetricsLine = dict[str, Any]
 FINISHED = "finished"
 SIMULATED = "simulated_seconds"
 FIGURES = "-figures"
@@ -70,7 +70,7 @@ class PlannedRun:
     state: str | None = None
     files: dict[str, str] = field(default_factory=dict)
     tuning: Tuning = field(default_factory=Tuning)
-    best_on_test: Line = field(default_factory=dict)
+    best_on_test: MetricsLine = field(default_factory=dict)
     notes: Sequence[str] = ()
 
 
@@ -98,10 +98,10 @@ class RunData:
     name: str
     config: dict[str, Any]
     environment: dict[str, Any] = field(default_factory=dict)
-    evaluations: list[Line] = field(default_factory=list)
-    workers: dict[int, list[Line]] = field(default_factory=dict)
-    events: list[Line] = field(default_factory=list)
-    summary: Line = field(default_factory=dict)
+    evaluations: list[MetricsLine] = field(default_factory=list)
+    workers: dict[int, list[MetricsLine]] = field(default_factory=dict)
+    events: list[MetricsLine] = field(default_factory=list)
+    summary: MetricsLine = field(default_factory=dict)
     shards: dict[str, Any] = field(default_factory=dict)
     began: float = 0.0
     planned: PlannedRun | None = None
@@ -121,7 +121,7 @@ class RunData:
         return Tuning() if self.planned is None else self.planned.tuning
 
     @property
-    def all_evaluations(self) -> list[Line]:
+    def all_evaluations(self) -> list[MetricsLine]:
         """The evaluations of the consensus model, followed by those of the local models, which have other keys."""
         return [*self.evaluations, *self.local.lines]
 
@@ -160,7 +160,7 @@ class RunData:
         return _end(self.workers) - self.began if self.workers else None
 
     @property
-    def figures(self) -> Line:
+    def figures(self) -> MetricsLine:
         """Figures of the task for the final model, or from the last evaluation if the run has not ended."""
         if self.summary:
             found = task_figures(self.summary)
@@ -169,12 +169,12 @@ class RunData:
         return {name.removeprefix("test_"): value for name, value in newest.items() if name.startswith("test_")}
 
     @property
-    def best(self) -> Line:
+    def best(self) -> MetricsLine:
         """The step, criterion and metrics of the model that `train.monitor` selected; empty without one."""
         return self.summary.get("best") or {}
 
     @property
-    def worker_lines(self) -> list[Line]:
+    def worker_lines(self) -> list[MetricsLine]:
         """The lines of all workers."""
         return [line for lines in self.workers.values() for line in lines]
 
@@ -184,18 +184,18 @@ class RunData:
         counts = [line.get("new_sent_bytes") for line in self.worker_lines]
         return None if not counts or None in counts else sum(filter(None, counts)) / len(self.workers)
 
-    def seconds(self, lines: Iterable[Line]) -> list[float]:
+    def seconds(self, lines: Iterable[MetricsLine]) -> list[float]:
         """Times of lines in seconds since the start of the training, which are simulated ones in a simulated run."""
         return [line[SIMULATED] if self.is_simulated else line["time"] - self.began for line in lines]
 
 
-def value_of(line: Line, key: str) -> Any:
+def value_of(line: MetricsLine, key: str) -> Any:
     """Return a value of a line by its key, or by `section.key`; None if there is none."""
     section, _, name = key.rpartition(".")
     return line[key] if key in line else (line.get(section) or {}).get(name)
 
 
-def job_step(line: Line) -> Any:
+def job_step(line: MetricsLine) -> Any:
     """Return the step of the job, which evaluations have as `step`."""
     return line.get("job_step", line["step"])
 
@@ -281,13 +281,13 @@ def _read(path: Path, name: str) -> RunData:
     if not workers:
         return replace(run, began=min((line["time"] for line in run.events + run.evaluations), default=0.0))
     _remove_pauses(run)
-    began = _start([lines[0] for lines in workers.values()], config, environment)
+    start_time = _start([lines[0] for lines in workers.values()], config, environment)
     if "hosts" in environment and run.summary:  # the job may have begun before this host joined it
-        began = min(began, _end(workers) - run.summary["seconds"])
+        start_time = min(start_time, _end(workers) - run.summary["seconds"])
     local = average_local_models(run.evaluations, workers, config, environment, run.summary, run.events)
     if local.final and f"{LOCAL}loss" not in run.summary:  # a run directory before version 9
         run.summary.update(local.final)
-    return replace(run, began=began, local=local)
+    return replace(run, began=start_time, local=local)
 
 
 def _follow_simulated_time(run: RunData) -> None:
@@ -323,11 +323,13 @@ def _remove_pauses(run: RunData) -> None:
         line["time"] -= sum(min(line["time"], end) - start for start, end in pauses if start < line["time"])
 
 
-def _end(workers: dict[int, list[Line]]) -> float:
+def _end(workers: dict[int, list[MetricsLine]]) -> float:
     return float(max(lines[-1]["time"] for lines in workers.values()))
 
 
-def _complete_version_1(config: dict[str, Any], environment: dict[str, Any], workers: dict[int, list[Line]]) -> None:
+def _complete_version_1(
+    config: dict[str, Any], environment: dict[str, Any], workers: dict[int, list[MetricsLine]]
+) -> None:
     """Add the fields that the first version of the run directory lacks."""
     environment["samples_per_step"] = config.get("data.batch_size", 1) * config.get("train.grad_accum_steps", 1)
     for lines in workers.values():
@@ -335,12 +337,12 @@ def _complete_version_1(config: dict[str, Any], environment: dict[str, Any], wor
             line.setdefault("job_step", line["step"])
 
 
-def _start(first_lines: list[Line], config: dict[str, Any], environment: dict[str, Any]) -> float:
+def _start(first_lines: list[MetricsLine], config: dict[str, Any], environment: dict[str, Any]) -> float:
     """Start of the interval of the workers' first lines. If they lack its length, it follows from their speed."""
     if all("seconds" in line for line in first_lines):
         return float(min(line["time"] - line["seconds"] for line in first_lines))
 
-    def start(line: Line, samples_per_step: float, rate: float | None) -> float:
+    def start(line: MetricsLine, samples_per_step: float, rate: float | None) -> float:
         steps = min(line["step"], config.get("run.log_every", 1))
         return float(line["time"] - (samples_per_step * steps / rate if rate else 0.0))
 

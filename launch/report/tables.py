@@ -15,7 +15,7 @@ import numpy as np
 from gosgd.launch.csv_output import spreadsheet_text
 from gosgd.launch.output import figure_format, table
 from gosgd.launch.report.curves import cost_to_target, lines_by_step, sent_until
-from gosgd.launch.report.groups import Group, as_text, differing_keys, split_of
+from gosgd.launch.report.groups import SeedGroup, as_text, differing_keys, split_of
 from gosgd.launch.report.local_models import LOCAL
 from gosgd.launch.report.notes import EDGE_MARK, notes
 from gosgd.launch.report.run_reader import FINISHED, SIMULATED, RunData
@@ -78,7 +78,7 @@ def _target_results(run: RunData) -> dict[str, float | str | None]:
     return {_TIME_TO_TARGET[run.is_simulated].key: seconds, _BYTES_TO_TARGET.key: sent}
 
 
-def values(group: Group, key: str) -> list[float]:
+def values(group: SeedGroup, key: str) -> list[float]:
     """Return an entry of `results` for each finished run that has it."""
     return list(_by_name(group.finished, key).values())
 
@@ -88,14 +88,14 @@ def _by_name(runs: Sequence[RunData], key: str) -> dict[str, float]:
     return {name: value for name, value in found.items() if isinstance(value, int | float) and math.isfinite(value)}
 
 
-def statistic(group: Group, key: str) -> Statistic:
+def statistic(group: SeedGroup, key: str) -> Statistic:
     """Return mean, deviation and count of `values`."""
     found = values(group, key)
     mean = statistics.fmean(found) if found else None
     return Statistic(mean, statistics.stdev(found) if len(found) > 1 else None, len(found))
 
 
-def metric_names(groups: Sequence[Group], most: int | None = None) -> list[str]:
+def metric_names(groups: Sequence[SeedGroup], most: int | None = None) -> list[str]:
     """Return the first metrics of the task, such as accuracy and loss, and that of the target."""
     found = dict.fromkeys(name for group in groups for run in group.runs for name in run.figures)
     names = [name for name in found if not (name.startswith(LOCAL) and name.removeprefix(LOCAL) in found)]
@@ -103,7 +103,7 @@ def metric_names(groups: Sequence[Group], most: int | None = None) -> list[str]:
     return [name for name in names if name in names[:most] or (target and target.metric in (name, LOCAL + name))]
 
 
-def task_columns(groups: Sequence[Group], most: int | None = None) -> list[Column]:
+def task_columns(groups: Sequence[SeedGroup], most: int | None = None) -> list[Column]:
     """Return the columns of `metric_names` for the consensus model, and for the local models if they were evaluated."""
     found = {name for group in groups for run in group.runs for name in run.figures}
     return [
@@ -118,7 +118,7 @@ def _metric_column(prefix: str, name: str, model: str, split: str) -> Column:
     return Column(prefix + name, f"{model}: {split} {name.replace('_', ' ')}", f"{{:{figure_format(name)}}}".format)
 
 
-def _best_columns(groups: Sequence[Group], only_monitored: bool = False) -> list[Column]:
+def _best_columns(groups: Sequence[SeedGroup], only_monitored: bool = False) -> list[Column]:
     """Return the columns for the models that `train.monitor` selected."""
     bests = [run.best for group in groups for run in group.runs if run.best]
     names = dict.fromkeys(name for best in bests for name in ([best["metric"]] if only_monitored else best["metrics"]))
@@ -129,17 +129,17 @@ def _best_columns(groups: Sequence[Group], only_monitored: bool = False) -> list
     return [*columns, _BEST_STEP] if bests else []
 
 
-def _model_columns(groups: Sequence[Group]) -> list[Column]:
+def _model_columns(groups: Sequence[SeedGroup]) -> list[Column]:
     return [*task_columns(groups), *_best_columns(groups)]
 
 
-def _time_columns(groups: Sequence[Group]) -> list[Column]:
+def _time_columns(groups: Sequence[SeedGroup]) -> list[Column]:
     if any(group.is_simulated for group in groups):
         return [_SIMULATED, _SECONDS._replace(title="wall-clock seconds")]
     return [_SECONDS]
 
 
-def _target_columns(groups: Sequence[Group]) -> list[Column]:
+def _target_columns(groups: Sequence[SeedGroup]) -> list[Column]:
     if groups[0].runs[0].target is None:
         return []
     return [*dict.fromkeys(_TIME_TO_TARGET[group.is_simulated] for group in groups), _BYTES_TO_TARGET]
@@ -148,7 +148,7 @@ def _target_columns(groups: Sequence[Group]) -> list[Column]:
 # ---- for readers
 
 
-def group_rows(groups: Sequence[Group]) -> list[list[str]]:
+def group_rows(groups: Sequence[SeedGroup]) -> list[list[str]]:
     """Return the header and a row for each group: its settings, its number of runs and its results."""
     columns = [*_model_columns(groups), *_target_columns(groups), _ERROR, *_time_columns(groups), _BYTES]
     tuned = _tuned_keys(groups)
@@ -161,7 +161,7 @@ def group_rows(groups: Sequence[Group]) -> list[list[str]]:
     return rows
 
 
-def summary_rows(groups: Sequence[Group], metrics: int = 2) -> list[list[str]]:
+def summary_rows(groups: Sequence[SeedGroup], metrics: int = 2) -> list[list[str]]:
     """Return the main results: a row of shared headings, a row of titles, and a row for each group."""
     simulated = [_SIMULATED] if any(group.is_simulated for group in groups) else []
     best = _best_columns(groups, only_monitored=True)
@@ -178,23 +178,23 @@ def summary_rows(groups: Sequence[Group], metrics: int = 2) -> list[list[str]]:
     return rows
 
 
-def terminal_table(groups: Sequence[Group]) -> str:
+def terminal_table(groups: Sequence[SeedGroup]) -> str:
     """Return a narrow table of the groups, and lines with the best of them."""
     return "\n".join([table(summary_rows(groups)), *map(printable, [*notes(groups), *_best_groups(groups)])])
 
 
-def _tuned_keys(groups: Sequence[Group]) -> list[str]:
+def _tuned_keys(groups: Sequence[SeedGroup]) -> list[str]:
     return list(dict.fromkeys(key for group in groups for key in group.runs[0].tuning.values))
 
 
-def _tuned_cell(group: Group, key: str) -> str:
+def _tuned_cell(group: SeedGroup, key: str) -> str:
     run = group.runs[0]
     if key in run.tuning.values:
         return as_text(run.tuning.values[key]) + (EDGE_MARK if key in run.tuning.edges else "")
     return "-" if run.config.get(key) is None else f"{as_text(run.config[key])} (fixed)"
 
 
-def _best_groups(groups: Sequence[Group]) -> Iterator[str]:
+def _best_groups(groups: Sequence[SeedGroup]) -> Iterator[str]:
     """Yield the group with the best mean for each metric whose direction is known, which excludes a user's own."""
     if len({group.runs[0].split for group in groups}) > 1:
         return
@@ -210,7 +210,7 @@ def _best_groups(groups: Sequence[Group]) -> Iterator[str]:
             yield f"{word} mean {'test' if is_tested else split_of(groups)} {name}: {', '.join(winners)}"
 
 
-def _first_mean(group: Group, name: str, models: dict[str, str]) -> tuple[float, str] | None:
+def _first_mean(group: SeedGroup, name: str, models: dict[str, str]) -> tuple[float, str] | None:
     """Return and describe the mean of a metric for the first of the models, given by prefix, that a group has."""
     for prefix, model in models.items():
         mean, _, count = statistic(group, prefix + name)
@@ -225,7 +225,7 @@ def printable(text: str) -> str:
     return text if text.isprintable() else ascii(text)
 
 
-def run_rows(groups: Sequence[Group]) -> list[list[str]]:
+def run_rows(groups: Sequence[SeedGroup]) -> list[list[str]]:
     """Return the header and a row for each run."""
     costs = [*_target_columns(groups), _SPEED, *_time_columns(groups), _BYTES]
     columns = [*_SIZE, *_model_columns(groups), *costs, _ERROR, _LOST]
@@ -257,17 +257,17 @@ def _latest(run: RunData) -> dict[str, Any]:
     }
 
 
-def _left_out(group: Group) -> str:
+def _left_out(group: SeedGroup) -> str:
     states = Counter(run.state for run in group.runs if run.state != FINISHED)
     return ", ".join(f"{count} {state}" for state, count in states.items())
 
 
-def _count(group: Group) -> str:
+def _count(group: SeedGroup) -> str:
     left_out = _left_out(group)
     return f"{len(group.finished)} of {len(group.runs)} ({left_out})" if left_out else str(len(group.runs))
 
 
-def _mean_and_deviation(group: Group, column: Column) -> str:
+def _mean_and_deviation(group: SeedGroup, column: Column) -> str:
     mean, std, count = statistic(group, column.key)
     missed = sum(results(run).get(column.key) == _NOT_REACHED for run in group.finished)
     if mean is None:
@@ -322,7 +322,7 @@ def curves_csv(runs: Sequence[RunData]) -> bytes:
     return _csv(rows, first_keys=("run", "variant", "seed", "step"))
 
 
-def groups_csv(groups: Sequence[Group]) -> bytes:
+def groups_csv(groups: Sequence[SeedGroup]) -> bytes:
     """Return a row for each group with its settings, and mean, deviation and count of its results."""
     rows = []
     columns = [*_model_columns(groups), _ERROR, *_time_columns(groups), _BYTES, _SPEED, *_target_columns(groups)]

@@ -14,8 +14,8 @@ from matplotlib.ticker import MaxNLocator, PercentFormatter
 from gosgd.launch.report import axes
 from gosgd.launch.report.axes import Axes, Figure
 from gosgd.launch.report.curves import curve_of, evaluation_curve
-from gosgd.launch.report.groups import Group
-from gosgd.launch.report.run_reader import Line, RunData, value_of
+from gosgd.launch.report.groups import SeedGroup
+from gosgd.launch.report.run_reader import MetricsLine, RunData, value_of
 from gosgd.launch.report.timeline_chart import draw_timeline
 
 _MOST_RUNS = 6
@@ -36,7 +36,7 @@ class WorkerChart(NamedTuple):
     has_data: Callable[[RunData], object]
     columns: int = 1
 
-    def figures(self, groups: Sequence[Group]) -> list[Figure]:
+    def figures(self, groups: Sequence[SeedGroup]) -> list[Figure]:
         """Draw all runs. Of many runs, draw the first one of the first groups."""
         by_group = [[run for run in group.runs if self.has_data(run)] for group in groups]
         runs = [run for own in by_group for run in own]
@@ -116,7 +116,7 @@ def _split(run: RunData, parts: Axes, speeds: Axes, waits: Axes) -> None:
 
 def _stack_parts(axis: Axes, run: RunData) -> None:
     """Stack the parts of the steps that have lines of metrics. A worker without a line took no part in that step."""
-    steps: dict[int, dict[int, Line]] = defaultdict(dict)
+    steps: dict[int, dict[int, MetricsLine]] = defaultdict(dict)
     for rank, lines in run.workers.items():
         for line in lines:
             if value_of(line, "exchange.part") is not None:
@@ -132,7 +132,7 @@ def _stack_parts(axis: Axes, run: RunData) -> None:
     axis.stackplot(times, parts, colors=[_style(run, rank)["color"] for rank in run.workers], alpha=0.7, step="pre")
 
 
-def _waiting_share(before: Line, after: Line) -> float:
+def _waiting_share(before: MetricsLine, after: MetricsLine) -> float:
     """The fraction of the time between two lines in which a worker waited for sums; NaN across a restart."""
     waited = [value_of(line, "exchange.waited_s") for line in (before, after)]
     if None in waited or waited[1] < waited[0] or after["time"] == before["time"]:

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from typing import IO
 
 from gosgd.gossip.communication.membership.host_members import JobMembers
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.launch.errors import DONE
 from gosgd.launch.process_setup import DETACHED
 from gosgd.launch.supervisor.job_spec import JobSpec
@@ -46,10 +46,10 @@ class Background(SupervisorCallback):
     def follow(self, plan: JobSpec) -> None:
         """Name the job before it starts."""
         self._directory = plan.directory
-        if plan.method_kind.survives_any_loss:
+        if plan.method_traits.survives_any_loss:
             os.environ[DETACHED] = str(os.getpid())
 
-    def prepare(self, job: JobDirectory) -> None:
+    def prepare(self, job: ShmDirectory) -> None:
         self._members = JobMembers(job)
 
     def poll(self, workers: Sequence[WorkerProcess]) -> None:

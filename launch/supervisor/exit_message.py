@@ -5,7 +5,7 @@ from __future__ import annotations
 import signal
 from collections.abc import Sequence
 
-from gosgd.launch.errors import DONE, RunFailedError, say
+from gosgd.launch.errors import DONE, RunFailedError, print_message
 from gosgd.launch.supervisor.job_spec import JobSpec
 from gosgd.launch.supervisor.progress import format_summary
 
@@ -26,7 +26,7 @@ def describe_ranks(ranks: Sequence[int]) -> str:
 
 def report_interrupted_start(interrupted: int) -> int:
     """Report a signal that was received before the job was created. Returns the exit code."""
-    say("interrupted before any worker was started")
+    print_message("interrupted before any worker was started")
     return _code(interrupted)
 
 
@@ -54,19 +54,19 @@ def report_end(plan: JobSpec, step: int, others: Sequence[int], interrupted: int
     remaining = f"{describe_ranks(others)} of another launcher"
     if interrupted:
         after = f"the job continues with {remaining}" if others else "continue with --resume auto"
-        say(f"interrupted after step {step}; {after} (run directory {directory.path})")
+        print_message(f"interrupted after step {step}; {after} (run directory {directory.path})")
         for reason in unsaved:
-            say(reason)
+            print_message(reason)
         return 128 + interrupted if unsaved else _code(interrupted)
     if summary is None and others:
         print(f"done; {remaining} will write {directory.summary}")
         return DONE
     if summary is None:
-        stopped = not plan.method_kind.ends_with_final_model(complete=step >= plan.known_steps())
+        stopped = not plan.method_traits.ends_with_final_model(complete=step >= plan.known_steps())
     else:
         stopped = summary["interrupted"]
     if stopped:
-        say(
+        print_message(
             f"stopped after step {step} because a worker received a signal; continue with --resume auto (run directory"
             f" {directory.path})"
         )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.launch.diagnosis.rank_state import HostDiagnosis
 from gosgd.launch.supervisor.job_spec import JobSpec
 from gosgd.utils.errors import UserError
@@ -35,15 +35,15 @@ class JobMembership:
         servers: number of server processes that this launcher runs.
     """
 
-    def __init__(self, plan: JobSpec, running: JobDirectory | None = None, added: int = 0) -> None:
+    def __init__(self, plan: JobSpec, running: ShmDirectory | None = None, added: int = 0) -> None:
         self._plan = plan
         self._running = running
         self._added = added
-        self._job: JobDirectory | None = None
+        self._job: ShmDirectory | None = None
         self.ranks: Sequence[int] = range(plan.workers) if running is None else []
-        self.servers = plan.method_kind.servers if running is None else 0
+        self.servers = plan.method_traits.servers if running is None else 0
 
-    def enter(self) -> JobDirectory:
+    def enter(self) -> ShmDirectory:
         """Create the shared-memory directory and the run directory, or reserve ranks in the running job.
 
         Raises:
@@ -54,12 +54,12 @@ class JobMembership:
             self._job = self._running
             self.ranks = self._reserve(self._running)
         else:
-            self._job = JobDirectory.create(plan.limits.max_workers, plan.workers)
+            self._job = ShmDirectory.create(plan.limits.max_workers, plan.workers)
             plan.prepare_directory()
             plan.directory.write_job_file(self._job)
         return self._job
 
-    def _reserve(self, job: JobDirectory) -> list[int]:
+    def _reserve(self, job: ShmDirectory) -> list[int]:
         """Lock free ranks, so that launchers which join at the same time get different ranks."""
         ranks: list[int] = []
         try:

@@ -7,8 +7,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
-from gosgd.gossip.runtime.kinds.base import Kind
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
+from gosgd.gossip.runtime.traits.base import MethodTraits
 from gosgd.trainers.run_files.run_directory import RunDirectory
 
 
@@ -79,7 +79,7 @@ class JobSpec(ABC):
 
     Attributes:
         directory: gets the logs and events, and the summary of the last worker.
-        method_kind: how the processes of the exchange method are started and restarted.
+        method_traits: how the processes of the exchange method are started and restarted.
         workers: number of workers with which the job starts.
         resume: whether the workers continue from checkpoints.
         accelerators: whether the workers may use accelerators, whose drivers do not work in a forked process.
@@ -91,7 +91,7 @@ class JobSpec(ABC):
     """
 
     directory: RunDirectory
-    method_kind: Kind
+    method_traits: MethodTraits
     limits: Limits
     workers: int
     resume: bool = False
@@ -102,7 +102,7 @@ class JobSpec(ABC):
     shared_memory: int = 0
     environment: Mapping[str, str] = field(default_factory=dict)
 
-    def liveness_reports(self, directory: JobDirectory) -> LivenessReports | None:
+    def liveness_reports(self, directory: ShmDirectory) -> LivenessReports | None:
         """Return the reports that the supervisors exchange for their workers, if the workers rely on them."""
         return None
 

@@ -21,7 +21,7 @@ from tqdm import tqdm
 from typing_extensions import Self
 
 from gosgd.gossip.communication.membership.job_view import JobView
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.launch.output import figure_format, number, table
 from gosgd.launch.supervisor.job_spec import JobSpec
 from gosgd.launch.supervisor.new_metrics import NewMetrics
@@ -45,7 +45,7 @@ class ProgressBar:
         workers: number of workers on this host, whose steps are shown; all by default.
     """
 
-    def __init__(self, plan: JobSpec, job: JobDirectory, workers: int | None = None) -> None:
+    def __init__(self, plan: JobSpec, job: ShmDirectory, workers: int | None = None) -> None:
         self._plan = plan
         self._workers = workers or plan.workers
         self._where = "" if self._workers == plan.workers else " on this host"
@@ -67,7 +67,7 @@ class ProgressBar:
         self._stop = threading.Event()
         self._thread: threading.Thread | None = None
 
-    def follow(self, job: JobDirectory) -> None:
+    def follow(self, job: ShmDirectory) -> None:
         """Show another job directory, after a restart of all workers."""
         self._view = JobView.open(job)
         self._history.clear()
@@ -110,7 +110,7 @@ class ProgressBar:
                 self._evaluation = line
 
     def _position(self) -> int:
-        completed = self._plan.method_kind.completed_steps(self._view, self._workers, self._plan.workers)
+        completed = self._plan.method_traits.completed_steps(self._view, self._workers, self._plan.workers)
         return min(completed, self._total) if self._total else completed
 
     def _samples_per_second(self, now: float) -> float:
@@ -151,7 +151,7 @@ class ProgressBar:
             self.say(", ".join(filter(None, parts)))
             return
         tests = [f"test {metric}" for metric in _test_metrics(latest)]
-        job = f"{self._plan.method_kind.method} x{self._workers}{self._where}"
+        job = f"{self._plan.method_traits.method} x{self._workers}{self._where}"
         parts = [self._describe_time(now, position), loss, *tests[:1], speed, *tests[1:], age, job]
         self._bar.ncols = columns = _columns()
         self._bar.bar_format = bar_format(step, steps, parts, columns)

@@ -8,7 +8,7 @@ import signal
 import time
 from pathlib import Path
 
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.runtime.job import JOB
 from gosgd.launch.process_setup import GRACE, SUPERVISOR
 from gosgd.launch.supervisor.fork_server import ForkServer, ProcessSpec
@@ -85,7 +85,7 @@ class WorkerProcess:
         self,
         rank: int | None,
         plan: JobSpec,
-        job: JobDirectory,
+        job: ShmDirectory,
         fork_server: ForkServer,
         placement: Placement | None = None,
     ) -> None:
@@ -110,7 +110,7 @@ class WorkerProcess:
         """Whether the process had not ended at the last `poll`."""
         return self.pid is not None
 
-    def reassign(self, plan: JobSpec, job: JobDirectory, due: float) -> None:
+    def reassign(self, plan: JobSpec, job: ShmDirectory, due: float) -> None:
         """Schedule a start in a new job, regardless of the previous process."""
         self._plan = plan
         self._job = job

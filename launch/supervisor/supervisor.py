@@ -19,11 +19,11 @@ from typing import Any, NamedTuple, NoReturn
 import torch
 
 from gosgd.gossip.communication.membership.job_view import JobView
-from gosgd.gossip.communication.membership.member import Member
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.member import WorkerId
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.runtime.health.recovery import reported_divergence
-from gosgd.gossip.runtime.kinds.base import Failure, JobCannotContinueError, Reaction
 from gosgd.gossip.runtime.lifecycle.shared_memory_space import make_room
+from gosgd.gossip.runtime.traits.base import Failure, JobCannotContinueError, Reaction
 from gosgd.launch.diagnosis.crashes import Crashes
 from gosgd.launch.diagnosis.hang_watch import HangWatch
 from gosgd.launch.diagnosis.local_ranks import StackFiles
@@ -71,7 +71,7 @@ class SupervisorCallback:
     def follow(self, plan: JobSpec) -> None:
         """Take note of the job, before its directories exist."""
 
-    def prepare(self, job: JobDirectory) -> None:
+    def prepare(self, job: ShmDirectory) -> None:
         """Prepare for a job. This is called before the workers start, and before all of them restart."""
 
     def poll(self, workers: Sequence[WorkerProcess]) -> None:
@@ -103,7 +103,7 @@ class Supervisor:
         self._membership = JobMembership(plan) if membership is None else membership
         self._interruption = Interruption()
         self._not_restarted: list[WorkerProcess] = []
-        self._failed_members: set[Member] = set()
+        self._failed_members: set[WorkerId] = set()
         self._unsaved: list[str] = []
         self._refused = False
         self._patience = Patience.from_environment()
@@ -161,7 +161,7 @@ class Supervisor:
         if self.plan.shared_memory:  # the check of the job has warned if this is the temporary directory
             make_room(self.plan.shared_memory, self._job)
         self._view = JobView.open(self._job)
-        self._started: list[Member] = []
+        self._started: list[WorkerId] = []
         self._patience = Patience.from_environment(overload(len(self._membership.ranks)))
         self._hangs = HangWatch(self._job, self._stacks, self._patience)
 
@@ -274,7 +274,7 @@ class Supervisor:
             self._continue_without_founder(rank)
 
     def _continue_without_founder(self, rank: int) -> None:
-        if not self.plan.method_kind.continue_without_founder(self._job, rank):
+        if not self.plan.method_traits.continue_without_founder(self._job, rank):
             self._interruption.record(signal.SIGTERM)
 
     def _has_final_model(self) -> bool:
@@ -316,7 +316,7 @@ class Supervisor:
             has_final_model=self._has_final_model(),
         )
         try:
-            reaction = self.plan.method_kind.react(situation)
+            reaction = self.plan.method_traits.react(situation)
         except JobCannotContinueError as error:
             raise self._run_failed(servers[0] if servers else first, str(error)) from None
         if reaction is Reaction.FINISH:
@@ -353,7 +353,7 @@ class Supervisor:
         """Restart all workers from the newest step of which all have a checkpoint, or from the beginning."""
         policy = self._workers[0].restart_policy
         now = time.monotonic()
-        ends = f"a {self.plan.method_kind.method} job cannot continue without it"
+        ends = f"a {self.plan.method_traits.method} job cannot continue without it"
         delay = policy.failed(now, self._progress.step())
         if delay is None:
             raise self._run_failed(failure, f"{ends}, and {self._no_restart_left()}")
@@ -401,7 +401,7 @@ class Supervisor:
         if member is None or member in self._failed_members:  # this process has not joined the job
             return False
         self._failed_members.add(member)
-        return failure.code < 0 and self._view.status(member).steps_made > 0
+        return failure.code < 0 and self._view.status(member).process_steps > 0
 
     def _no_restart_left(self) -> str:
         return f"no restart is left ({self.plan.setting('restarts')} = {self.plan.limits.restarts})"
@@ -412,7 +412,7 @@ class Supervisor:
 
     def _is_dispensable(self, process: WorkerProcess) -> bool:
         """Return whether the job can continue, or has ended, without this process."""
-        if not self.plan.method_kind.can_spare_a_worker():
+        if not self.plan.method_traits.can_spare_a_worker():
             return False
         others_train = any(not other.done for other in self._workers if other is not process)
         return others_train or self._has_final_model()
@@ -474,14 +474,14 @@ class Supervisor:
         codes: dict[WorkerProcess, int | None] = dict.fromkeys(running)
         for process in running:
             process.terminate()
-        began = time.monotonic()
+        start_time = time.monotonic()
         repeated = self._interruption.repeated
         told = False
-        while running and time.monotonic() - began < timeout_s and self._interruption.repeated == repeated:
+        while running and time.monotonic() - start_time < timeout_s and self._interruption.repeated == repeated:
             time.sleep(0.02)
             codes |= {process: process.poll() for process in running}
             running = [process for process in running if codes[process] is None]
-            if running and self.interrupted and not told and time.monotonic() - began > _STOP_MESSAGE_S:
+            if running and self.interrupted and not told and time.monotonic() - start_time > _STOP_MESSAGE_S:
                 told = True
                 names = ", ".join(process.name for process in running)
                 self._progress.say(

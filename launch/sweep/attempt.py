@@ -14,9 +14,9 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from gosgd.launch.errors import DONE, FAILED, RunDivergedError, RunFailedError, report
-from gosgd.launch.jobs.yaml_program import YamlProgram
+from gosgd.launch.jobs.yaml_definition import YamlJobDefinition
 from gosgd.launch.process_setup import PR_SET_PDEATHSIG, prctl, restore_python_path
-from gosgd.launch.rendezvous.launch_targets import Place, launch
+from gosgd.launch.rendezvous.launch_targets import LaunchTarget, launch
 from gosgd.launch.sweep.runs import State, SweepRun, locked
 from gosgd.utils.errors import UserError
 
@@ -51,7 +51,10 @@ def _train(run: SweepRun) -> None:
     sys.argv = ["gosgd", "train", str(run.job_file), "--resume", "auto"]  # env.json records how to repeat the run
     try:
         run.record_start()
-        launch(lambda: YamlProgram(config=str(run.job_file), overrides=[], workers=None, resume="auto"), Place())
+        launch(
+            lambda: YamlJobDefinition(config=str(run.job_file), overrides=[], workers=None, resume="auto"),
+            LaunchTarget(),
+        )
     except Exception as error:
         report(error)
         reason = str(error) if isinstance(error, UserError | RunFailedError) else repr(error)

@@ -15,7 +15,7 @@ from gosgd.launch.jobs.yaml_plan import build_components, make_plan
 from gosgd.launch.sweep.combinations import errors_of_run
 from gosgd.launch.sweep.folder import SweepEntry
 from gosgd.launch.sweep.runs import SweepRun, identity
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.utils.errors import UserError
 
 
@@ -50,7 +50,7 @@ def check_runs(entries: Sequence[SweepEntry], most_gpus: int, on_this_host: bool
     return list(checked.values())
 
 
-def _checked_settings(run: Run) -> str:
+def _checked_settings(run: RunConfig) -> str:
     """Return what the check depends on. The seed matters only if it divides the data, where a shard can be empty."""
     if getattr(run.data, "partition", None) is None:
         run = run.model_copy(update={"seed": 0})
@@ -70,7 +70,7 @@ def _check(entry: SweepEntry, most_gpus: int, on_this_host: bool, printed: set[s
     return Resources(cpus, memory_of(run, components, workers, gpus > 0), gpus)
 
 
-def _gpus_of(run: Run, most: int) -> int:
+def _gpus_of(run: RunConfig, most: int) -> int:
     if run.run.device == "cpu" or not most:
         return 0
     processes = run.run.workers * run.train.processes

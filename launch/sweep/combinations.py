@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from gosgd.configs.inheritance import merged as merged
-from gosgd.configs.loader import Loaded, bundled_sweeps, dump_value, flatten, read_document, validate
+from gosgd.configs.loader import LoadedConfig, bundled_sweeps, dump_value, flatten, read_document, validate
 from gosgd.configs.overrides import override
 from gosgd.configs.yaml_document import Document, parse
 from gosgd.launch.process_setup import add_working_directory_to_path
@@ -26,7 +26,7 @@ from gosgd.launch.report.local_models import LOCAL
 from gosgd.launch.report.run_reader import Tuning
 from gosgd.launch.report.target import Target
 from gosgd.launch.sweep.values import MOST_RUNS, Axis, parse_axis
-from gosgd.trainers.config import Run, evaluates_local_models
+from gosgd.trainers.config import RunConfig, evaluates_local_models
 from gosgd.trainers.torch_settings.rng_state import seed_all
 from gosgd.utils.errors import ConfigError, KeyPath, UserError, describe, dotted, suggestion
 
@@ -58,14 +58,14 @@ class Combination:
     """
 
     name: str
-    loaded: Loaded[Run]
+    loaded: LoadedConfig[RunConfig]
     settings: Settings = field(default_factory=dict)
     variant: str | None = None
     target: Target | None = None
     lacks_eval_every: bool = False
     tests_best_model: bool = False
     search: Search | None = None
-    alternatives: Sequence[Loaded[Run]] = ()
+    alternatives: Sequence[LoadedConfig[RunConfig]] = ()
     tuning: Tuning = field(default_factory=Tuning)
 
 
@@ -185,13 +185,13 @@ class _SweepFile:
 
     def __init__(self, source: str, target: Target | None) -> None:
         file = source if Path(source).is_file() else bundled_sweeps().get(source, source)
-        self._path, self._text, self._document = read_document(file, Run)
+        self._path, self._text, self._document = read_document(file, RunConfig)
         self._target = target or self._read_target()
         self._job = self._base()
         own = {key: value for key, value in self._document.data.items() if key not in _SWEEP_KEYS}
         for key in own:
-            if key.partition(".")[0] not in Run.model_fields:
-                known = [*_SWEEP_KEYS, *Run.model_fields]
+            if key.partition(".")[0] not in RunConfig.model_fields:
+                known = [*_SWEEP_KEYS, *RunConfig.model_fields]
                 hint = suggestion(key, known) or f", expected one of {', '.join(known)}"
                 raise ConfigError(f"{self._place((key,))}: {key}: got an unknown key{hint}")
         self._change(self._job, own, ())
@@ -259,7 +259,7 @@ class _SweepFile:
         asks_for_validation = any(axis.key == _SPLIT and "validation" in value for axis, value in values)
         reports_test = self._tunes and not is_trial and not asks_for_validation
         with errors_of_run(name):
-            loaded = validate(self._path, self._text, job, Run)
+            loaded = validate(self._path, self._text, job, RunConfig)
             run = loaded.config
             tests_best_model = reports_test and run.train.monitor is not None
             implied = self._implied_by_target(run, is_trial)
@@ -269,11 +269,11 @@ class _SweepFile:
                 implied[_SPLIT] = "test"
             for key, value in implied.items():
                 _assign(job, key, value, str(self._path))
-                loaded = validate(self._path, self._text, job, Run)
+                loaded = validate(self._path, self._text, job, RunConfig)
         lacks_eval_every = "eval_every" not in run.run.model_fields_set
         return Combination(name, loaded, settings, variant, self._target, lacks_eval_every, tests_best_model)
 
-    def _implied_by_target(self, run: Run, is_trial: bool) -> dict[str, str]:
+    def _implied_by_target(self, run: RunConfig, is_trial: bool) -> dict[str, str]:
         if self._target is None or not self._target.metric.startswith(LOCAL):
             # Evaluating every local model can cost more than the training, and cannot change the selection.
             return {"run.eval_local": "null"} if is_trial and run.run.eval_local else {}
@@ -298,7 +298,7 @@ class _SweepFile:
             raise self._error(("base",), base, "a YAML file or the name of a recipe")
         beside = self._path.parent / base
         try:
-            return read_document(beside if beside.is_file() else base, Run)[2]
+            return read_document(beside if beside.is_file() else base, RunConfig)[2]
         except ConfigError as error:
             raise ConfigError(f"{self._place(('base',))}: base: {error}") from None
 
@@ -338,7 +338,7 @@ def _copy(document: Document) -> Document:
 def _assign(job: Document, key: str, value: str, place: str | None) -> None:
     """Apply an override. If it comes from a file, errors name its line."""
     before = dict(job.places)
-    override(job, f"{key}={value}", Run)
+    override(job, f"{key}={value}", RunConfig)
     if place is not None:
         for path, _ in job.places.items() - before.items():
             job.set_place(path, place)

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from gosgd.launch.errors import DONE, FAILED, say
+from gosgd.launch.errors import DONE, FAILED, print_message
 from gosgd.launch.output import table
 from gosgd.launch.report.target import Target
 from gosgd.launch.supervisor.fork_server import ForkServer
@@ -39,7 +39,7 @@ def run_here(given: Namespace) -> int:
             )
 
         def train(place: SweepFolder, entries: Sequence[SweepEntry], runs: Sequence[CheckedRun]) -> int:
-            say(_describe(place, entries))
+            print_message(_describe(place, entries))
             return Scheduler(fork_server, machine, given.parallel).train(runs, len(entries))
 
         return run_sweep(folder, wanted, lambda entries: check_runs(entries, gpus), train, given.dry_run)
@@ -73,19 +73,21 @@ def run_sweep(folder: SweepFolder, wanted: Sequence[Combination], check: Check, 
         with tuning.prepared(entries):
             interrupted = train(tuning, entries, runs) if runs else 0
             if interrupted is None:
-                say(f"these are the trials of tune; when they have ended, run the same command again for {following}")
+                print_message(
+                    f"these are the trials of tune; when they have ended, run the same command again for {following}"
+                )
                 return DONE
             update_comparison(tuning.path, plots=False)
             if interrupted:
-                say("run the same command again to continue the sweep")
+                print_message("run the same command again to continue the sweep")
                 return 128 + interrupted
             wanted, folder.tuning_failures = select(wanted, read_runs([tuning.path]))
-        say(_describe(tuning, entries))
+        print_message(_describe(tuning, entries))
         for failure in folder.tuning_failures:
-            say(failure)
+            print_message(failure)
         if not wanted:
             if folder.listed_runs():
-                say(f"the tables in {folder.path} are still those of an earlier command")
+                print_message(f"the tables in {folder.path} are still those of an earlier command")
             return FAILED
     return _train_and_compare(folder, wanted, check, train, dry_run)
 
@@ -102,7 +104,9 @@ def _train_and_compare(
         interrupted = train(folder, entries, runs) if runs else 0
         if interrupted is None:
             if monitored:
-                say("when the runs have ended, run the same command again to evaluate their best models on test data")
+                print_message(
+                    "when the runs have ended, run the same command again to evaluate their best models on test data"
+                )
             return DONE
         if not interrupted:
             for run in monitored:
@@ -125,15 +129,15 @@ def compare(folder: SweepFolder, entries: Sequence[SweepEntry]) -> int:
     print("", _describe(folder, entries), *filter(Path.exists, files), sep="\n", flush=True)
     states = {entry.run.name: entry.run.state() for entry in entries}
     if others := [run.name for run in folder.runs() if run.name not in states and run.has_begun]:
-        say(
+        print_message(
             f"the comparison leaves out {counted(len(others), 'run')} that an earlier sweep command started in this"
             f" directory ({listed(others)})"
         )
     for state in (State.DIVERGED, State.FAILED):
         if names := [name for name in states if states[name] is state]:
-            say(f"{state.value}: {listed(names)}")
+            print_message(f"{state.value}: {listed(names)}")
     if not all(state.is_final for state in states.values()):
-        say("run the same command again to continue the sweep")
+        print_message("run the same command again to continue the sweep")
     return DONE if set(states.values()) == {State.FINISHED} and not folder.tuning_failures else FAILED
 
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from gosgd.configs.loader import Loaded
-from gosgd.gossip.communication.membership.member import Member
-from gosgd.launch.errors import say
+from gosgd.configs.loader import LoadedConfig
+from gosgd.gossip.communication.membership.member import WorkerId
+from gosgd.launch.errors import print_message
 from gosgd.launch.jobs.load_config import import_custom_components, locate_errors
 from gosgd.launch.sweep.combinations import Combination, errors_of_run
 from gosgd.launch.sweep.runs import State, SweepRun
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.evaluation.final_evaluation import evaluate_final_model
 from gosgd.trainers.evaluation.trained_model import TrainedModel
 from gosgd.trainers.local_step.train_step import step_count, training_batches
@@ -38,11 +38,11 @@ def with_learning_curves(combinations: Sequence[Combination]) -> list[Combinatio
     return completed
 
 
-def _steps_of_epochs(loaded: Loaded[Run]) -> int:
+def _steps_of_epochs(loaded: LoadedConfig[RunConfig]) -> int:
     run = loaded.config
     import_custom_components(loaded)
     with locate_errors(loaded, "data"):
-        return step_count(run, training_batches(run, data_of_run(run, None), Member(0, 0), run.run.workers))
+        return step_count(run, training_batches(run, data_of_run(run, None), WorkerId(0, 0), run.run.workers))
 
 
 def evaluate_best_on_test(run: SweepRun) -> None:
@@ -52,5 +52,5 @@ def evaluate_best_on_test(run: SweepRun) -> None:
     with errors_of_run(run.name):
         result = evaluate_final_model(TrainedModel(run.directory, best=True), ["data.held_out=test"])
     for warning in result.warnings:
-        say(f"warning: {run.name}: {warning}")
+        print_message(f"warning: {run.name}: {warning}")
     run.record_best_on_test(result.metrics)

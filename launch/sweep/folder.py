@@ -17,17 +17,17 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from gosgd.configs.loader import Loaded, dump
-from gosgd.launch.errors import say
+from gosgd.configs.loader import LoadedConfig, dump
+from gosgd.launch.errors import print_message
 from gosgd.launch.jobs.file_digests import file_digests
-from gosgd.launch.jobs.program import with_directory
+from gosgd.launch.jobs.job_definition import with_directory
 from gosgd.launch.jobs.resources import with_periodic_checkpoints
 from gosgd.launch.report.run_reader import FIGURES, Tuning
 from gosgd.launch.report.target import Target
 from gosgd.launch.sweep.combinations import Combination, Settings
 from gosgd.launch.sweep.evaluations import with_learning_curves
 from gosgd.launch.sweep.runs import JOBS, SweepRun, identity, locked, write_text
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.summary_line import counted, listed
 from gosgd.trainers.run_files.run_directory import RESOLVED, RunDirectory, read_object
 from gosgd.utils import format_versions
@@ -50,7 +50,7 @@ class SweepEntry(NamedTuple):
 
     combination: Combination
     run: SweepRun
-    loaded: Loaded[Run]
+    loaded: LoadedConfig[RunConfig]
 
 
 class ListedRun(NamedTuple):
@@ -135,7 +135,7 @@ class SweepFolder:
             config = with_directory(config, str(run.directory.path.absolute()))
             entries.append(SweepEntry(combination, run, dataclasses.replace(combination.loaded, config=config)))
         if outdated:
-            say(
+            print_message(
                 f"{counted(len(outdated), 'run')} must train again after a change of"
                 f" {listed(sorted(set().union(*outdated)))}; if the change does not affect the results, pass"
                 " --ignore-changed-files"
@@ -149,7 +149,7 @@ class SweepFolder:
                 if not run.may_have_changed_midway():
                     found.setdefault(identity(run.config()), []).append(run)
             except ConfigError as error:
-                say(f"warning: cannot reuse the earlier run {run.name}: {error}")
+                print_message(f"warning: cannot reuse the earlier run {run.name}: {error}")
         return found
 
     @contextlib.contextmanager

@@ -14,7 +14,7 @@ from typing import Any
 from gosgd.configs.loader import load
 from gosgd.launch.jobs.file_digests import recorded_digests, with_changes
 from gosgd.launch.jobs.load_config import stored_config
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory, read_object
 from gosgd.utils.atomic_files import open_to_append, to_json, write_atomically
 
@@ -59,13 +59,13 @@ class SweepRun:
         """Whether a job has used the run directory."""
         return self.directory.resolved.is_file()
 
-    def config(self) -> Run:
+    def config(self) -> RunConfig:
         """Return the configuration with which the run has trained, or will train.
 
         Raises:
             UserError: it is invalid, or a later release wrote the run.
         """
-        return stored_config(self.directory) or load(self.job_file, [], Run).config
+        return stored_config(self.directory) or load(self.job_file, [], RunConfig).config
 
     def may_have_changed_midway(self) -> bool:
         """Return whether `gosgd train` may have resumed the run with other settings. It then stands for neither."""
@@ -73,7 +73,9 @@ class SweepRun:
             return False
         if not self.job_file.is_file():
             return self.directory.job_number() > 0
-        planned, stored = (identity(load(path, [], Run).config) for path in (self.job_file, self.directory.resolved))
+        planned, stored = (
+            identity(load(path, [], RunConfig).config) for path in (self.job_file, self.directory.resolved)
+        )
         # Only `config` gives the keys that an earlier release lacked their values of that time.
         return planned != stored and planned != identity(self.config())
 
@@ -129,7 +131,7 @@ class SweepRun:
         write_text(self._record, to_json(read_object(self._record) | entries, indent=2) + "\n")
 
 
-def identity(config: Run) -> str:
+def identity(config: RunConfig) -> str:
     """Return a text that is equal for equal configurations. The folder may have been moved."""
     return json.dumps(config.model_dump(mode="json", exclude={"run": {"dir"}}), sort_keys=True)
 

@@ -30,7 +30,7 @@ class Cluster(NamedTuple):
         return self.hosts > 1 and self.copies_per_step < FAST_LINK
 
 
-class Rule(NamedTuple):
+class Recommendation(NamedTuple):
     """One piece of advice. `situation` and `choice` are Markdown."""
 
     situation: str
@@ -39,23 +39,23 @@ class Rule(NamedTuple):
 
 
 RULES = [
-    Rule(
+    Recommendation(
         f"one host, or a network that can transfer at least {FAST_LINK} copies of the model per step",
         "`exchange: {method: balanced_sync}`, the default of `gosgd run` without `--listen`",
         lambda cluster: not cluster.has_slow_link,
     ),
-    Rule(
+    Recommendation(
         f"a slow network (under {FAST_LINK} model copies per step) and up to {MOST_DILOCO_HOSTS} hosts",
         "`exchange: {method: async_diloco}`, or `gosgd run --exchange method=async_diloco`",
         lambda cluster: cluster.has_slow_link and cluster.hosts <= MOST_DILOCO_HOSTS,
     ),
-    Rule(
+    Recommendation(
         f"a slow network (under {FAST_LINK} model copies per step) and more than {MOST_DILOCO_HOSTS} hosts",
         "GoSGD with int8 quantization: `exchange: {method: gosgd, rho: auto, wire_dtype: int8}`, or `gosgd run"
         " --exchange method=gosgd --exchange wire_dtype=int8`",
         lambda cluster: cluster.has_slow_link and cluster.hosts > MOST_DILOCO_HOSTS,
     ),
-    Rule(
+    Recommendation(
         "a slow network and N identical GPUs per host",
         "in addition, one worker per host: `train.replicate: N` (`train.shard: N` for a large model), or `gosgd run"
         " --group-size N`",
@@ -64,6 +64,6 @@ RULES = [
 ]
 
 
-def advice_for(cluster: Cluster) -> list[Rule]:
+def advice_for(cluster: Cluster) -> list[Recommendation]:
     """Return the rules that apply to a cluster."""
     return [rule for rule in RULES if rule.applies(cluster)]

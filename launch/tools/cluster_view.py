@@ -13,13 +13,13 @@ from gosgd.gossip.simulation.step_times import StepTimes
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.launch.jobs.cluster_prediction import Prediction, predict
 from gosgd.launch.output import table
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.utils.byte_sizes import size
 from gosgd.utils.errors import UserError
 
 
 def figures_of(
-    run: Run, exchange: MethodConfig | None, options: SimulateConfig, flat: FlatParameters | None
+    run: RunConfig, exchange: MethodConfig | None, options: SimulateConfig, flat: FlatParameters | None
 ) -> dict[str, Any]:
     """Return the entry `cluster` of `gosgd explain --json`. `exchange` is None for a method with custom code."""
     workers = run.run.workers

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from gosgd.launch.errors import DONE, say
+from gosgd.launch.errors import DONE, print_message
 from gosgd.launch.output import load_pyplot, number, table, write_here
 from gosgd.launch.process_setup import add_working_directory_to_path
 from gosgd.regularizers.analysis.binary_activations import binarized, relus, tune
@@ -155,11 +155,11 @@ def binary_accuracies(finished: CompletedRun, batches: Sequence[Batch], steps: i
     try:
         calls = probe(finished.model, {**relus(finished.model)}, batches[0][0][:2])
     except UserError as error:
-        say(f"binary activations are not analyzed: {error}")
+        print_message(f"binary activations are not analyzed: {error}")
         return []
     names = [name for name, made in calls.items() if len({output.shape[1] for _, output in made}) == 1]
     if shared := sorted(calls.keys() - names):
-        say(
+        print_message(
             f"cannot binarize the activation {', '.join(shared)}: layers of different widths use the same ReLU module,"
             " so the analysis skips it; give each layer its own nn.ReLU"
         )

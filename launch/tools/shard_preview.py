@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from gosgd.launch.output import number, table
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.base import Data, split_options
 from gosgd.trainers.data.custom.custom_dataset import reload_own_shard
 from gosgd.trainers.data.sampling.partitions import OwnConfig
@@ -16,7 +16,7 @@ _MOST_COLUMNS = 12
 _LARGEST_SHOWN = 3
 
 
-def describe_shards(run: Run, data: Data) -> str | None:
+def describe_shards(run: RunConfig, data: Data) -> str | None:
     """Return a table with one row for each worker, or None if the run has no partition."""
     partition = split_options(run.data).partition
     workers = run.run.workers

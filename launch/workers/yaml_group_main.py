@@ -13,7 +13,7 @@ from gosgd.launch.errors import DONE
 from gosgd.launch.process_setup import add_working_directory_to_path
 from gosgd.launch.workers.group_processes import run_in_group
 from gosgd.launch.workers.yaml_worker import start_reporter
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.replicated_trainer import follow_first_process
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.trainer import Worker
@@ -26,7 +26,7 @@ def main(arguments: Sequence[str]) -> NoReturn:
     def train(job: Job) -> int:
         start_reporter(job)
         add_working_directory_to_path()
-        run = load(resolved, overrides, Run).config
+        run = load(resolved, overrides, RunConfig).config
         directory = RunDirectory(Path(resolved).parent)
         if run.train.replicate > 1:
             follow_first_process(run, directory, job)

@@ -16,12 +16,12 @@ from gosgd.gossip.communication.queue.first_weights import JobOverError
 from gosgd.gossip.runtime.health.recovery import DivergedError
 from gosgd.gossip.runtime.job import Job
 from gosgd.launch.diagnosis.reporter import Reporter
-from gosgd.launch.errors import DONE, FAILED, INVALID_INPUT, UNSAVED, convert_path_errors, report, say
+from gosgd.launch.errors import DONE, FAILED, INVALID_INPUT, UNSAVED, convert_path_errors, print_message, report
 from gosgd.launch.process_setup import exit_on_signals, log_to_stderr
 from gosgd.launch.supervisor.job_spec import Command, JobSpec
 from gosgd.launch.supervisor.progress import ProgressBar, format_summary
 from gosgd.launch.workers.group_processes import group_processes
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.trainer import Worker
 from gosgd.utils.errors import ConfigError, UserError
@@ -39,17 +39,17 @@ def train_worker(config: str, overrides: Sequence[str], resume: bool) -> int:
             job = Job.from_environment()
     except UserError as error:
         return report(error)
-    run = load(config, overrides, Run).config
+    run = load(config, overrides, RunConfig).config
     return _train(run, RunDirectory(Path(config).parent), job, resume, overrides)[0]
 
 
-def train_under_torchrun(run: Run, directory: RunDirectory, job: Job, resume: bool, plan: JobSpec | None) -> int:
+def train_under_torchrun(run: RunConfig, directory: RunDirectory, job: Job, resume: bool, plan: JobSpec | None) -> int:
     """Train without a supervisor, and return the exit code. Rank 0 has the plan, and shows progress and results."""
     if plan is None:
         return _train(run, directory, job, resume)[0]
     view = JobView.open(job.directory)
     job = dataclasses.replace(job, server=("-m", "gosgd.launch.workers.server_main", str(directory.path)))
-    here = plan.method_kind.members_on_first_host(len(job.local_ranks), plan.workers)
+    here = plan.method_traits.members_on_first_host(len(job.local_ranks), plan.workers)
     with ProgressBar(plan, job.directory, here).in_background():
         code, completed = _train(run, directory, job, resume)
         if code != DONE or not completed:
@@ -63,7 +63,7 @@ def train_under_torchrun(run: Run, directory: RunDirectory, job: Job, resume: bo
             time.sleep(0.05)
     summary = directory.read_summary()  # the last worker has written it
     if summary is None and job.hosts is None:
-        say(
+        print_message(
             f"all workers have exited, but none of them wrote {plan.directory.summary}; you can continue with --resume"
             " auto"
         )
@@ -83,7 +83,7 @@ def start_reporter(job: Job) -> Reporter | None:
 
 
 def _train(
-    run: Run, directory: RunDirectory, job: Job, resume: bool, overrides: Sequence[str] = ()
+    run: RunConfig, directory: RunDirectory, job: Job, resume: bool, overrides: Sequence[str] = ()
 ) -> tuple[int, bool]:
     """Train. Returns the exit code, and whether training was completed."""
     worker: Worker | None = None
@@ -98,10 +98,10 @@ def _train(
     except JobOverError as error:
         logging.getLogger("gosgd").info("%s", error)
     except DivergedError as error:
-        say(str(error))
+        print_message(str(error))
         return FAILED, False
     except Exception as error:
-        trained = worker is not None and worker.exchange.status.steps_made > 0
+        trained = worker is not None and worker.exchange.status.process_steps > 0
         if reporter is not None and worker is not None and trained and in_users_code(error):
             reporter.note_error(error, worker.exchange.steps)
         if (trained and not isinstance(error, ConfigError)) or not is_mistake(error):
@@ -109,7 +109,7 @@ def _train(
         if job.supervised:
             traceback.print_exc()
         if job.supervised or job.directory.claim("said"):
-            say(message(error))
+            print_message(message(error))
         job.abort()
         return INVALID_INPUT, False
     unsaved = job.supervised and worker is not None and worker.unsaved

@@ -14,7 +14,7 @@ from support.remote_objects import until
 from benchmarks.common import evaluation_curves, report, train_command
 from benchmarks.faults import recovery_time, stopped_workers, stress, stress_workers
 from benchmarks.speed import exchange, memory, regularizers, slow_worker, trainer
-from gosgd.gossip.communication.membership.control_block import Member
+from gosgd.gossip.communication.membership.control_block import WorkerId
 from gosgd.gossip.communication.queue.message import MessageId
 
 ROOT = Path(__file__).parent.parent.parent
@@ -142,7 +142,7 @@ def test_stress_counts_torn_and_doubled_messages_of_members_that_are_killed(tmp_
     assert found["at the end"]["balanced"] and found["at the end"]["in flight"] == 0
     assert found["left in good order"] == 3
     assert "kills" in capsys.readouterr().out
-    message_id = MessageId(Member(5, 77), Member(0, 3), 123_456)
+    message_id = MessageId(WorkerId(5, 77), WorkerId(0, 3), 123_456)
     assert stress_workers.decoded(stress_workers.identity(message_id)) == message_id
 
 

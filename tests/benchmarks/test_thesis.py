@@ -15,7 +15,7 @@ from benchmarks.papers import __main__ as thesis
 from benchmarks.papers import consensus_readings, plots, recipe, recipe_runs, result_index, result_pages
 from gosgd.launch.jobs.resources import with_periodic_checkpoints
 from gosgd.launch.supervisor.fork_server import ForkServer
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 
 RESULTS = Path(__file__).parent.parent.parent / "docs" / "results"
 
@@ -33,7 +33,7 @@ def test_every_recipe_is_made_of_jobs(name, tmp_path):
             if wanted.measure == "consensus_ratio":
                 consensus_readings.Reading(**task.settings["reading"])
                 continue
-            settings = with_periodic_checkpoints(Run.model_validate(place.located(task, wanted.measure)))
+            settings = with_periodic_checkpoints(RunConfig.model_validate(place.located(task, wanted.measure)))
             assert settings.run.workers == task.workers
             if wanted.measure == "seconds":
                 assert settings.run.checkpoint_every == 0

@@ -5,13 +5,13 @@ from pathlib import Path
 import pytest
 from loader_schema import Schema
 
-from gosgd.configs import ConfigError, Loaded, load
+from gosgd.configs import ConfigError, LoadedConfig, load
 
 FIELDS = "name, model, exchange, extras, evaluator, train, dir, labels"
 """Of the schema."""
 
 
-def read(text: str | bytes, *overrides: str) -> Loaded[Schema]:
+def read(text: str | bytes, *overrides: str) -> LoadedConfig[Schema]:
     """Load `text` from a file run.yaml in the working directory."""
     Path("run.yaml").write_bytes(text.encode() if isinstance(text, str) else text)
     return load("run.yaml", overrides, Schema)

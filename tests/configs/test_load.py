@@ -11,7 +11,7 @@ from loading import FIELDS, mistake, read
 
 from gosgd.configs import ConfigError, Custom, dump, recipe_path, recipes
 from gosgd.configs import load as load
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 
 loader = importlib.import_module("gosgd.configs.loader")  # the package's `load` is the function
 
@@ -122,7 +122,7 @@ own_samples = [(0.0, 0)]
     ],
 )
 def test_an_override_drops_options_of_the_file_that_do_not_go_with_it(recipe: str, override: str, section: Any) -> None:
-    found: Any = load(recipe, [override], Run).data
+    found: Any = load(recipe, [override], RunConfig).data
     *path, last = override.partition("=")[0].split(".")
     for name in path:
         found = found[name]
@@ -132,7 +132,7 @@ def test_an_override_drops_options_of_the_file_that_do_not_go_with_it(recipe: st
 
 def test_overrides_that_exclude_each_other_are_refused() -> None:
     with pytest.raises(ValueError, match=r"train: got steps=100 and epochs=2.0, expected exactly one of them; set the"):
-        load("digits", ["train.steps=100", "train.epochs=2"], Run)
+        load("digits", ["train.steps=100", "train.epochs=2"], RunConfig)
 
 
 def test_an_option_on_the_command_line_is_not_dropped_if_another_component_is_selected_after_it() -> None:

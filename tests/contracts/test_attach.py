@@ -14,7 +14,7 @@ from support.workers import make_model
 from torch import nn
 
 import gosgd
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory, remove_stale, root
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory, remove_stale, root
 from gosgd.gossip.runtime.job import Job
 
 ROOT = Path(__file__).parent.parent.parent
@@ -263,7 +263,7 @@ def test_workers_whose_optimizer_makes_no_step_are_told_that_nothing_was_exchang
 
 
 def test_a_run_that_was_complete_before_its_resume_has_nothing_left_to_exchange(caplog):
-    directory = JobDirectory.create(2, 2)
+    directory = ShmDirectory.create(2, 2)
     directory.give_up(1)
     exchange = gosgd.build("gosgd", make_model("mlp"), job=Job(0, 2, 0, directory, supervised=False))
     exchange.start(20)

@@ -17,7 +17,7 @@ from support.remote_objects import RemoteError, answers, ask_all, process_state,
 from support.workers import Team, make_worker
 
 from gosgd.gossip.communication.membership.host_members import JobMembers
-from gosgd.gossip.communication.membership.member import Member
+from gosgd.gossip.communication.membership.member import WorkerId
 
 PATIENT = {"silence_s": 300}
 """A busy machine must not look like a frozen worker."""
@@ -116,7 +116,7 @@ def test_a_restarted_worker_and_a_further_one_get_weights_optimizer_and_schedule
     first.ask("plan", 3, "computes", "SIGKILL")
     second.ask("plan", 6, "has stepped", 2)
     begin(job.workers, "train", 10)
-    until(lambda: JobMembers(job.directory).status_of(Member(1, 0)).step == 6)
+    until(lambda: JobMembers(job.directory).status_of(WorkerId(1, 0)).step == 6)
     restarted = job.run(0)
     restarted.answer()
     restarted.begin("train", 10)
@@ -140,7 +140,7 @@ def test_a_worker_commits_its_sum_with_the_reports_that_a_new_worker_has_receive
     others[0].ask("plan", 6, "commits", "lose alone")
     others[0].ask("plan", 6, "has formed a group", "lose")  # in the next one, the new worker is the first with the sum
     begin(job.workers, "train", 10)
-    until(lambda: JobMembers(job.directory).status_of(Member(1, 0)).step == 6)
+    until(lambda: JobMembers(job.directory).status_of(WorkerId(1, 0)).step == 6)
     restarted = job.run(0)
     restarted.answer()
     restarted.begin("train", 10)
@@ -211,7 +211,7 @@ def test_a_worker_that_misses_the_last_note_of_another_does_not_report_a_second_
     job = team(2)
     first, second = job.workers
     job.ask("train", 2)
-    notes = JobMembers(job.directory).status_of(Member(1, 0))
+    notes = JobMembers(job.directory).status_of(WorkerId(1, 0))
     posted = notes.notes
     second.begin("close")
     until(lambda: notes.notes > posted)

@@ -21,7 +21,7 @@ from support.hosts import (
 from support.remote_objects import answers, ask_all, until
 
 from benchmarks.common.network_namespaces import network
-from gosgd.gossip.communication.membership.control_block import Member, State
+from gosgd.gossip.communication.membership.control_block import State, WorkerId
 from gosgd.gossip.communication.queue.mass import TOTAL, share_out
 
 pytestmark = [
@@ -127,7 +127,7 @@ def test_a_death_is_proven_by_those_who_share_the_host_and_mail_returns(hosts):
     ledger = job.ledger()
     assert (ledger.balanced, ledger.in_flight, ledger.lost) == (True, 0, share_out(3)[0])
     again = job.join(0)
-    assert again.ask("me") == Member(0, 1)
+    assert again.ask("me") == WorkerId(0, 1)
     assert there.ask("push", 0)
     until(lambda: again.ask("poll"))
     assert again.ask("state") == State.ACTIVE

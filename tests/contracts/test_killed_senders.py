@@ -52,7 +52,7 @@ class Counter(Worker):
 
     def made(self):
         view = self.exchange.view
-        return {member: view.status(member).steps_made for member in view.all_members()}
+        return {member: view.status(member).process_steps for member in view.all_members()}
 
 
 @pytest.mark.slow

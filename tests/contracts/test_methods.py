@@ -12,7 +12,7 @@ from torch import nn
 
 import gosgd
 from gosgd.gossip.communication.membership import control_block
-from gosgd.gossip.communication.membership.control_block import Member, State
+from gosgd.gossip.communication.membership.control_block import State, WorkerId
 from gosgd.gossip.communication.membership.host_members import JobMembers
 from gosgd.gossip.communication.queue.mass import MINT, TOTAL
 
@@ -201,7 +201,7 @@ def test_mass_fed_to_a_worker_that_dies_before_it_joins_comes_back(team):
     joiner = job.run(1)
     joiner.answer()
     joiner.begin("start")
-    until(lambda: job.audit().held.get(Member(1, 1)) == 0)
+    until(lambda: job.audit().held.get(WorkerId(1, 1)) == 0)
     joiner.kill()
     before = job.workers[0].ask("mass")
     job.workers[0].ask("steps", 250, 0.0, 0.001)
@@ -268,7 +268,7 @@ def test_a_stopped_joining_worker_does_not_keep_the_others_from_continuing_the_j
         worker.answer()
         worker.begin("start")
     view = JobMembers(job.directory)
-    until(lambda: all(view.open(Member(rank, 1))[control_block.STATE] == State.JOINING for rank in (0, 1)))
+    until(lambda: all(view.open(WorkerId(rank, 1))[control_block.STATE] == State.JOINING for rank in (0, 1)))
     stopped, other = job.workers
     stopped.signal(signal.SIGSTOP)
     third.kill()

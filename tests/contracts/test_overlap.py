@@ -11,7 +11,7 @@ from torch import nn
 
 import gosgd
 from gosgd.gossip.analysis.expected_error import expected, stationary
-from gosgd.gossip.analysis.simulator import Settings
+from gosgd.gossip.analysis.simulator import ConsensusSimConfig
 from gosgd.gossip.schedules import delayed_mixing
 
 M, D, LR = 3, 21, 0.2
@@ -217,7 +217,7 @@ def test_simulation_and_theory_of_the_consensus_error_follow_the_same_loop(case)
     updates = np.eye(steps * M).reshape(steps, M, -1)
     weights, _ = reference(case, steps, lambda step, w: updates[step], steps * M)
     errors = ((weights - weights.mean(1, keepdims=True)) ** 2).sum((1, 2))
-    simulation = config.simulation(Settings(M, steps * M, steps, dtype=np.float64))
+    simulation = config.simulation(ConsensusSimConfig(M, steps * M, steps, dtype=np.float64))
     for step in range(steps):
         simulation.step(step, updates[step][None])
         np.testing.assert_allclose(simulation.weights[0], weights[step], atol=1e-12)

@@ -25,7 +25,7 @@ from gosgd.regularizers.reve import reve_loss
 from gosgd.regularizers.shade import shade_loss
 from gosgd.regularizers.vcl import vcl_loss
 from gosgd.trainers.checkpoints.file_format import read
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.trainer import Worker
 
@@ -286,7 +286,7 @@ def test_a_resumed_run_equals_the_uninterrupted_one(job, monkeypatch):
     ends = []
     for parts in ([40], [17, 40]):
         for steps_, resume in zip(parts, (False, True), strict=False):
-            loaded = load(job / "job.yaml", [f"train.steps={steps_}", "run.workers=1"], Run)
+            loaded = load(job / "job.yaml", [f"train.steps={steps_}", "run.workers=1"], RunConfig)
             directory = RunDirectory(job / str(parts))
             directory.check(resume)
             directory.prepare(loaded, workers=1)

@@ -10,7 +10,7 @@ from support.workers import make_model, replayed
 
 import gosgd
 from gosgd.gossip.analysis.replay import Replay, read
-from gosgd.gossip.communication.membership.control_block import Member
+from gosgd.gossip.communication.membership.control_block import WorkerId
 from gosgd.gossip.runtime.trace import Recorder
 
 METHODS = {
@@ -100,7 +100,7 @@ def test_a_damaged_trace_is_named(tmp_path, text):
 
 def test_a_trace_with_vectors_of_objects_is_refused(tmp_path):
     """Their addresses would be bytes of the file."""
-    recorder = Recorder(tmp_path, Member(0, 0), False, {"dimension": 1, "dtype": "O"}, None)
+    recorder = Recorder(tmp_path, WorkerId(0, 0), False, {"dimension": 1, "dtype": "O"}, None)
     recorder.end(torch.zeros(2))
     with pytest.raises(ValueError, match="got vectors of object, expected floating-point numbers"):
         read(tmp_path)
@@ -126,7 +126,7 @@ def test_a_vector_is_stored_whole_though_the_system_takes_a_part_of_it_at_a_time
         def write(self, data):
             return super().write(data[:1000])
 
-    recorder = Recorder(tmp_path, Member(0, 0), False, {}, None)
+    recorder = Recorder(tmp_path, WorkerId(0, 0), False, {}, None)
     recorder._vectors.close()
     recorder._vectors = Part(tmp_path / "0-0.vectors", "w")
     recorder.end(torch.arange(1000.0))

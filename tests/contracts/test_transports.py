@@ -9,7 +9,7 @@ from support.device_members import OnGpu
 from support.members import Cluster, Processes, Threads
 from support.remote_objects import PATIENCE_S, answers, ask_all, until
 
-from gosgd.gossip.communication.membership.control_block import Member, State
+from gosgd.gossip.communication.membership.control_block import State, WorkerId
 from gosgd.gossip.communication.queue.mass import MINT, TOTAL, share_out
 
 ON_GPU = pytest.param(OnGpu, marks=pytest.mark.gpu)
@@ -184,7 +184,7 @@ def test_who_leaves_drains_its_inbox_and_hands_its_mass_to_who_stays(cluster):
     deliver_all([there, other])
     ledger = job.ledger()
     assert ledger.balanced
-    assert sorted(ledger.held) == [Member(1, 0), Member(2, 0)]
+    assert sorted(ledger.held) == [WorkerId(1, 0), WorkerId(2, 0)]
     assert sum(ledger.held.values()) == TOTAL
 
 
@@ -195,12 +195,12 @@ def test_unread_mail_returns_to_its_sender_when_the_receiver_dies(cluster):
     assert here.ask("push", 1)
     assert here.ask("remove_dead") == []
     job.kill(1)
-    assert here.ask("remove_dead") == [Member(1, 0)]
+    assert here.ask("remove_dead") == [WorkerId(1, 0)]
     assert here.ask("mass") == before
     assert here.ask("counters")["returned"] == 1
     assert here.ask("read_messages") == [(0, 1)], "returned messages are merged like others"
     ledger = job.ledger()
-    assert (ledger.held, ledger.in_flight, ledger.lost) == ({Member(0, 0): before}, 0, share_out(2)[1])
+    assert (ledger.held, ledger.in_flight, ledger.lost) == ({WorkerId(0, 0): before}, 0, share_out(2)[1])
 
 
 def test_mail_of_a_dead_sender_is_read_and_then_its_slots_are_discarded(cluster):
@@ -208,11 +208,11 @@ def test_mail_of_a_dead_sender_is_read_and_then_its_slots_are_discarded(cluster)
     here, there, other = job.found()
     assert here.ask("push", 1)
     job.kill(0)
-    assert other.ask("remove_dead") == [Member(0, 0)]
-    assert job.slots_of(Member(0, 0)) == 4, "one slot contains an unread message"
-    assert there.ask("remove_dead") == [Member(0, 0)]
+    assert other.ask("remove_dead") == [WorkerId(0, 0)]
+    assert job.slots_of(WorkerId(0, 0)) == 4, "one slot contains an unread message"
+    assert there.ask("remove_dead") == [WorkerId(0, 0)]
     assert there.ask("read_messages") == [(0, 1)]
-    assert job.slots_of(Member(0, 0)) == 0
+    assert job.slots_of(WorkerId(0, 0)) == 0
     assert other.ask("remove_dead") == [], "slots may be discarded by another member"
     assert job.ledger().balanced
 
@@ -224,7 +224,7 @@ def test_a_member_that_left_keeps_no_slots(cluster):
     here.ask("poll")
     assert there.ask("leave_once") is False
     here.ask("remove_dead")
-    assert job.slots_of(Member(1, 0)) == 0
+    assert job.slots_of(WorkerId(1, 0)) == 0
     assert here.ask("mass") == TOTAL
 
 
@@ -234,10 +234,10 @@ def test_a_restarted_member_is_new_and_gets_weights_from_the_first_message(clust
     job.kill(1)
     here.ask("remove_dead")
     again = job.join(1)
-    assert again.ask("me") == Member(1, 1)
+    assert again.ask("me") == WorkerId(1, 1)
     assert again.ask("mass") == 0
     again.ask("discover")
-    assert here.ask("discover") == [Member(1, 1)]
+    assert here.ask("discover") == [WorkerId(1, 1)]
     assert here.ask("choosable") == [], "it has no weights to average yet"
     assert here.ask("push", 1)
     assert again.ask("poll") == 1
@@ -279,7 +279,7 @@ def test_mail_of_a_member_that_lived_and_died_unnoticed_is_read(cluster):
     ledger = job.ledger()
     assert ledger.balanced
     assert ledger.in_flight == 0
-    assert job.slots_of(Member(1, 1)) == 0
+    assert job.slots_of(WorkerId(1, 1)) == 0
 
 
 def test_a_rank_is_taken_once(cluster):
@@ -295,7 +295,7 @@ def test_a_closed_member_counts_as_dead(cluster):
     job = cluster(2)
     here, there = job.found()
     there.ask("close")
-    assert here.ask("remove_dead") == [Member(1, 0)]
+    assert here.ask("remove_dead") == [WorkerId(1, 0)]
 
 
 @pytest.mark.slow
@@ -311,12 +311,12 @@ def test_parts_that_cannot_reach_each_other_go_on_apart_and_meet_again(cluster):
     assert there.ask("poll") == 1
     job.kill(3)
     assert here.ask("remove_dead") == [], "the death of an unreachable member is not proven"
-    assert beyond.ask("remove_dead") == [Member(3, 0)]
+    assert beyond.ask("remove_dead") == [WorkerId(3, 0)]
     assert job.ledger().balanced
     job.part(0, 0, 0, 0)
     assert beyond.ask("poll") == 1
     assert beyond.ask("read_messages") == [(0, 1)]
-    assert here.ask("remove_dead") == [Member(3, 0)]
+    assert here.ask("remove_dead") == [WorkerId(3, 0)]
     assert here.ask("choosable") == [1, 2]
     ledger = job.ledger()
     assert (ledger.balanced, ledger.in_flight) == (True, 0)
@@ -329,7 +329,7 @@ def test_a_joining_member_begins_by_itself_only_when_nobody_with_weights_can_be_
     job.part(0, 1)
     again = job.join(1)
     again.ask("discover")
-    assert here.ask("discover") == [Member(1, 0)]
+    assert here.ask("discover") == [WorkerId(1, 0)]
     assert not again.ask("must_begin"), "an unreachable member may have weights"
     job.part(0, 0)
     assert not again.ask("must_begin")

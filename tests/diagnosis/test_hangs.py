@@ -18,7 +18,7 @@ from troubled_jobs import launched, line, troubled
 
 from gosgd.gossip.communication.membership.shm_directory import root
 from gosgd.launch.diagnosis.rank_state import Activity, RankState
-from gosgd.launch.diagnosis.stacks import Place
+from gosgd.launch.diagnosis.stacks import SourceLocation
 from gosgd.launch.diagnosis.text import describe_places
 from gosgd.launch.diagnosis.waits import Wait
 
@@ -188,12 +188,14 @@ def test_a_rank_that_copies_rows_from_a_busy_gpu_waits_for_that_gpu(tmp_path):
 
 
 def waiting(rank, number=20):
-    place = Place(f"train.py:{number}", "loss.backward()")
+    place = SourceLocation(f"train.py:{number}", "loss.backward()")
     return RankState(rank=rank, activity=Activity.WAITS, place=place, wait=Wait("all_reduce"))
 
 
 def test_ranks_at_the_same_place_share_a_line_and_the_odd_one_comes_first():
-    odd = RankState(rank=17, pid=5, activity=Activity.STANDS, place=Place("data.py:3", "read()"), host="b (10.0.0.2)")
+    odd = RankState(
+        rank=17, pid=5, activity=Activity.STANDS, place=SourceLocation("data.py:3", "read()"), host="b (10.0.0.2)"
+    )
     assert describe_places([odd if rank == 17 else waiting(rank) for rank in range(64)]) == [
         "rank 17 on b (10.0.0.2) (process 5) stands still at data.py:3: read()",
         "ranks 0-16, 18-63 wait in all_reduce at train.py:20: loss.backward()",

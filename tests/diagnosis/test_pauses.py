@@ -5,14 +5,17 @@ from types import SimpleNamespace
 from gosgd.launch.diagnosis.patience import Patience
 from gosgd.launch.diagnosis.pauses import News, Pauses
 from gosgd.launch.diagnosis.rank_state import Activity, RankState
-from gosgd.launch.diagnosis.stacks import Place
+from gosgd.launch.diagnosis.stacks import SourceLocation
 
 
 def test_long_work_is_told_once_for_its_place_also_if_a_wait_for_it_is_recognized_late():
     pauses = Pauses(Patience(0.0))
 
     def pause(step, line, of_rank_1):
-        places = Place(f"train.py:{line}", "evaluate()"), Place(f"train.py:{line + 1}", "dist.barrier()")
+        places = (
+            SourceLocation(f"train.py:{line}", "evaluate()"),
+            SourceLocation(f"train.py:{line + 1}", "dist.barrier()"),
+        )
         states = [
             RankState(rank=rank, progress=(step,), activity=activity, place=places[rank])
             for rank, activity in enumerate([Activity.WORKS, of_rank_1])

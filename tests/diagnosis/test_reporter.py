@@ -7,7 +7,7 @@ import sys
 import pytest
 import torch
 
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.runtime.job import Job
 from gosgd.launch.diagnosis.hang_watch import HangWatch
 from gosgd.launch.diagnosis.local_ranks import StackFiles
@@ -28,7 +28,7 @@ class Told(Reporter):
 
 
 def test_the_time_of_a_wait_that_has_ended_does_not_count_as_standing_still():
-    directory = JobDirectory.create(1, 1)
+    directory = ShmDirectory.create(1, 1)
     reporter, activities = Told(Job(0, 1, 0, directory, supervised=True)), []
     try:
         for reporter.wait in 40 * [Wait("barrier")] + 40 * [None]:
@@ -43,7 +43,7 @@ def test_the_time_of_a_wait_that_has_ended_does_not_count_as_standing_still():
 
 @pytest.mark.slow
 def test_a_thread_in_the_compiler_is_compiling():
-    directory = JobDirectory.create(1, 1)
+    directory = ShmDirectory.create(1, 1)
     reporter = Told(Job(0, 1, 0, directory, supervised=True))
     reporter.wait = None
 
@@ -80,7 +80,7 @@ def test_a_garbage_collection_does_not_deadlock_the_reading_of_stacks():
 
 
 def test_a_supervisor_goes_on_if_it_cannot_read_a_report(tmp_path, request):
-    directory = JobDirectory.create(1, 1)
+    directory = ShmDirectory.create(1, 1)
     request.addfinalizer(directory.remove)
     (directory.path / "report-0.json").write_text("{")
     watch = HangWatch(directory, StackFiles(tmp_path), Patience.from_environment())

@@ -2,12 +2,12 @@
 
 import pytest
 
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 
 
 @pytest.fixture
 def job():
     """The directory of a job of capacity three with one founder."""
-    directory = JobDirectory.create(3, 1)
+    directory = ShmDirectory.create(3, 1)
     yield directory
     directory.remove()

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 from model_transport import TAPE, Access, ModelTransport, Pause, Player, Scenario, Stream, number
 
 from gosgd.gossip.communication.membership import control_block
-from gosgd.gossip.communication.membership.control_block import Member, State
+from gosgd.gossip.communication.membership.control_block import State, WorkerId
 from gosgd.gossip.communication.queue.mass import Ledger
 from gosgd.gossip.communication.queue.mass_audit import balance
 from gosgd.gossip.communication.queue.message import MessageId
@@ -66,12 +66,14 @@ class Explorer:
             not crashed, and the ledger.
     """
 
-    def __init__(self, scenario: Scenario, check_end: Callable[[dict[Member, End], Ledger], Any] | None = None) -> None:
+    def __init__(
+        self, scenario: Scenario, check_end: Callable[[dict[WorkerId, End], Ledger], Any] | None = None
+    ) -> None:
         self.scenario, self.check_end = scenario, check_end
         self._members = sorted(scenario.programs)
-        self._size = control_block.size(scenario.lanes.total)
-        self._bases: dict[tuple[Member, int, bytes], int] = {}
-        self._base_list: list[tuple[Member, int, bytes]] = []
+        self._size = control_block.size(scenario.mailboxes.total)
+        self._bases: dict[tuple[WorkerId, int, bytes], int] = {}
+        self._base_list: list[tuple[WorkerId, int, bytes]] = []
         self._nodes: list[_Node] = []
         self._node_ids: dict[_Node, int] = {}
         self._children: dict[tuple[int, Any, bool], int] = {}
@@ -82,8 +84,8 @@ class Explorer:
         self._checked: set[tuple[int, int]] = set()
         self._balanced: set[tuple[Any, int]] = set()
         outside = {
-            control_block.details(lane, turn) + word
-            for lane in range(scenario.lanes.total)
+            control_block.details(mailbox, turn) + word
+            for mailbox in range(scenario.mailboxes.total)
             for turn in (0, 1)
             for word in (control_block.SLOT, control_block.AT_STEP)
         }
@@ -95,7 +97,8 @@ class Explorer:
         places = range(len(members))
         mortal = [scenario.mortal is None or member in scenario.mortal for member in members]
         before = [
-            members.index(Member(member.rank, member.generation - 1)) if member.generation else -1 for member in members
+            members.index(WorkerId(member.rank, member.generation - 1)) if member.generation else -1
+            for member in members
         ]
         crashed = sum(1 << place for place in places if members[place] in scenario.dead)
         most = len(scenario.dead) + scenario.crashes
@@ -155,7 +158,7 @@ class Explorer:
         if owner == "slot":
             of = self._members.index(access[1][1])
             return None if running[of] and of != place else self._value(memory, access[1])
-        if isinstance(owner, Member):
+        if isinstance(owner, WorkerId):
             of = self._members.index(owner)
             return None if running[of] else self._memories[memory][of * self._size : (of + 1) * self._size]
         if owner == "generation":
@@ -178,15 +181,15 @@ class Explorer:
             return [(0, self._merged(memory, crashed, *access[1:]))]
         raise AssertionError(f"unknown access {kind}")
 
-    def _merged(self, memory: int, crashed: int, message_id: MessageId, by: Member) -> int:
+    def _merged(self, memory: int, crashed: int, message_id: MessageId, by: WorkerId) -> int:
         """Record who merged a message. Two merges are allowed if the first member died before its acknowledgement."""
         assert not self._value(memory, ("discarded", message_id.sender)), "slots freed while mail in them was unread"
         earlier = self._value(memory, ("merged", message_id))
         if earlier:
-            first = Member(*divmod(earlier - 1, 1 << 20))
-            lanes = self.scenario.lanes
+            first = WorkerId(*divmod(earlier - 1, 1 << 20))
+            mailboxes = self.scenario.mailboxes
             acknowledgement = control_block.acknowledgement(
-                lanes.total, lanes.of(message_id.sender.rank, message_id.block)
+                mailboxes.total, mailboxes.of(message_id.sender.rank, message_id.block)
             )
             said = self._value(memory, (first, acknowledgement)) & ~control_block.FLAG
             read = said >= control_block.pack(message_id.sequence, message_id.sender.generation)
@@ -207,7 +210,7 @@ class Explorer:
     def _ledger(self, memory: int, crashed: int) -> Ledger:
         words, alive, values = {}, set(), self._memories[memory]
         for place, member in enumerate(self._members):
-            before = Member(member.rank, member.generation - 1)
+            before = WorkerId(member.rank, member.generation - 1)
             if before in self._members and not crashed >> self._members.index(before) & 1:
                 continue
             words[member] = values[place * self._size : (place + 1) * self._size]
@@ -248,7 +251,7 @@ class Explorer:
             self._memories.append(values)
         return self._memory_ids[values]
 
-    def _player(self, member: Member) -> Player:
+    def _player(self, member: WorkerId) -> Player:
         transport = ModelTransport(self.scenario, member)
         stream = Stream([]) if self.scenario.late else None
         return Player(transport, self.scenario.genesis(member), stream)
@@ -265,7 +268,7 @@ class Explorer:
 
     def _go_on(
         self,
-        member: Member,
+        member: WorkerId,
         operation: int,
         player: Player,
         base: int | None = None,

@@ -17,7 +17,7 @@ from itertools import combinations
 from typing import Any, NamedTuple
 
 from gosgd.gossip.communication.membership.failure_detector import Liveness
-from gosgd.gossip.communication.membership.member import Member
+from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.methods.balanced_sync.commits import Action, Commits, Standing, reconcile
 from gosgd.gossip.methods.balanced_sync.quorum import Agreement, Seat
 from gosgd.gossip.methods.balanced_sync.split import Split, gaps
@@ -43,7 +43,7 @@ class Scenario:
 
     founders: int
     faults: tuple[str, ...] = ()
-    joiner: Member | None = None
+    joiner: WorkerId | None = None
     late: tuple[int, ...] = ()
     steps: int = 1
     from_start: bool = False
@@ -223,7 +223,7 @@ class View(NamedTuple):
     """What one member knows of the others; see `quorum.Others`."""
 
     known: tuple[Unique | None, ...]
-    seen: tuple[tuple[Member, Liveness], ...]
+    seen: tuple[tuple[WorkerId, Liveness], ...]
 
     def post(self, note):
         pass
@@ -277,7 +277,7 @@ class GroupExplorer:
 
     def __init__(self, scenario, process=Process):
         self.scenario, self._process = scenario, process
-        self.members = [Member(rank, 0) for rank in range(scenario.founders)] + [scenario.joiner] * bool(
+        self.members = [WorkerId(rank, 0) for rank in range(scenario.founders)] + [scenario.joiner] * bool(
             scenario.joiner
         )
         self._places = range(len(self.members))

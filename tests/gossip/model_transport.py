@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any
 
 from gosgd.gossip.communication.membership import control_block
-from gosgd.gossip.communication.membership.control_block import Lanes, Member, State
+from gosgd.gossip.communication.membership.control_block import MailboxLayout, State, WorkerId
 from gosgd.gossip.communication.queue.mass import share_out
 from gosgd.gossip.communication.queue.message import Counters, MessageId
 from gosgd.gossip.communication.transports.base import Transport
@@ -42,7 +42,7 @@ class Tape:
         self._results = results
         self._next = 0
         self.stores: list[Access] = []
-        self.final: dict[Member, Sequence[int]] = {}
+        self.final: dict[WorkerId, Sequence[int]] = {}
 
     def __call__(self, *access: Any) -> Any:
         if self._next < len(self._results):
@@ -61,8 +61,8 @@ TAPE = Tape()
 class ModelWords:
     """A member's words. Its own are known to it; those of an ended member are read in one access."""
 
-    member: Member
-    lanes: Lanes
+    member: WorkerId
+    mailboxes: MailboxLayout
     own: bool
     known: dict[int, int]
 
@@ -86,31 +86,31 @@ class ModelWords:
     def _changes(self, index: int) -> bool:
         if index < control_block.HEADER:
             return index in (control_block.STATE, control_block.MINTED)
-        lane, offset = divmod(index - control_block.HEADER, control_block.ANNOUNCEMENT_SIZE)
-        if lane < self.lanes.total:
+        mailbox, offset = divmod(index - control_block.HEADER, control_block.ANNOUNCEMENT_SIZE)
+        if mailbox < self.mailboxes.total:
             end = control_block.DETAILS + 2 * control_block.DETAILS_SIZE
-            other = lane // self.lanes.blocks != self.member.rank
+            other = mailbox // self.mailboxes.blocks != self.member.rank
             return other and (offset == 0 or control_block.DETAILS <= offset < end)
-        lane, offset = divmod(
-            index - control_block.acknowledgement(self.lanes.total, 0), control_block.ACKNOWLEDGEMENT_SIZE
+        mailbox, offset = divmod(
+            index - control_block.acknowledgement(self.mailboxes.total, 0), control_block.ACKNOWLEDGEMENT_SIZE
         )
-        return lane // self.lanes.blocks != self.member.rank and offset <= control_block.RECEIVED + 1
+        return mailbox // self.mailboxes.blocks != self.member.rank and offset <= control_block.RECEIVED + 1
 
 
 class ModelTransport(Transport):
     """Transport whose accesses to shared memory are scheduled by the explorer."""
 
-    def __init__(self, scenario: Scenario, me: Member) -> None:
+    def __init__(self, scenario: Scenario, me: WorkerId) -> None:
         self.me, self.capacity, self._slots = me, scenario.capacity, scenario.slots
-        self._lanes = scenario.lanes
+        self._mailboxes = scenario.mailboxes
         self._initial = {member: scenario.initial(member) for member in scenario.programs}
         self._cut = scenario.cut
         self._growing = False
-        self.words = ModelWords(me, self._lanes, True, self._initial[me])
+        self.words = ModelWords(me, self._mailboxes, True, self._initial[me])
 
     @property
     def blocks(self) -> int:
-        return self._lanes.blocks
+        return self._mailboxes.blocks
 
     def generations(self) -> list[int]:
         return [TAPE("load", ("generation", rank)) for rank in range(self.capacity)]
@@ -118,10 +118,10 @@ class ModelTransport(Transport):
     def appear(self) -> None:
         TAPE("store", ("generation", self.me.rank), self.me.generation + 1)
 
-    def open(self, member: Member) -> ModelWords:
-        return self.words if member == self.me else ModelWords(member, self._lanes, False, self._initial[member])
+    def open(self, member: WorkerId) -> ModelWords:
+        return self.words if member == self.me else ModelWords(member, self._mailboxes, False, self._initial[member])
 
-    def slot(self, member: Member, index: int) -> tuple[Member, int]:
+    def slot(self, member: WorkerId, index: int) -> tuple[WorkerId, int]:
         return member, index
 
     def slots(self) -> int:
@@ -133,20 +133,20 @@ class ModelTransport(Transport):
     def grow(self) -> None:
         self._growing = True
 
-    def dead(self, member: Member) -> bool:
+    def dead(self, member: WorkerId) -> bool:
         return bool(TAPE("dead", member))
 
-    def reachable(self, member: Member) -> bool:
+    def reachable(self, member: WorkerId) -> bool:
         return not self._cut or bool(TAPE("choose"))
 
-    def discard(self, member: Member) -> None:
+    def discard(self, member: WorkerId) -> None:
         TAPE("store", ("discarded", member), 1)
 
     def close(self) -> None:
         pass
 
 
-def number(member: Member) -> int:
+def number(member: WorkerId) -> int:
     return (member.rank << 20) + member.generation + 1
 
 
@@ -221,18 +221,18 @@ class Player:
         self.stream.asked.append(work)
         return Late(self.stream, len(self.stream.asked))
 
-    def write(self, slot: tuple[Member, int] | None, message_id: MessageId) -> Late | None:
+    def write(self, slot: tuple[WorkerId, int] | None, message_id: MessageId) -> Late | None:
         self.messages += 1
         return slot and self._ask(partial(self._store, slot, self.shared or _payload(message_id)))
 
-    def _store(self, slot: tuple[Member, int], value: int) -> None:
+    def _store(self, slot: tuple[WorkerId, int], value: int) -> None:
         for word in range(PAYLOAD):
             TAPE("store", ("slot", *slot, word), value)
 
-    def merge(self, slot: tuple[Member, int], weight: float, step: int, message_id: MessageId) -> Late | None:
+    def merge(self, slot: tuple[WorkerId, int], weight: float, step: int, message_id: MessageId) -> Late | None:
         return self._ask(partial(self._merge, slot, weight, step, message_id))
 
-    def _merge(self, slot: tuple[Member, int], weight: float, step: int, message_id: MessageId) -> None:
+    def _merge(self, slot: tuple[WorkerId, int], weight: float, step: int, message_id: MessageId) -> None:
         values = {TAPE("load", ("slot", *slot, word)) for word in range(PAYLOAD)}
         assert values in ({_payload(message_id)}, {SHARED + step}), f"torn or stale payload {values} in {message_id}"
         assert 0 < weight <= 1
@@ -262,34 +262,34 @@ class Scenario:
         dead: members that have died before the search begins.
         cut: whether members may be out of each other's reach, and again in it, at any moment.
         late: whether copies and merges are made by a device, some time after they were asked for.
-        steps_made: by each member that is not born later.
+        process_steps: by each member that is not born later.
     """
 
-    programs: dict[Member, Sequence[Operation]]
+    programs: dict[WorkerId, Sequence[Operation]]
     founders: int
     crashes: int = 1
     slots: int = 2
     blocks: int = 1
-    mortal: frozenset[Member] | None = None
-    born_later: frozenset[Member] = frozenset()
-    dead: frozenset[Member] = frozenset()
+    mortal: frozenset[WorkerId] | None = None
+    born_later: frozenset[WorkerId] = frozenset()
+    dead: frozenset[WorkerId] = frozenset()
     cut: bool = False
     late: bool = False
-    steps_made: int = 0
+    process_steps: int = 0
 
     @property
     def capacity(self) -> int:
         return max(member.rank for member in self.programs) + 1
 
     @property
-    def lanes(self) -> Lanes:
-        return Lanes(self.capacity, self.blocks)
+    def mailboxes(self) -> MailboxLayout:
+        return MailboxLayout(self.capacity, self.blocks)
 
-    def genesis(self, member: Member) -> int:
+    def genesis(self, member: WorkerId) -> int:
         founder = member.generation == 0 and member.rank < self.founders
         return share_out(self.founders)[member.rank] if founder else 0
 
-    def initial(self, member: Member) -> dict[int, int]:
+    def initial(self, member: WorkerId) -> dict[int, int]:
         state = State.JOINING if member in self.born_later else State.ACTIVE
-        steps = 0 if member in self.born_later else self.steps_made
+        steps = 0 if member in self.born_later else self.process_steps
         return {control_block.INITIAL: self.genesis(member), control_block.STATE: int(state), control_block.DONE: steps}

@@ -6,10 +6,10 @@ import pytest
 import torch
 
 from gosgd.gossip.methods.balanced_sync.buckets import Buckets
-from gosgd.gossip.methods.balanced_sync.group import Group
+from gosgd.gossip.methods.balanced_sync.group import QuorumGroup
 
 
-class RecordingGroup(Group):
+class RecordingGroup(QuorumGroup):
     """A group of one member that notes the tensors that it is given."""
 
     def __init__(self):

@@ -4,10 +4,10 @@ import pytest
 from explorer import Explorer
 from model_transport import TAPE, ModelTransport, Scenario
 
-from gosgd.gossip.communication.membership.control_block import SLOT_INDEX, Member
+from gosgd.gossip.communication.membership.control_block import SLOT_INDEX, WorkerId
 from gosgd.gossip.communication.queue.channels import Channels
 
-A, B, C, B1 = Member(0, 0), Member(1, 0), Member(2, 0), Member(1, 1)
+A, B, C, B1 = WorkerId(0, 0), WorkerId(1, 0), WorkerId(2, 0), WorkerId(1, 1)
 SLOT_BYTES = 8
 
 

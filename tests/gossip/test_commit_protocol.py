@@ -5,11 +5,11 @@ import gc
 import pytest
 from group_explorer import GroupExplorer, Process, Scenario
 
-from gosgd.gossip.communication.membership.member import Member
+from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.methods.balanced_sync import quorum
 from gosgd.gossip.methods.balanced_sync.commits import Action
 
-RESTARTED, THIRD = Member(0, 1), Member(2, 0)
+RESTARTED, THIRD = WorkerId(0, 1), WorkerId(2, 0)
 WHILE_ONE_JOINS = Scenario(2, ("crash", "error"), THIRD, steps=0, joins_at_once=True)
 SCENARIOS = {
     "two, late notes": Scenario(2, ("crash", "error"), late=(0,)),

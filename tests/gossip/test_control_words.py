@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gosgd.gossip.communication.membership import control_block
-from gosgd.gossip.communication.membership.control_block import FLAG, MASK, Member, State
+from gosgd.gossip.communication.membership.control_block import FLAG, MASK, State, WorkerId
 
 sequences = st.integers(0, (1 << 40) - 1)
 generations = st.integers(0, (1 << 22) - 1)
@@ -45,6 +45,6 @@ def test_no_two_facts_share_a_word(capacity):
 
 
 def test_members_are_ordered_by_rank_and_states_by_life():
-    assert Member(0, 9) < Member(1, 0) < Member(1, 1)
+    assert WorkerId(0, 9) < WorkerId(1, 0) < WorkerId(1, 1)
     assert list(State) == sorted(State)
     assert State.ABSENT == 0, "the words of a member that never wrote any"

@@ -11,12 +11,12 @@ from counted_base import CountedMember
 from explorer import Explorer
 from model_transport import TAPE, ModelTransport, Scenario
 
-from gosgd.gossip.communication.membership.control_block import Member
+from gosgd.gossip.communication.membership.control_block import WorkerId
 from gosgd.gossip.communication.queue.channels import Channels
 from gosgd.gossip.methods.async_diloco.delivery import Sizes
 from gosgd.gossip.methods.async_diloco.packet_log import PacketLog
 
-A, B, C = (Member(rank, 0) for rank in range(3))
+A, B, C = (WorkerId(rank, 0) for rank in range(3))
 ONE_PACKET = len("0.0 packet 0")
 
 
@@ -37,7 +37,7 @@ class Lists(ModelTransport):
             self.memory[("slot", *address)] = value
 
     def generations(self):
-        return [Member(rank, 0) in self.present for rank in range(self.capacity)]
+        return [WorkerId(rank, 0) in self.present for rank in range(self.capacity)]
 
     def dead(self, member):
         return super().dead(member) if self.memory is None else member in self.ended

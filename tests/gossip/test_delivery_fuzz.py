@@ -7,7 +7,7 @@ import pytest
 from counted_base import CountedMember
 
 from gosgd.gossip.communication.membership.host_members import make_partition
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 from gosgd.gossip.methods.async_diloco.delivery import Sizes
@@ -18,7 +18,7 @@ SPEC = VectorSpec(8, slots=3 * (RANKS - 1), blocks=3, slot_bytes=SLOT_BYTES)
 
 class Members:
     def __init__(self, stack, log_bytes):
-        self.directory = JobDirectory.create(RANKS, RANKS)
+        self.directory = ShmDirectory.create(RANKS, RANKS)
         stack.callback(self.directory.remove)
         stack.callback(lambda: [member.transport.close() for member in self.living])
         self.sides = make_partition(self.directory)
@@ -129,15 +129,15 @@ def test_a_member_whose_sponsor_dies_asks_one_that_reads_and_not_a_frozen_one():
         members = Members(stack, log_bytes=100)
         for member in 2 * members.living:
             members.exchange(member)
-        _frozen, sponsor, healthy, behind = members.living
+        _frozen, bootstrap_peer, healthy, behind = members.living
         for _ in range(20):
-            sponsor.send()
-            members.exchange(sponsor)
+            bootstrap_peer.send()
+            members.exchange(bootstrap_peer)
         while behind.delivery.complete:
-            for member in (sponsor, behind):
+            for member in (bootstrap_peer, behind):
                 members.exchange(member)
-        assert behind.delivery.sponsor == sponsor.transport.me
-        for member in 10 * [healthy, sponsor]:
+        assert behind.delivery.bootstrap_peer == bootstrap_peer.transport.me
+        for member in 10 * [healthy, bootstrap_peer]:
             members.exchange(member)
         members.restart(1)
         for member in 20 * [behind, healthy]:

@@ -11,7 +11,7 @@ from support.remote_objects import until
 from torch.distributed import HashStore
 
 from gosgd.gossip.communication.membership.job_history import JobHistory
-from gosgd.gossip.communication.membership.member import Finish, Member
+from gosgd.gossip.communication.membership.member import StopReason, WorkerId
 from gosgd.gossip.communication.queue.mass import TOTAL
 from gosgd.gossip.communication.queue.mass_audit import audit
 from gosgd.gossip.communication.transports.base import ReplacedError
@@ -47,7 +47,7 @@ def test_a_host_learns_the_position_of_the_job_when_no_founder_is_left():
         assert third.view.has_begun()
         job.leave(second)
         (moved,) = job.start("D", 0)
-        assert moved.me == Member(0, 1)
+        assert moved.me == WorkerId(0, 1)
         assert moved.total_steps() == 60
         assert torch.equal(moved.flat.vector, third.flat.vector)
         until(lambda: JobHistory.read(job.directories["D"]).steps == 60)
@@ -154,8 +154,8 @@ def test_a_message_that_has_arrived_from_a_lost_host_does_not_keep_its_buffer(mo
         (peer,) = second.queue.peers
         received = first.queue.counters.received
         until(lambda: second.queue.push(peer, 1, step=1))
-        lanes = first.queue.peers[0].lanes
-        until(lambda: lanes.announcement(0, 0).sequence == peer.pending[0].id.sequence)
+        mailboxes = first.queue.peers[0].mailboxes
+        until(lambda: mailboxes.announcement(0, 0).sequence == peer.pending[0].id.sequence)
         job.lose(second)
         until(lambda: not first.transport.reachable(second.me))
         first.answer()
@@ -197,7 +197,7 @@ def test_a_worker_that_has_left_learns_that_an_unread_message_to_it_was_taken_ba
         assert second.queue.push(second.queue.peers[0], 1, step=0)
 
         def announced():
-            return first.queue.peers[0].lanes.announcement(0, 0)
+            return first.queue.peers[0].mailboxes.announcement(0, 0)
 
         until(lambda: announced().outstanding and not second.queue.has_read(second.queue.peers[0]))
         first.status.become_gone()
@@ -211,7 +211,7 @@ def test_the_hosts_agree_on_a_final_model_if_the_last_worker_is_lost_with_it():
         (last,) = job.start("A", 0)
         others = [*job.start("B", 1), *job.start("C", 2)]
         job.train(3)
-        last.status.set_finish(Finish.ALL_STEPS_DONE)
+        last.status.set_finish(StopReason.ALL_STEPS_DONE)
         job.workers = [last]
         leaving = [job.begin(worker.leave) for worker in others]
         until(lambda: job.answer() or all(worker.status.gone for worker in others))
@@ -228,9 +228,9 @@ def test_one_copy_of_the_weights_crosses_the_link_for_all_workers_of_a_new_host(
         new = [job.build("C", rank) for rank in (2, 3, 4)]
         joining = [job.begin(worker.start, 0, job.ended.is_set) for worker in new]
         until(lambda: all(worker.view.has_joined(rank) for worker in new for rank in range(5)))
-        until(lambda: sum(worker.status.sponsor is not None for worker in new) == 1)
-        until(lambda: sum(one.status.sponsor is not None for one in founders[0].transport.remotes()) == 1)
-        until(lambda: sum(one.status.sponsor is not None for one in founders[1].transport.remotes()) == 1)
+        until(lambda: sum(worker.status.bootstrap_peer is not None for worker in new) == 1)
+        until(lambda: sum(one.status.bootstrap_peer is not None for one in founders[0].transport.remotes()) == 1)
+        until(lambda: sum(one.status.bootstrap_peer is not None for one in founders[1].transport.remotes()) == 1)
         until(lambda: max(founder.transport.slots() for founder in founders) >= 8)
 
         def all_joined():

@@ -15,11 +15,11 @@ from support.in_process import InProcess, Meeting
 from support.servers import ServerThread
 
 from gosgd.gossip.communication.membership import control_block
-from gosgd.gossip.communication.membership.control_block import FLAG, MASK, Member, State
+from gosgd.gossip.communication.membership.control_block import FLAG, MASK, State, WorkerId
 from gosgd.gossip.communication.membership.host_members import JobMembers
 from gosgd.gossip.communication.membership.job_view import JobView
 from gosgd.gossip.communication.membership.published_weights import Publisher
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory, remove_stale, root
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory, remove_stale, root
 from gosgd.gossip.communication.parameter_server.server_protocol import SocketChannel
 from gosgd.gossip.communication.queue import first_weights
 from gosgd.gossip.communication.queue.mass import LIMIT, TOTAL, share_out
@@ -30,7 +30,7 @@ from gosgd.gossip.methods.gosgd import leaving
 from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 
 CAPACITY, DIMENSION = 3, 8
-A, B = Member(0, 0), Member(1, 0)
+A, B = WorkerId(0, 0), WorkerId(1, 0)
 few = settings(max_examples=60, suppress_health_check=[HealthCheck.function_scoped_fixture])
 
 words = st.one_of(
@@ -147,7 +147,7 @@ def test_a_peer_that_announces_nonsense_is_left_out_with_one_warning(job, caplog
 
 @pytest.fixture
 def job():
-    made = JobDirectory.create(CAPACITY, 2)
+    made = ShmDirectory.create(CAPACITY, 2)
     yield made
     made.remove()
 
@@ -155,7 +155,7 @@ def job():
 @few
 @given(st.binary(max_size=3000), st.integers(0, MASK))
 def test_files_of_any_bytes_and_any_length_are_read_without_harm(content, count):
-    job = JobDirectory.create(CAPACITY, 2)
+    job = ShmDirectory.create(CAPACITY, 2)
     try:
         mine, merge = SharedMemory(job, 0, VectorSpec(DIMENSION, slots=1)), Merged()
         queue = found(mine, share_out(2)[0], merge)
@@ -181,7 +181,7 @@ def test_files_of_any_bytes_and_any_length_are_read_without_harm(content, count)
 def test_a_description_of_a_job_is_read_or_refused(job, content):
     (job.path / "job.json").write_bytes(content)
     with pytest.raises(ValueError, match=r"job directory .* is (unreadable|damaged)"):
-        JobDirectory.open(job.path)
+        ShmDirectory.open(job.path)
 
 
 @pytest.mark.parametrize(
@@ -201,7 +201,7 @@ def test_a_description_of_a_job_is_read_or_refused(job, content):
 def test_an_invalid_description_of_a_job_is_refused(job, text):
     (job.path / "job.json").write_text(text)
     with pytest.raises(ValueError, match=r"job directory .* is (unreadable|damaged)"):
-        JobDirectory.open(job.path)
+        ShmDirectory.open(job.path)
 
 
 def receive(content: bytes) -> None:
@@ -235,7 +235,7 @@ def no_umask():
 
 
 def test_every_file_in_a_job_directory_is_the_users_alone_under_any_umask(no_umask):
-    job = JobDirectory.create(CAPACITY, 2)
+    job = ShmDirectory.create(CAPACITY, 2)
     mine = SharedMemory(job, 0, VectorSpec(DIMENSION, slots=1))
     found(mine, share_out(2)[0], Merged())
     Publisher(mine).publish(torch.zeros(DIMENSION), 1)
@@ -255,13 +255,13 @@ def test_every_file_in_a_job_directory_is_the_users_alone_under_any_umask(no_uma
 def test_a_job_directory_that_others_can_enter_is_refused(job, mode):
     job.path.chmod(mode)
     with pytest.raises(ValueError, match="another user may have put files into it"):
-        JobDirectory.open(job.path)
+        ShmDirectory.open(job.path)
 
 
 def test_a_job_directory_of_another_user_is_refused(job, monkeypatch):
     monkeypatch.setattr(os, "getuid", lambda: 12345)
     with pytest.raises(ValueError, match=r"of user .* expected a directory that you \(user 12345\) own"):
-        JobDirectory.open(job.path)
+        ShmDirectory.open(job.path)
 
 
 def test_a_link_is_no_job_directory_and_what_it_points_to_is_left_alone(job, tmp_path):
@@ -273,7 +273,7 @@ def test_a_link_is_no_job_directory_and_what_it_points_to_is_left_alone(job, tmp
     link.unlink()
     link.symlink_to(job.path)
     with pytest.raises(ValueError, match=r"expected a directory that you \(user \d+\) own"):
-        JobDirectory.open(link)
+        ShmDirectory.open(link)
     link.unlink()
     (job.path / "0-0.words").symlink_to(tmp_path / "thesis.txt")
     with pytest.raises(OSError, match=r"0-0\.words"):

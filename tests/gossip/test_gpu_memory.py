@@ -9,8 +9,8 @@ from support.device_members import FileIpc, OnGpu
 from support.remote_objects import in_new_process, until
 
 from gosgd.gossip.communication.membership import control_block
-from gosgd.gossip.communication.membership.control_block import ON_GPU, Member, State
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.control_block import ON_GPU, State, WorkerId
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.queue.mass import TOTAL
 from gosgd.gossip.communication.transports.base import SlotLostError
 from gosgd.gossip.communication.transports.cuda_driver import DriverError
@@ -24,7 +24,7 @@ D = 64
 
 @pytest.fixture
 def directory():
-    made = JobDirectory.create(4, 2)
+    made = ShmDirectory.create(4, 2)
     yield made
     made.remove()
 
@@ -71,7 +71,7 @@ class Elsewhere:
     """A worker in a process of its own."""
 
     def __init__(self, path: str, rank: int) -> None:
-        self.transport = enter(JobDirectory.open(path), rank)
+        self.transport = enter(ShmDirectory.open(path), rank)
         self.transport.reserve()
 
     def write(self, word: int, value: float) -> None:
@@ -154,14 +154,14 @@ def test_mapped_memory_outlives_its_owner_and_other_memory_is_lost(directory):
     there = in_new_process(Elsewhere, str(directory.path), 1)
     there.answer()
     started(here)
-    here.map_slots(Member(1, 0))
-    word = here.slot_word(0, False, Member(1, 0))
+    here.map_slots(WorkerId(1, 0))
+    word = here.slot_word(0, False, WorkerId(1, 0))
     there.ask("write", word, 4.0)
     there.kill()
-    assert here.slot(Member(1, 0), word).tolist() == [4.0] * D
+    assert here.slot(WorkerId(1, 0), word).tolist() == [4.0] * D
     later = enter(directory, 2)
     with pytest.raises(SlotLostError):
-        later.slot(Member(1, 0), word)
+        later.slot(WorkerId(1, 0), word)
     started(later)
     assert later.in_gpu_memory, "a dead worker need not be read"
 

@@ -13,7 +13,7 @@ from gosgd.gossip.methods.balanced_sync.communicator import nccl_options
 STUCK = """
 import threading
 import torch
-from gosgd.gossip.methods.balanced_sync.group import Group
+from gosgd.gossip.methods.balanced_sync.group import QuorumGroup
 
 records = {}
 
@@ -25,7 +25,7 @@ class Peers:
         records.update(own)
         return {key: value for key, value in dict(records).items() if key not in own}
 
-groups = [Group(rank, 2, Peers(), timeout_s=3600) for rank in range(2)]
+groups = [QuorumGroup(rank, 2, Peers(), timeout_s=3600) for rank in range(2)]
 threads = [threading.Thread(target=group.connect, args=("127.0.0.1", torch.device("cpu"))) for group in groups]
 for thread in threads:
     thread.start()

@@ -14,7 +14,7 @@ from support.remote_objects import RemoteError, answers, ask_all, in_new_process
 from support.workers import Worker
 from torch.distributed import TCPStore
 
-from gosgd.gossip.communication.membership.shm_directory import PREFIX, JobDirectory, root
+from gosgd.gossip.communication.membership.shm_directory import PREFIX, ShmDirectory, root
 from gosgd.gossip.communication.store.rendezvous import Hosts, group_by_host, interface
 from gosgd.gossip.runtime import job
 from gosgd.gossip.runtime.job import JOB, Job
@@ -46,7 +46,7 @@ def test_a_process_that_nobody_launched_is_the_only_worker(environment):
 
 
 def test_a_launchers_directory_is_used_and_belongs_to_it(environment):
-    directory = JobDirectory.create(3, 3)
+    directory = ShmDirectory.create(3, 3)
     environment(RANK="2", WORLD_SIZE="3", GOSGD_JOB=str(directory.path))
     job = Job.from_environment()
     assert (job.rank, job.workers, job.local_rank, job.supervised) == (2, 3, 2, True)
@@ -73,7 +73,7 @@ def test_an_environment_that_cannot_be_is_named(environment, variables, complain
 def test_a_worker_that_is_started_again_finds_its_own_exchange_among_those_of_a_program():
     store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
 
-    def meet(attempt: str) -> tuple[JobDirectory, Hosts]:
+    def meet(attempt: str) -> tuple[ShmDirectory, Hosts]:
         return group_by_host(store, b"a key", attempt, 0, 1)
 
     first, hosts = meet("gosgd/0/1")

@@ -11,17 +11,17 @@ from support.lock_holder import Holder
 from support.remote_objects import answers, in_new_process, process_state, reaped, until
 
 from gosgd.gossip.communication.membership import shm_directory
-from gosgd.gossip.communication.membership.control_block import Member
+from gosgd.gossip.communication.membership.control_block import WorkerId
 from gosgd.gossip.communication.membership.host_members import JobMembers
 from gosgd.gossip.communication.membership.liveness_locks import LockProbe, lock, unlock
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory, map_file, remove_stale, root
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory, map_file, remove_stale, root
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 
 
 @pytest.fixture
 def job():
-    made = JobDirectory.create(3, 2)
+    made = ShmDirectory.create(3, 2)
     yield made
     made.remove()
 
@@ -29,7 +29,7 @@ def job():
 def test_only_the_user_can_enter_and_nobody_can_guess(job):
     assert stat.S_IMODE(job.path.stat().st_mode) == 0o700
     assert len(job.path.name) >= 24
-    again = JobDirectory.open(job.path)
+    again = ShmDirectory.open(job.path)
     assert (again.capacity, again.founders, again.path) == (3, 2, job.path)
 
 
@@ -51,13 +51,13 @@ def test_a_program_that_removes_old_files_leaves_out_the_directory_of_a_running_
 
 def test_a_directory_that_is_not_there_is_refused_by_name(tmp_path):
     with pytest.raises(ValueError, match=f"got job directory {tmp_path}/none, which is unreadable here"):
-        JobDirectory.open(tmp_path / "none")
+        ShmDirectory.open(tmp_path / "none")
 
 
 def test_a_missing_shared_memory_directory_is_refused_by_name(tmp_path, monkeypatch):
     monkeypatch.setenv("GOSGD_SHM_DIR", str(tmp_path / "none"))
     with pytest.raises(ValueError, match=f"got shared-memory directory {tmp_path}/none, which does not exist"):
-        JobDirectory.create(1, 1)
+        ShmDirectory.create(1, 1)
 
 
 def test_too_little_room_is_an_error_that_names_the_bytes_and_leaves_nothing(job):
@@ -167,12 +167,12 @@ def test_a_worker_that_died_while_it_made_its_words_is_seen_as_one_that_never_wr
     again = SharedMemory(job, 0, VectorSpec(8, slots=1))
     again.appear()
     view = JobMembers(job)
-    assert view.all_members() == [Member(0, 0), Member(0, 1)]
-    assert view.dead(Member(0, 0))
-    assert not any(view.open(Member(0, 0)))
-    assert not view.dead(Member(0, 1))
+    assert view.all_members() == [WorkerId(0, 0), WorkerId(0, 1)]
+    assert view.dead(WorkerId(0, 0))
+    assert not any(view.open(WorkerId(0, 0)))
+    assert not view.dead(WorkerId(0, 1))
     again.close()
-    assert JobMembers(job).dead(Member(0, 1))
+    assert JobMembers(job).dead(WorkerId(0, 1))
 
 
 def test_members_with_different_models_are_refused(job):
@@ -191,7 +191,7 @@ def test_ctrl_c_while_a_directory_is_made_leaves_nothing(monkeypatch):
     before = list(root().iterdir())
     monkeypatch.setattr(shm_directory, "lock", interrupted)
     with pytest.raises(KeyboardInterrupt):
-        JobDirectory.create(2, 2)
+        ShmDirectory.create(2, 2)
     assert list(root().iterdir()) == before
 
 

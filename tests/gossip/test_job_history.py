@@ -7,15 +7,15 @@ from hypothesis import strategies as st
 
 from gosgd.gossip.communication.membership import control_block
 from gosgd.gossip.communication.membership.job_history import JobHistory
-from gosgd.gossip.communication.membership.member import Member
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
-from gosgd.gossip.communication.membership.status import MemberStatus
+from gosgd.gossip.communication.membership.member import WorkerId
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
+from gosgd.gossip.communication.membership.status import WorkerStatus
 
 
 def with_steps(steps):
     words = [0] * control_block.HEADER
     words[control_block.DONE] = steps
-    return MemberStatus(words)
+    return WorkerStatus(words)
 
 
 hosts = st.integers(0, 2)
@@ -45,7 +45,7 @@ def test_no_step_is_counted_twice_and_no_count_falls(events):
                 steps[one] = 0
             steps[one] += 1
             made += 1
-            histories[host].record(Member(one, generations[one]), with_steps(steps[one]))
+            histories[host].record(WorkerId(one, generations[one]), with_steps(steps[one]))
         told_of_all.merge(histories[host].to_record())
         assert before <= histories[host].steps <= made
         assert told_of_all.steps == made
@@ -54,19 +54,19 @@ def test_no_step_is_counted_twice_and_no_count_falls(events):
 def test_a_thousand_members_of_a_rank_take_the_room_of_a_few():
     history = JobHistory()
     for generation in range(1000):
-        history.record(Member(0, generation), with_steps(7))
+        history.record(WorkerId(0, generation), with_steps(7))
     assert history.steps == 7000
     assert len(json.dumps(history.to_record())) < 150
-    assert history.has_ended(Member(0, 998))
-    assert not history.has_ended(Member(0, 999))
+    assert history.has_ended(WorkerId(0, 998))
+    assert not history.has_ended(WorkerId(0, 999))
 
 
 def test_members_of_a_host_save_one_history_and_none_after_the_end_of_the_job():
-    directory = JobDirectory.create(2, 2)
+    directory = ShmDirectory.create(2, 2)
     try:
         for rank in range(2):
             history = JobHistory()
-            history.record(Member(rank, 0), with_steps(5))
+            history.record(WorkerId(rank, 0), with_steps(5))
             history.save(directory)
         assert JobHistory.read(directory).steps == 10
     finally:

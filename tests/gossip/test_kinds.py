@@ -4,11 +4,11 @@ import pytest
 from torch import nn
 
 import gosgd
-from gosgd.gossip.runtime.kinds.base import Failure, Kind, Reaction, Rejoining
-from gosgd.gossip.runtime.kinds.legacy import CollectiveCoordination, Coordination, Supervision
-from gosgd.gossip.runtime.kinds.lockstep import Lockstep
-from gosgd.gossip.runtime.kinds.peers import Pushing
-from gosgd.gossip.runtime.kinds.with_server import WithServer
+from gosgd.gossip.runtime.legacy import CollectiveCoordination, Coordination, Supervision
+from gosgd.gossip.runtime.traits.base import Failure, MethodTraits, Reaction, RejoiningTraits
+from gosgd.gossip.runtime.traits.lockstep import LockstepTraits
+from gosgd.gossip.runtime.traits.peers import GossipTraits
+from gosgd.gossip.runtime.traits.with_server import ParameterServerTraits
 
 FLAGS = ("collective", "rejoins", "has_server", "gossips", "has_mass", "shards", "averages_published")
 
@@ -35,11 +35,11 @@ def test_the_flags_of_a_method_have_their_released_values(name, options, flags):
 @pytest.mark.parametrize(
     ("flags", "kind"),
     [
-        ({}, Kind),
-        ({"rejoins": True}, Rejoining),
-        ({"rejoins": True, "gossips": True, "has_mass": True}, Pushing),
-        ({"rejoins": True, "has_server": True}, WithServer),
-        ({"collective": True, "shards": True}, Lockstep),
+        ({}, MethodTraits),
+        ({"rejoins": True}, RejoiningTraits),
+        ({"rejoins": True, "gossips": True, "has_mass": True}, GossipTraits),
+        ({"rejoins": True, "has_server": True}, ParameterServerTraits),
+        ({"collective": True, "shards": True}, LockstepTraits),
     ],
 )
 def test_a_method_that_sets_flags_has_the_kind_that_they_describe(flags, kind):
@@ -47,7 +47,7 @@ def test_a_method_that_sets_flags_has_the_kind_that_they_describe(flags, kind):
     found = method.supervision("own", method.Options())
     assert (type(found), found.method) == (kind, "own")
     assert (found.has_mass, found.shards) == ("has_mass" in flags, "shards" in flags)
-    assert type(gosgd.NoExchange.kind) is Kind
+    assert type(gosgd.NoExchange.kind) is MethodTraits
 
 
 def test_a_method_can_still_bring_a_coordination_and_a_supervision():

@@ -16,9 +16,9 @@ from torch.distributed import HashStore
 
 import gosgd
 from gosgd.gossip.communication.membership import control_block
-from gosgd.gossip.communication.membership.control_block import Lanes, Member, State
+from gosgd.gossip.communication.membership.control_block import MailboxLayout, State, WorkerId
 from gosgd.gossip.communication.membership.published_weights import Publisher
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.store.rendezvous import Hosts
 from gosgd.gossip.communication.transports.remote import multi_host, network_thread
 from gosgd.gossip.communication.transports.remote.connection import Connection
@@ -169,7 +169,7 @@ def test_what_a_worker_shows_is_read_where_what_its_predecessor_showed_was(hosts
             there.add_member(here.address())
             until(lambda there=there: here.generations() == [1, 2] and here.reachable(there.me))
     assert len(places) == 1
-    assert reader.read(Member(1, 0)) is None
+    assert reader.read(WorkerId(1, 0)) is None
 
 
 def test_who_leaves_waits_no_longer_than_until_it_was_heard(hosts, monkeypatch):
@@ -203,7 +203,7 @@ def test_a_member_that_never_appeared_leaves_no_agent(hosts):
 
 def test_state_gone_is_visible_only_with_the_last_acknowledgement():
     """Otherwise the sender gives up a message that it can take back."""
-    me, lanes = Member(0, 0), Lanes(2, 1)
+    me, mailboxes = WorkerId(0, 0), MailboxLayout(2, 1)
     acknowledgement, last = control_block.acknowledgement(2, me.rank), control_block.pack(7, me.generation)
     seen = set()
 
@@ -215,9 +215,11 @@ def test_state_gone_is_visible_only_with_the_last_acknowledgement():
             if remote.acknowledgements_known or self[control_block.STATE] == State.GONE:
                 seen.add((remote.acknowledgements_known, self[acknowledgement]))
 
-    remote = RemoteMember(Member(1, 0), Connection(None), words=ObservedWords())
+    remote = RemoteMember(WorkerId(1, 0), Connection(None), words=ObservedWords())
     sent = RemoteWords({control_block.STATE: State.GONE, acknowledgement: last})
-    assert remote.apply(StateUpdate(remote.member, 1, 0, False, False, words_for(me.rank, sent, lanes)), me, lanes)
+    assert remote.apply(
+        StateUpdate(remote.member, 1, 0, False, False, words_for(me.rank, sent, mailboxes)), me, mailboxes
+    )
     assert seen == {(True, last)}
 
 
@@ -244,7 +246,7 @@ def test_the_initial_weights_are_read_from_one_worker_of_another_host(monkeypatc
     """Otherwise eight workers there would send eight copies."""
     monkeypatch.setenv("UCX_TLS", "tcp")
     with contextlib.ExitStack() as stack:
-        (first, second), members = [JobDirectory.create(3, 3) for _ in range(2)], []
+        (first, second), members = [ShmDirectory.create(3, 3) for _ in range(2)], []
         for directory in (first, second):
             stack.callback(directory.remove)
         for rank, directory in enumerate((first, first, second)):
@@ -282,7 +284,7 @@ def test_who_waited_for_the_weights_of_another_host_begins_with_its_own_when_nob
 @pytest.fixture
 def one_of_two():
     """Worker 0 of a job whose other host never appears."""
-    directory = JobDirectory.create(2, 2)
+    directory = ShmDirectory.create(2, 2)
     yield Job(0, 2, 0, directory, supervised=False, hosts=alone(0))
     assert not directory.path.exists()
 
@@ -307,7 +309,7 @@ def test_a_host_that_returns_without_its_memory_changes_no_position_in_the_job(m
 
         def enter(rank):
             hosts = Hosts(store, KEY, "job", ((0,), (1,)), (rank,))
-            job = Job(rank, 2, 0, JobDirectory.create(2, 2), supervised=False, hosts=hosts)
+            job = Job(rank, 2, 0, ShmDirectory.create(2, 2), supervised=False, hosts=hosts)
             exchange = gosgd.build("gosgd", nn.Linear(3, 1), job=job)
             stack.callback(exchange.abandon)
             return exchange

@@ -9,7 +9,7 @@ from support.hosts import KEY, why_no_nixl
 from support.remote_objects import until
 from support.two_hosts import D, await_each_other, carry, meet, two_hosts
 
-from gosgd.gossip.communication.membership.control_block import ON_GPU, Member
+from gosgd.gossip.communication.membership.control_block import ON_GPU, WorkerId
 from gosgd.gossip.communication.store.rendezvous import Hosts
 from gosgd.gossip.communication.transports.cuda_driver import DriverError
 from gosgd.gossip.communication.transports.remote.nixl import Agent, LinkError, rdma
@@ -107,7 +107,7 @@ def test_too_little_host_memory_is_said_and_the_rank_is_free_again(hosts, monkey
     with monkeypatch.context() as patch, pytest.raises(ValueError, match="shared memory: got 0 bytes"):
         patch.setattr("gosgd.gossip.communication.transports.slot_storage.map_tensor", full)
         hosts(0)
-    assert hosts(0, generation=1).me == Member(0, 1)
+    assert hosts(0, generation=1).me == WorkerId(0, 1)
 
 
 @pytest.mark.parametrize("shared", [True, False], ids=["GPU", "no GPU"])
@@ -143,8 +143,8 @@ def test_a_nixl_for_another_cuda_is_told_of(monkeypatch):
 
 def test_addresses_and_updates_survive_their_encoding():
     codec = Codec(KEY)
-    address = MemberAddress(Member(2, 1), b"\0how", 9, {0: 10, 1 | ON_GPU: 11}, 12, 13, 3, 4)
-    update = StateUpdate(Member(2, 1), 1 << 63, 5, True, False, {0: 1, 7: (1 << 64) - 1})
+    address = MemberAddress(WorkerId(2, 1), b"\0how", 9, {0: 10, 1 | ON_GPU: 11}, 12, 13, 3, 4)
+    update = StateUpdate(WorkerId(2, 1), 1 << 63, 5, True, False, {0: 1, 7: (1 << 64) - 1})
     assert codec.decode(codec.encode_address(address)) == address
     assert codec.decode(codec.encode_update(update)) == update
 

@@ -6,13 +6,13 @@ from explorer_operations import appear, meet, poll, push, push_one_copy, remove_
 from model_transport import Player, Scenario
 
 from gosgd.gossip.communication.membership import control_block
-from gosgd.gossip.communication.membership.control_block import Member, State
+from gosgd.gossip.communication.membership.control_block import State, WorkerId
 from gosgd.gossip.communication.queue import first_weights
 from gosgd.gossip.communication.queue.mass import MINT, TOTAL
 from gosgd.gossip.methods.gosgd import leaving, receiving
 from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 
-A, B, C, A1, B1, C1 = (Member(rank, generation) for generation in (0, 1) for rank in range(3))
+A, B, C, A1, B1, C1 = (WorkerId(rank, generation) for generation in (0, 1) for rank in range(3))
 
 
 def say(outcome: str):
@@ -138,8 +138,8 @@ def test_a_restarted_member_dies_again_while_it_is_fed():
 def test_mail_returns_from_whole_lives_that_went_by_unnoticed():
     """A is stopped while B and its successor run and die, with or without reading A's message or sending one."""
     mine = [meet, push(1), meet, push(1), meet, push(1)]
-    programs = {A: mine, B: [meet, poll], B1: [*join(1)[:-1], push(0)], Member(1, 2): join(1)}
-    options = {"mortal": frozenset({B, B1}), "born_later": frozenset({B1, Member(1, 2)})}
+    programs = {A: mine, B: [meet, poll], B1: [*join(1)[:-1], push(0)], WorkerId(1, 2): join(1)}
+    options = {"mortal": frozenset({B, B1}), "born_later": frozenset({B1, WorkerId(1, 2)})}
     report = explore(programs, 2, crashes=2, **options)
     assert ("fed",) in report.outcomes
 
@@ -205,7 +205,7 @@ def test_a_member_that_joins_again_keeps_its_mass_and_is_fed_although_it_has_rea
         assert player.queue.counters.sent > sent or not owed or peer.state() == State.ACTIVE
 
     programs = {A: [meet, push(1), feed_unless_unread, poll], B: [meet, poll, push(0), join_again, poll, state]}
-    assert {("active",), ("joining",)} <= explore(programs, 2, crashes=1, steps_made=1).outcomes
+    assert {("active",), ("joining",)} <= explore(programs, 2, crashes=1, process_steps=1).outcomes
 
 
 @pytest.mark.slow

@@ -7,11 +7,11 @@ from explorer import Explorer
 from explorer_operations import appear, meet, poll, push, push_one_copy, remove_dead
 from model_transport import Player, Scenario
 
-from gosgd.gossip.communication.membership.control_block import Member
+from gosgd.gossip.communication.membership.control_block import WorkerId
 from gosgd.gossip.communication.queue.completion_queue import CompletionQueue
 
-A, B, C = (Member(rank, 0) for rank in range(3))
-B1 = Member(1, 1)
+A, B, C = (WorkerId(rank, 0) for rank in range(3))
+B1 = WorkerId(1, 1)
 
 
 def finish(player: Player):

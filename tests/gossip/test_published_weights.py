@@ -9,16 +9,16 @@ from support.fast_writer import FastWriter
 from support.remote_objects import in_new_process, reaped
 
 from gosgd.gossip.communication.membership import control_block
-from gosgd.gossip.communication.membership.control_block import Member
+from gosgd.gossip.communication.membership.control_block import WorkerId
 from gosgd.gossip.communication.membership.published_weights import Published, Publisher, consensus_of
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 
 
 @pytest.fixture
 def directory():
-    job = JobDirectory.create(2, 2)
+    job = ShmDirectory.create(2, 2)
     yield job
     job.remove()
 
@@ -44,7 +44,7 @@ def test_a_reader_never_sees_half_of_a_publication(directory, reader, dimension)
         while written <= 100 or len({step for step, *_ in seen}) <= 10:
             writer.begin("write", 0.5)
             while not writer.answered():
-                found = publisher.read(Member(0, 0), attempts=100)
+                found = publisher.read(WorkerId(0, 0), attempts=100)
                 if found is not None:
                     seen.append((found.step, float(found.vector.min()), float(found.vector.max()), found.mass))
             written = writer.answer()
@@ -57,9 +57,9 @@ def test_what_was_published_outlives_its_owner(directory, reader):
     publisher = reader(10)
     with reaped([in_new_process(FastWriter, str(directory.path), 0, 10)]) as (writer,):
         writer.answer()
-        assert publisher.read(Member(0, 0)) is None
+        assert publisher.read(WorkerId(0, 0)) is None
         writer.ask("write_one", 7)
-    found = publisher.read(Member(0, 0))
+    found = publisher.read(WorkerId(0, 0))
     assert found is not None
     assert (found.step, found.mass) == (1, 7)
     assert torch.equal(found.vector, torch.ones(10))
@@ -70,7 +70,7 @@ def test_a_snapshot_is_no_view_of_the_weights(directory, reader):
     weights = torch.ones(4)
     publisher.publish(weights, 5)
     weights.zero_()
-    found = publisher.read(Member(1, 0))
+    found = publisher.read(WorkerId(1, 0))
     assert found is not None
     assert torch.equal(found.vector, torch.ones(4))
 
@@ -112,11 +112,11 @@ def test_a_reader_of_one_block_does_not_load_the_others(directory):
 
 
 def test_a_member_that_never_published_has_nothing_to_show(reader):
-    assert reader(4).read(Member(0, 0)) is None
+    assert reader(4).read(WorkerId(0, 0)) is None
 
 
 def published(value: float, mass: int) -> Published:
-    return Published(Member(0, 0), torch.full((3,), float(value)), 1, mass)
+    return Published(WorkerId(0, 0), torch.full((3,), float(value)), 1, mass)
 
 
 def test_the_consensus_is_weighted_by_mass_and_plain_without():
@@ -128,6 +128,6 @@ def test_the_consensus_is_weighted_by_mass_and_plain_without():
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
 def test_equal_weights_of_16_bits_are_their_own_consensus(dtype):
     weights = torch.linspace(-3, 3, 1000).to(dtype)
-    found = consensus_of([Published(Member(rank, 0), weights, 1, 0) for rank in range(7)])
+    found = consensus_of([Published(WorkerId(rank, 0), weights, 1, 0) for rank in range(7)])
     assert found.dtype == dtype
     assert torch.equal(found, weights)

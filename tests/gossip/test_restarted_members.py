@@ -10,10 +10,10 @@ from support.members import Processes
 from support.remote_objects import RemoteError, in_new_process
 
 from gosgd.gossip.communication.membership import control_block
-from gosgd.gossip.communication.membership.control_block import Member, State
+from gosgd.gossip.communication.membership.control_block import State, WorkerId
 from gosgd.gossip.communication.membership.host_members import JobMembers
 from gosgd.gossip.communication.membership.open_file_limit import check
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.queue.mass import TOTAL
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
@@ -24,7 +24,7 @@ D = 64
 
 @pytest.fixture
 def directory():
-    made = JobDirectory.create(2, 1)
+    made = ShmDirectory.create(2, 1)
     yield made
     made.remove()
 
@@ -70,11 +70,11 @@ def test_who_has_left_keeps_no_file_open():
         here.ask("close")
         assert open_files(here.pid, job.directory) < watching
         watching = open_files("self", job.directory)
-        assert not job.view.dead(Member(1, 0))
+        assert not job.view.dead(WorkerId(1, 0))
         assert open_files("self", job.directory) > watching
         job.view.close()
         assert open_files("self", job.directory) == watching
-        assert not job.view.dead(Member(1, 0))
+        assert not job.view.dead(WorkerId(1, 0))
     finally:
         job.end()
 
@@ -91,8 +91,8 @@ def test_the_words_of_who_left_are_known_when_another_has_its_rank(directory):
         del words
     last = enter(directory, 1)
     assert view.generations() == [1, 4]
-    assert [view.open(Member(1, age))[control_block.DONE] for age in range(3)] == [0, 1, 2]
-    assert [view.open(Member(1, age)).readonly for age in range(4)] == [True, True, True, False]
+    assert [view.open(WorkerId(1, age))[control_block.DONE] for age in range(3)] == [0, 1, 2]
+    assert [view.open(WorkerId(1, age)).readonly for age in range(4)] == [True, True, True, False]
     last.words[control_block.DONE] = 7
     assert view.open(last.me)[control_block.DONE] == 7
     here.close()
@@ -121,14 +121,14 @@ def test_who_has_weights_replaces_what_its_predecessor_has_shown(directory):
     assert [path.name for path in directory.path.glob("*.published")] == ["1-1.published"]
 
 
-class Interrupted(Member):
+class Interrupted(WorkerId):
     """A member who is compared with others just when a slot is added."""
 
     def __eq__(self, other):
         self.meanwhile()
         return super().__eq__(other)
 
-    __hash__ = Member.__hash__
+    __hash__ = WorkerId.__hash__
 
 
 def test_slots_of_the_dead_are_let_go_while_one_is_added(directory):
@@ -192,7 +192,7 @@ class Cramped:
     """A process that may open only a few more files."""
 
     def __init__(self, path: str, more: int, at_most: int | None) -> None:
-        self.directory = JobDirectory.open(path)
+        self.directory = ShmDirectory.open(path)
         used = len([*Path("/proc/self/fd").iterdir()])
         most = resource.getrlimit(resource.RLIMIT_NOFILE)[1] if at_most is None else used + at_most
         resource.setrlimit(resource.RLIMIT_NOFILE, (used + more, most))
@@ -200,10 +200,10 @@ class Cramped:
     def fill(self, files: int) -> int:
         """Become a member that knows one other, then open further ones; returns the limit of open files."""
         with contextlib.closing(enter(self.directory, 0)) as member:
-            member.open(Member(1, 0))
+            member.open(WorkerId(1, 0))
             for _ in range(files):
                 os.dup(0)
-            assert not member.dead(Member(1, 0))
+            assert not member.dead(WorkerId(1, 0))
         return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
 
     def foresee(self, most: int, workers: int) -> None:

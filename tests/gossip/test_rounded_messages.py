@@ -10,7 +10,7 @@ from torch import nn
 from torch.distributed import HashStore
 
 import gosgd
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.store.rendezvous import Hosts
 from gosgd.gossip.communication.transports.remote.nixl import Agent
 from gosgd.gossip.methods.gosgd import leaving as joining_and_leaving
@@ -35,7 +35,7 @@ def workers():
 
     def start(*options, model=make_model, own_hosts=False):
         count, store = len(options), HashStore()
-        directories.extend(JobDirectory.create(count + 1, count) for _ in range(count if own_hosts else 1))
+        directories.extend(ShmDirectory.create(count + 1, count) for _ in range(count if own_hosts else 1))
         if own_hosts:
             ranks = tuple((rank,) for rank in range(count))
             hosts = [Hosts(store, KEY, "job", ranks, own) for own in ranks]

@@ -11,7 +11,7 @@ from torch import nn
 import gosgd
 from gosgd.configs import dump, load
 from gosgd.gossip.methods.matrix.options import MatrixConfig
-from gosgd.trainers.config import Run, method_options_of_run
+from gosgd.trainers.config import RunConfig, method_options_of_run
 
 
 def attach(model, optimizer, rule, **options):
@@ -166,9 +166,11 @@ def released_schedule(step, workers, rule="default", local="default"):
     ],
 )
 def test_a_function_with_the_parameters_rule_and_local_still_receives_them(tmp_path, keys, received):
-    given = load("digits", [f"exchange={{method: matrix, schedule: '{__name__}:released_schedule', {keys}}}"], Run)
+    given = load(
+        "digits", [f"exchange={{method: matrix, schedule: '{__name__}:released_schedule', {keys}}}"], RunConfig
+    )
     (tmp_path / "stored.yaml").write_text(dump(given.config))
-    options = method_options_of_run(load(tmp_path / "stored.yaml", [], Run).config)
+    options = method_options_of_run(load(tmp_path / "stored.yaml", [], RunConfig).config)
     options.matrix(0, 2)
     assert released_schedule.received == received
     assert not options.local_patterns() and (options.update_rule() is not None) == ("FedProx" in keys)

@@ -8,7 +8,7 @@ import pytest
 from support import schedules
 
 from gosgd.gossip.analysis.expected_error import expected, stationary
-from gosgd.gossip.analysis.simulator import Settings, simulate
+from gosgd.gossip.analysis.simulator import ConsensusSimConfig, simulate
 from gosgd.gossip.communication_matrices import messages
 from gosgd.gossip.methods.matrix.options import MatrixConfig
 from gosgd.gossip.methods.persyn import PerSynConfig
@@ -94,7 +94,7 @@ def test_the_complete_graph_is_persyn_at_any_rate(rate, clock):
 @pytest.mark.parametrize("schedule", [*graphs.GRAPHS, schedules.push, schedules.ring_and_center])
 def test_simulation_expectation_and_long_run_error_agree(schedule):
     config = MatrixConfig(schedule=schedule, tau=2)
-    simulated = simulate(config, Settings(8, 2000, 30, repeats=4)).mean / 2000
+    simulated = simulate(config, ConsensusSimConfig(8, 2000, 30, repeats=4)).mean / 2000
     exact = expected(config, 8, 1, 1200)
     np.testing.assert_allclose(simulated, exact[:30], rtol=0.05, atol=1e-6)
     level = stationary(config, 8)
@@ -138,7 +138,7 @@ def test_a_rare_exchange_connects_a_graph():
 
 def test_push_sum_ends_when_a_worker_has_lost_its_mass():
     with pytest.raises(UserError, match=r"push-sum weight of worker w1 has fallen"):
-        simulate(MatrixConfig(schedule=CHAIN), Settings(4, 2, 100))
+        simulate(MatrixConfig(schedule=CHAIN), ConsensusSimConfig(4, 2, 100))
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ from support.remote_objects import PATIENCE_S, in_new_process, reaped, until
 from support.servers import D, ServerInProcess, ServerThread, client_of, push
 
 from gosgd.gossip.communication.membership.liveness_locks import unlock
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.parameter_server import server_protocol as protocol
 from gosgd.gossip.communication.parameter_server import snapshots
 from gosgd.gossip.communication.parameter_server.central_variable import CentralVariable, Snapshot
@@ -143,7 +143,7 @@ def test_workers_can_connect_again_after_the_server_had_too_many_open_files(job)
 
 def test_the_first_workers_wait_for_each_other_for_a_limited_time_and_say_so(caplog, monkeypatch):
     monkeypatch.setattr("gosgd.gossip.communication.parameter_server.client._REPEAT_S", 0.1)
-    job = JobDirectory.create(2, 2)
+    job = ShmDirectory.create(2, 2)
     running = ServerThread(job, start_s=PATIENCE_S)
     client = client_of(job)
     with caplog.at_level(logging.WARNING), ThreadPoolExecutor(1) as pool:
@@ -161,7 +161,7 @@ def test_the_first_workers_wait_for_each_other_for_a_limited_time_and_say_so(cap
 
 def test_a_worker_that_is_interrupted_while_it_waits_ends(job):
     assert client_of(job).join(torch.zeros(D), 0, lambda: True) is False
-    job2 = JobDirectory.create(2, 2)
+    job2 = ShmDirectory.create(2, 2)
     running = ServerThread(job2)
     waiting, deadline = client_of(job2), time.monotonic() + 0.3
     assert waiting.join(torch.zeros(D), 0, lambda: time.monotonic() > deadline) is False
@@ -255,7 +255,7 @@ def test_the_next_job_starts_with_the_newest_undamaged_snapshot(job, tmp_path, c
     assert f"snapshot {last} is skipped: its checksum is wrong" in caplog.text
     assert snapshots.newest(tmp_path, D, 1) is None, "another model"
     for version, expected in ((2, 3.0), (9, 7.0)):
-        following = JobDirectory.create(1, 1)
+        following = ShmDirectory.create(1, 1)
         running = ServerThread(following, folder=tmp_path)
         client = client_of(following)
         client.join(torch.full((D,), 7.0), version)

@@ -16,7 +16,7 @@ from support.servers import D, Mute, Pusher, ServerInProcess, ServerThread, chec
 from gosgd.gossip.communication.membership import control_block
 from gosgd.gossip.communication.membership.control_block import State
 from gosgd.gossip.communication.membership.liveness_locks import is_held
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.parameter_server import server_protocol as protocol
 from gosgd.gossip.communication.parameter_server.central_variable import CentralVariable
 from gosgd.gossip.communication.parameter_server.client import CentralClient, LocalAddress
@@ -210,7 +210,7 @@ def two_joined(directory):
 
 
 def test_the_last_worker_to_leave_stays_so_if_a_killed_server_makes_it_ask_again():
-    directory = JobDirectory.create(2, 2)
+    directory = ShmDirectory.create(2, 2)
     running = ServerThread(directory, restarts=True)
     first, second = two_joined(directory)
     assert first.leave() is False
@@ -225,7 +225,7 @@ def test_the_last_worker_to_leave_stays_so_if_a_killed_server_makes_it_ask_again
 
 @pytest.mark.parametrize("launcher", [False, True])
 def test_a_worker_that_never_came_is_not_waited_for_at_the_end(launcher):
-    directory = JobDirectory.create(2, 2)
+    directory = ShmDirectory.create(2, 2)
     running = ServerThread(directory, launcher, start_s=0.1)
     client = client_of(directory)
     assert client.join(torch.zeros(D), 0)
@@ -239,7 +239,7 @@ def test_a_worker_that_never_came_is_not_waited_for_at_the_end(launcher):
 
 
 def test_a_worker_that_left_while_it_could_not_reach_the_server_is_not_waited_for():
-    directory = JobDirectory.create(2, 2)
+    directory = ShmDirectory.create(2, 2)
     running = ServerThread(directory, restarts=True)
     first, second = two_joined(directory)
     second._transport.appear()

@@ -21,7 +21,7 @@ from torch.distributed import HashStore, TCPStore
 
 from gosgd.gossip.communication.membership import control_block
 from gosgd.gossip.communication.membership.control_block import State
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.parameter_server import client as client_module
 from gosgd.gossip.communication.parameter_server import server
 from gosgd.gossip.communication.parameter_server import server_protocol as protocol
@@ -40,7 +40,7 @@ class Cluster:
     """A server in this process, and hosts whose workers reach it through a `Link`."""
 
     def __init__(self, workers: int, again=lambda: None, served: bool = True) -> None:
-        self.directory = JobDirectory.create(4, 1 + workers)
+        self.directory = ShmDirectory.create(4, 1 + workers)
         self.directory.give_up(0)
         self.hosts = Hosts(HashStore(), KEY, "remote", [[rank] for rank in range(4)], [0])
         self.listener = listen(self.hosts)
@@ -56,7 +56,7 @@ class Cluster:
 
     def worker(self, rank: int, key: bytes = KEY, generation: int = 0) -> CentralClient:
         """The client of a worker on a host of its own."""
-        transport = SharedMemory(JobDirectory.create(4, 1), rank, VectorSpec(D), generation)
+        transport = SharedMemory(ShmDirectory.create(4, 1), rank, VectorSpec(D), generation)
         self.elsewhere.append(transport)
         address = RemoteAddress(Hosts(self.hosts.store, key, "remote", self.hosts.ranks, [rank]))
         self.clients.append(CentralClient(transport, D, address, patient=True))

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from support.constant_weight import ConstantWeightConfig
 
 from gosgd.gossip.analysis import simulator
-from gosgd.gossip.analysis.simulator import Settings, compare, simulate
+from gosgd.gossip.analysis.simulator import ConsensusSimConfig, compare, simulate
 from gosgd.gossip.communication.queue.mass import TOTAL
 from gosgd.gossip.methods.downpour import DownpourConfig
 from gosgd.gossip.methods.easgd import EASGDConfig
@@ -41,7 +41,7 @@ CONFIGS = [
     MatrixConfig(schedule="test_simulate:ring_matrix"),
 ]
 worlds = st.builds(
-    Settings,
+    ConsensusSimConfig,
     workers=st.integers(1, 6),
     dimension=st.just(2),
     steps=st.integers(1, 25),
@@ -110,14 +110,14 @@ def test_a_run_is_repeated_by_its_seed_and_measured_without_a_trace(config, worl
 
 
 def test_the_error_is_the_sum_of_squares_about_the_mean_of_the_workers():
-    simulation = EASGDConfig().simulation(Settings(3, 4, 1, repeats=2))
+    simulation = EASGDConfig().simulation(ConsensusSimConfig(3, 4, 1, repeats=2))
     simulation.state[:] = np.random.default_rng(0).standard_normal(simulation.state.shape) + 1000
     w = simulation.weights.astype(np.float64)
     np.testing.assert_allclose(simulation.error(), ((w - w.mean(1, keepdims=True)) ** 2).sum((1, 2)), rtol=1e-5)
 
 
 def receivers_of_worker_6(config, steps):
-    simulation = config.simulation(Settings(8, 1, steps, delivery="queued"))
+    simulation = config.simulation(ConsensusSimConfig(8, 1, steps, delivery="queued"))
     for step in range(steps):
         simulation.step(step, np.zeros((1, 8, 1), np.float32))
         yield {rank for rank, messages in simulation.inbox[0].items() if 6 in [message.sender for message in messages]}
@@ -127,11 +127,11 @@ def test_above_1_several_workers_get_equal_parts_of_the_mass():
     for rho, peers in ((3, "exponential"), (7, "exponential"), (64, "uniform")):
         config = GoSGDConfig(rho=rho, peers=peers)
         assert [len(receivers) for receivers in receivers_of_worker_6(config, 5)] == [min(rho, 7)] * 5
-        simulation = config.simulation(Settings(8, 1, 1, delivery="queued"))
+        simulation = config.simulation(ConsensusSimConfig(8, 1, 1, delivery="queued"))
         simulation.step(0, np.zeros((1, 8, 1), np.float32))
         masses = [*simulation.shares[0], *(one.shares for inbox in simulation.inbox[0].values() for one in inbox)]
         assert max(masses) - min(masses) < 8
-    (result,) = compare([GoSGDConfig(rho=2.5, peers="uniform")], Settings(8, 4, 400))
+    (result,) = compare([GoSGDConfig(rho=2.5, peers="uniform")], ConsensusSimConfig(8, 4, 400))
     assert result.messages == pytest.approx(2.5, rel=0.05)
 
 
@@ -142,20 +142,20 @@ def test_peers_of_a_ring_of_an_exponential_graph_and_of_ones_own():
         sent.append((rank, count))
         return ranks[(bisect(ranks, rank) + 1) % len(ranks)]
 
-    simulate(GoSGDConfig(rho=1.0, peers=next_but_one), Settings(5, 1, 3))
+    simulate(GoSGDConfig(rho=1.0, peers=next_but_one), ConsensusSimConfig(5, 1, 3))
     assert Counter(worker for worker, _ in sent) == dict.fromkeys(range(5), 3)
     assert {count for worker, count in sent if worker == 0} == {0, 1, 2}
     for peers, distances in (("ring", [1, 1, 1, 1]), ("exponential", [1, 2, 4, 1])):
         assert [*receivers_of_worker_6(GoSGDConfig(rho=1.0, peers=peers), 4)] == [{(6 + d) % 8} for d in distances]
     with pytest.raises(ValueError, match="got 7, expected None or one of the given ranks"):
-        simulate(GoSGDConfig(rho=1.0, peers=lambda *_: 7), Settings(5, 1, 3))
+        simulate(GoSGDConfig(rho=1.0, peers=lambda *_: 7), ConsensusSimConfig(5, 1, 3))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("delivery", "ratio"), [("instant", 0.7), ("queued", 0.8)])
 @pytest.mark.parametrize("rho", [0.1, 0.4])
 def test_adaptive_peers_hold_the_workers_closer_for_the_same_messages(rho, delivery, ratio):
-    world = Settings(8, 16, 400, repeats=8, delivery=delivery, seed=3)
+    world = ConsensusSimConfig(8, 16, 400, repeats=8, delivery=delivery, seed=3)
     uniform, adaptive = compare([GoSGDConfig(rho=rho, peers="uniform"), GoSGDConfig(rho=rho, peers="adaptive")], world)
     assert adaptive.messages == pytest.approx(rho, rel=0.05)
     (usual, spread), (level, _) = uniform.level(100), adaptive.level(100)
@@ -167,7 +167,7 @@ def test_adaptive_peers_hold_the_workers_closer_for_the_same_messages(rho, deliv
 def test_mass_accumulates_at_a_slow_worker_with_uniform_peers_only(clock):
     """A worker that is five times slower would hold five twelfths of the mass of eight."""
     steps = 800 if clock == "round" else 800 * 8
-    settings = Settings(8, 1, steps, clock=clock, repeats=8, slow=5)
+    settings = ConsensusSimConfig(8, 1, steps, clock=clock, repeats=8, slow=5)
     thesis, default = compare(
         [GoSGDConfig(rho=0.1, peers="uniform"), GoSGDConfig(rho=0.1)], settings, range(7, steps, 7)
     )
@@ -197,7 +197,7 @@ def test_every_method_minimises_a_quadratic_loss(config, clock):
     def updates(weights):
         return -step_size * (curvature * (weights - optimum) + 0.01 * generator.standard_normal(weights.shape))
 
-    world = Settings(4, 3, 2400 if clock == "tick" else 600, clock=clock, dtype=np.float64)
+    world = ConsensusSimConfig(4, 3, 2400 if clock == "tick" else 600, clock=clock, dtype=np.float64)
     simulation = config.simulation(world)
     for _ in steps_of(simulation, updates):
         pass
@@ -206,7 +206,9 @@ def test_every_method_minimises_a_quadratic_loss(config, clock):
 
 def test_before_gradient_takes_the_elastic_move_at_the_weights_before_the_update():
     for order, expected in (("after_step", 0.75 * (2.0 - 0.2)), ("before_gradient", 0.75 * 2.0 - 0.2)):
-        simulation = EASGDConfig(alpha=0.25, tau=1, order=order).simulation(Settings(2, 1, 1, dtype=np.float64))
+        simulation = EASGDConfig(alpha=0.25, tau=1, order=order).simulation(
+            ConsensusSimConfig(2, 1, 1, dtype=np.float64)
+        )
         simulation.weights[:] = 2.0
         simulation.step(0, np.full((1, 2, 1), -0.2))
         np.testing.assert_allclose(simulation.weights, expected)
@@ -229,7 +231,9 @@ def test_the_cost_of_an_event_does_not_depend_on_the_number_of_workers(config, d
     """Function calls and memory of the same number of steps with 100 and with a million workers."""
     calls, memory = [], []
     for workers in (100, 1_000_000):
-        steps = steps_of(config.simulation(Settings(workers, 1, 800, clock="tick", delivery=delivery, seed=3)))
+        steps = steps_of(
+            config.simulation(ConsensusSimConfig(workers, 1, 800, clock="tick", delivery=delivery, seed=3))
+        )
         tracemalloc.start()
         for _ in range(400):
             next(steps)
@@ -246,7 +250,7 @@ def test_the_cost_of_an_event_does_not_depend_on_the_number_of_workers(config, d
 
 
 def test_a_million_workers_are_simulated_in_100_mib():
-    result = simulate(GoSGDConfig(rho=0.1), Settings(1_000_000, 16, 200, clock="tick"), [200])
+    result = simulate(GoSGDConfig(rho=0.1), ConsensusSimConfig(1_000_000, 16, 200, clock="tick"), [200])
     assert result.events == 200 and result.seconds > 0
     assert result.nbytes < 100 * 2**20
     assert result.mean[0] == pytest.approx(200 * 16, rel=0.1)
@@ -255,15 +259,15 @@ def test_a_million_workers_are_simulated_in_100_mib():
 @pytest.mark.parametrize(
     ("make", "says"),
     [
-        (lambda: Settings(0, 1, 1), "got workers=0, expected at least 1"),
-        (lambda: Settings(2, 1, 0), "got steps=0, expected at least 1"),
-        (lambda: Settings(2, 1, 1, clock="tock"), "got clock='tock', expected round or tick"),
-        (lambda: Settings(2, 1, 1, delivery="late"), "got delivery='late', expected instant or queued"),
-        (lambda: Settings(2, 1, 1, variance=-1.0), "got variance=-1.0"),
-        (lambda: Settings(2, 1, 1, variance=float("nan")), "got variance=nan"),
-        (lambda: simulate(EASGDConfig(alpha=0.9), Settings(2, 1, 1)), "got alpha=0.9 for 2 workers.*diverge"),
+        (lambda: ConsensusSimConfig(0, 1, 1), "got workers=0, expected at least 1"),
+        (lambda: ConsensusSimConfig(2, 1, 0), "got steps=0, expected at least 1"),
+        (lambda: ConsensusSimConfig(2, 1, 1, clock="tock"), "got clock='tock', expected round or tick"),
+        (lambda: ConsensusSimConfig(2, 1, 1, delivery="late"), "got delivery='late', expected instant or queued"),
+        (lambda: ConsensusSimConfig(2, 1, 1, variance=-1.0), "got variance=-1.0"),
+        (lambda: ConsensusSimConfig(2, 1, 1, variance=float("nan")), "got variance=nan"),
+        (lambda: simulate(EASGDConfig(alpha=0.9), ConsensusSimConfig(2, 1, 1)), "got alpha=0.9 for 2 workers.*diverge"),
         (
-            lambda: simulate(NoneConfig(), Settings(2, 1, 3), [4]),
+            lambda: simulate(NoneConfig(), ConsensusSimConfig(2, 1, 3), [4]),
             "measure: got steps 4 to 4, expected steps from 1 to 3",
         ),
         (lambda: PerSynConfig.of(tau=0), "tau: got 0"),
@@ -276,7 +280,7 @@ def test_invalid_settings_are_refused(make, says):
 
 
 def test_updates_that_a_thread_draws_ahead_are_the_same(monkeypatch):
-    arguments = PerSynConfig(rho=0.3), Settings(8, 500, 30, variance=2.0, repeats=3)
+    arguments = PerSynConfig(rho=0.3), ConsensusSimConfig(8, 500, 30, variance=2.0, repeats=3)
     expected = simulate(*arguments).errors
     monkeypatch.setattr(simulator, "_BLOCK", 1)
     np.testing.assert_allclose(simulate(*arguments).errors, expected, rtol=1e-6)

@@ -6,7 +6,7 @@ import pytest
 
 from gosgd.gossip.communication.membership import control_block
 from gosgd.gossip.communication.membership.member import State
-from gosgd.gossip.communication.membership.status import IllegalTransitionError, MemberStatus, ModelIdentity, OwnStatus
+from gosgd.gossip.communication.membership.status import IllegalTransitionError, ModelIdentity, OwnStatus, WorkerStatus
 
 MODEL = ModelIdentity(dimension=10, fingerprint=77)
 ENTER = {
@@ -40,7 +40,7 @@ def test_only_legal_transitions_change_the_state(before, after):
     words = words_in(before)
     if before == after or f"{before.name} {after.name}" in LEGAL:
         ENTER[after](OwnStatus(words))
-        assert MemberStatus(words).state == after
+        assert WorkerStatus(words).state == after
     else:
         with pytest.raises(IllegalTransitionError):
             ENTER[after](OwnStatus(words))
@@ -68,6 +68,6 @@ def test_a_joining_member_can_begin_again_with_weights_of_its_own_choice():
 
 def test_the_model_is_unknown_until_the_member_has_described_it():
     words = words_in(State.ABSENT)
-    assert MemberStatus(words).model is None
+    assert WorkerStatus(words).model is None
     OwnStatus(words).become_starting(MODEL)
-    assert MemberStatus(words).model == MODEL
+    assert WorkerStatus(words).model == MODEL

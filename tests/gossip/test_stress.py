@@ -10,7 +10,7 @@ from support.members import Processes
 from support.remote_objects import answers, ask_all, process_state, until
 
 from gosgd.gossip.communication.membership import control_block
-from gosgd.gossip.communication.membership.control_block import Member, State
+from gosgd.gossip.communication.membership.control_block import State, WorkerId
 from gosgd.gossip.communication.queue.mass import TOTAL
 
 
@@ -34,7 +34,7 @@ def processes():
 
 def received(job: Processes, rank: int) -> int:
     """Number of messages that a founder has read."""
-    words = job.view.open(Member(rank, 0))
+    words = job.view.open(WorkerId(rank, 0))
     acknowledgements = [words[control_block.acknowledgement(job.capacity, sender)] for sender in range(job.capacity)]
     return sum(map(control_block.sequence_of, acknowledgements))
 
@@ -94,7 +94,7 @@ def test_members_killed_at_random_instants_with_forked_children_alive(processes,
     for _ in range(10):
         time.sleep(generator.random() * 0.2)
         rank = generator.randrange(4)
-        victim = Member(rank, job.view.generations()[rank] - 1)
+        victim = WorkerId(rank, job.view.generations()[rank] - 1)
         job.kill(rank)
         assert job.view.dead(victim), "the death of a process is proven as soon as it has been reaped"
         assert job.ledger(attempts=100_000).balanced
@@ -125,7 +125,7 @@ def test_a_stopped_peer_holds_nobody_up_and_resumes(processes, tmp_path):
     others = [first, second]
     for seed, member in enumerate([*others, stopped]):
         member.begin("run", seed, 1e6, None, 0.0, str(tmp_path / "enough"))
-    words = [job.view.open(Member(rank, 0)) for rank in range(3)]
+    words = [job.view.open(WorkerId(rank, 0)) for rank in range(3)]
 
     def sent(to: int | None) -> list[int]:
         """Messages of each of the others to a rank, or to each other."""
@@ -144,7 +144,7 @@ def test_a_stopped_peer_holds_nobody_up_and_resumes(processes, tmp_path):
     to_the_stopped = sent(2)
     time.sleep(0.2)
     assert to_the_stopped == sent(2)
-    assert not job.view.dead(Member(2, 0)), "standing still is not being dead"
+    assert not job.view.dead(WorkerId(2, 0)), "standing still is not being dead"
     assert job.ledger(attempts=100_000).balanced
     read = control_block.acknowledgement(3, 0)
     before = words[2][read]

@@ -8,7 +8,7 @@ from support.constant_weight import ConstantWeightConfig
 
 from gosgd.gossip import communication_matrices
 from gosgd.gossip.analysis import expected_error
-from gosgd.gossip.analysis.simulator import Settings, compare, simulate
+from gosgd.gossip.analysis.simulator import ConsensusSimConfig, compare, simulate
 from gosgd.gossip.methods.downpour import DownpourConfig
 from gosgd.gossip.methods.easgd import EASGDConfig
 from gosgd.gossip.methods.fully_sync import FullySyncConfig
@@ -39,7 +39,7 @@ def test_simulated_means_are_the_expected_ones(clock):
     configs = EXACT + (EXACT_IN_ROUNDS if clock == "round" else [])
     # A step of each kind, early and late; the last but one and the last are in different phases of every period.
     steps = [1, 2, 3, 7, 30, 59, 60] if clock == "round" else [1, 2, 15, 60, 149, 150]
-    world = Settings(M, D, steps[-1], clock=clock, variance=2.0, repeats=200, seed=5)
+    world = ConsensusSimConfig(M, D, steps[-1], clock=clock, variance=2.0, repeats=200, seed=5)
     for config, result in zip(configs, compare(configs, world, steps), strict=True):
         expected = expected_error.expected(config, M, D, steps[-1], clock, variance=2.0)
         assert expected is not None
@@ -66,7 +66,7 @@ def persyn_variance(since, clock, variance):
 @pytest.mark.parametrize("clock", ["round", "tick"])
 def test_the_variance_of_persyn_between_synchronisations_has_its_closed_form(clock):
     since, repeats = (4, 4000) if clock == "round" else (4 * M, 2000)
-    world = Settings(M, D, since, clock=clock, variance=2.0, repeats=repeats, seed=6)
+    world = ConsensusSimConfig(M, D, since, clock=clock, variance=2.0, repeats=repeats, seed=6)
     errors = simulate(PerSynConfig(tau=5), world, [since]).errors[:, 0]
     expected = persyn_variance(since, clock, variance=2.0)
     spread = (errors - errors.mean()) ** 2
@@ -161,7 +161,7 @@ def test_messages_sent_are_those_that_costs_names(clock):
     configs = [*EXACT, *EXACT_IN_ROUNDS, FullySyncConfig(), GoSGDConfig(rho=0.3)]
     steps = 60 if clock == "round" else 60 * M
     for config, result in zip(
-        configs, compare(configs, Settings(M, 1, steps, clock=clock, repeats=25), []), strict=True
+        configs, compare(configs, ConsensusSimConfig(M, 1, steps, clock=clock, repeats=25), []), strict=True
     ):
         assert result.messages == pytest.approx(messages(config, M), rel=0.05), config
 

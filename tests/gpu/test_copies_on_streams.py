@@ -10,7 +10,7 @@ from support.remote_objects import until
 from torch import nn
 
 from gosgd.gossip.communication.membership import control_block
-from gosgd.gossip.communication.membership.control_block import FLAG, Member, State
+from gosgd.gossip.communication.membership.control_block import FLAG, State, WorkerId
 from gosgd.gossip.communication.queue.copy_backends import GpuBackend, PageLocks, Streams
 from gosgd.gossip.communication.queue.copying import WeightCopier
 from gosgd.gossip.communication.queue.mass import TOTAL, share_out
@@ -113,7 +113,7 @@ def test_a_message_is_announced_when_its_copy_is_over_and_not_before(stand_in_lo
             here.poll()
             assert (there.poll(), here.announced()) == (0, 0)
         assert here.queue.mass == share_out(2)[0] - share_out(2)[0] // 2, "the shares have left with the snapshot"
-        assert audit(meeting, 2).held[Member(0, 0)] == share_out(2)[0], "but nobody could have them yet"
+        assert audit(meeting, 2).held[WorkerId(0, 0)] == share_out(2)[0], "but nobody could have them yet"
     assert here.announced() == 0, "only a later look says so"
     here.poll()
     assert (here.announced(), there.poll()) == (1, 1)
@@ -136,7 +136,7 @@ def test_a_merge_is_acknowledged_when_it_is_over_and_the_slot_is_free_then(stand
     there.poll()
     assert there.acknowledged() == 1
     assert here.push()
-    assert audit(meeting, 2).held[Member(1, 0)] == there.queue.mass
+    assert audit(meeting, 2).held[WorkerId(1, 0)] == there.queue.mass
     assert not stand_in_log.events("sync")
     assert there.flat.vector[0] < 1
 
@@ -156,7 +156,7 @@ def test_mass_that_came_is_passed_on_after_its_receipt_only():
         assert (there.acknowledged(), there.announced(), audit(meeting, 2).balanced) == (1, 0, True)
     there.poll()
     assert there.announced() == 1
-    assert audit(meeting, 2).held == {Member(0, 0): here.queue.mass, Member(1, 0): 0}
+    assert audit(meeting, 2).held == {WorkerId(0, 0): here.queue.mass, WorkerId(1, 0): 0}
 
 
 @pytest.mark.parametrize("overlap", [False, True])
@@ -232,7 +232,7 @@ def test_only_a_death_waits_for_the_device(stand_in_log):
     here.queue.remove_dead()
     release.join()
     ledger = audit(meeting, 2)
-    assert (here.queue.mass, ledger.held[Member(0, 0)], ledger.in_flight) == (share_out(2)[0],) * 2 + (0,)
+    assert (here.queue.mass, ledger.held[WorkerId(0, 0)], ledger.in_flight) == (share_out(2)[0],) * 2 + (0,)
     assert ledger.balanced and here.queue.peers == []
 
 

@@ -13,11 +13,11 @@ from support.gpus import gosgd_with_forks
 from support.remote_objects import RemoteError, in_new_process, reaped
 
 from gosgd.configs import load
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.runtime.devices.device_assignment import find_accelerators, own_device
 from gosgd.gossip.runtime.job import Job
 from gosgd.launch.jobs.memory_check import _optimizer_state
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.local_step.device_and_threads import describe_devices
 
 pytestmark = pytest.mark.gpu(only="stand-in")
@@ -43,7 +43,7 @@ def variables_of(gpus, error=""):
 
 @contextlib.contextmanager
 def jobs_of(workers):
-    directory = JobDirectory.create(workers, workers)
+    directory = ShmDirectory.create(workers, workers)
     try:
         yield [Job(rank, workers, rank, directory, supervised=True) for rank in range(workers)]
     finally:
@@ -74,10 +74,10 @@ class Machine:
 
     def description(self, workers, memory):
         with jobs_of(workers) as jobs:
-            return describe_devices(load("digits", [], Run).config, jobs[0], memory)["setup"]
+            return describe_devices(load("digits", [], RunConfig).config, jobs[0], memory)["setup"]
 
     def adam_bytes_and_use_of_cuda(self):
-        run = load("digits", ["optimizer={name: adam}"], Run).config
+        run = load("digits", ["optimizer={name: adam}"], RunConfig).config
         return _optimizer_state(run, [torch.zeros(10, requires_grad=True)]), torch.cuda.is_initialized()
 
 

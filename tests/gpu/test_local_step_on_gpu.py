@@ -9,7 +9,7 @@ from torch import nn
 
 from gosgd.configs import load
 from gosgd.regularizers import MeanSquare, Shade, VarianceConstancy
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.base import ImageConfig
 from gosgd.trainers.data.map_style_dataset import MapStyleData
 from gosgd.trainers.data.sampling.samples import RawData, TensorSource
@@ -46,7 +46,7 @@ def small():
 def trained(folder, device, *overrides, steps=20):
     source = folder / "run.yaml"
     source.write_text(RUN)
-    run = load(source, ["exchange={method: none}", *overrides], Run).config
+    run = load(source, ["exchange={method: none}", *overrides], RunConfig).config
     model = small().to(device)
     model = to_channels_last(model) if run.train.channels_last else model
     batches = data(device).batches(rank=0, world_size=1, seed=5)
@@ -78,7 +78,7 @@ def test_training_on_the_gpu_agrees_with_the_cpu(tmp_path, overrides, near):
 def test_a_step_with_regularizers_does_not_wait_for_the_gpu(tmp_path):
     source = tmp_path / "run.yaml"
     source.write_text(RUN)
-    run = load(source, ["exchange={method: none}"], Run).config
+    run = load(source, ["exchange={method: none}"], RunConfig).config
     model, device = small().to("cuda:0"), torch.device("cuda:0")
     batches = data(device).batches(rank=0, world_size=1, seed=5)
     kinds = [Shade(model), MeanSquare(model), VarianceConstancy(model, example_inputs=next(batches)[0])]

@@ -12,7 +12,7 @@ from support.interpreters import torchrun, torchrun_inside
 from support.ports import free_port
 
 from gosgd.gossip.communication.membership.host_members import JobMembers
-from gosgd.gossip.communication.membership.shm_directory import PREFIX, JobDirectory, root
+from gosgd.gossip.communication.membership.shm_directory import PREFIX, ShmDirectory, root
 
 
 class Cluster:
@@ -60,7 +60,7 @@ class Cluster:
     def views(self):
         """Members of the job on each host, after all hosts have joined."""
         found = [path for room in self.rooms for path in room.glob(f"{PREFIX}*")]
-        return [JobMembers(JobDirectory.open(path)) for path in found] if len(found) == len(self.rooms) else []
+        return [JobMembers(ShmDirectory.open(path)) for path in found] if len(found) == len(self.rooms) else []
 
     def errors(self, host):
         return self.commands[host].output(1)

@@ -15,7 +15,7 @@ from support.remote_objects import process_state, until
 
 from gosgd.gossip.communication.membership import control_block
 from gosgd.gossip.communication.membership.host_members import JobMembers
-from gosgd.gossip.communication.membership.shm_directory import PREFIX, JobDirectory, root
+from gosgd.gossip.communication.membership.shm_directory import PREFIX, ShmDirectory, root
 
 ROOT = Path(__file__).parent.parent.parent
 
@@ -213,9 +213,9 @@ def steps_made(rank: int, generation: int = 0) -> int:
     """Local steps of a member of the only running job; 0 if there is none."""
     with contextlib.suppress(OSError, ValueError):
         for path in root().glob(f"{PREFIX}*"):
-            view = JobMembers(JobDirectory.open(path))
+            view = JobMembers(ShmDirectory.open(path))
             if view.board[rank] > generation:
-                return int(view.open(control_block.Member(rank, generation))[control_block.DONE])
+                return int(view.open(control_block.WorkerId(rank, generation))[control_block.DONE])
     return 0
 
 

@@ -12,7 +12,7 @@ from support.commands import Command, gosgd
 from support.interpreters import inside
 
 from gosgd.gossip.communication.membership.job_view import JobView
-from gosgd.gossip.communication.membership.shm_directory import PREFIX, JobDirectory, root
+from gosgd.gossip.communication.membership.shm_directory import PREFIX, ShmDirectory, root
 
 SECRET = "the secret of these hosts"
 
@@ -54,8 +54,8 @@ class Host:
         """Steps of the living members of this host."""
         with contextlib.suppress(OSError, ValueError):
             for path in self.room.glob(f"{PREFIX}*"):
-                view = JobView.open(JobDirectory.open(path))
-                return {member: view.status(member).steps_made for member in view.members() if not view.dead(member)}
+                view = JobView.open(ShmDirectory.open(path))
+                return {member: view.status(member).process_steps for member in view.members() if not view.dead(member)}
         return {}
 
     def trains(self, *members):

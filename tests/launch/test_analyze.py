@@ -14,8 +14,8 @@ from gosgd.configs import dump, load
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.launch.tools.layer_analysis import binary_accuracies
 from gosgd.trainers import data as datasets
-from gosgd.trainers.checkpoints.file_format import About, to_file
-from gosgd.trainers.config import Run
+from gosgd.trainers.checkpoints.file_format import CheckpointMetadata, to_file
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.evaluation.completed_run import earlier_weights, load_completed_run
 from gosgd.trainers.local_step import regularizer_setup
 from gosgd.trainers.local_step.train_step import initial_model
@@ -38,13 +38,13 @@ def finished(tmp_path):
     directory = RunDirectory(tmp_path / "run")
     directory.final.mkdir(parents=True)
     (tmp_path / "job.yaml").write_text(CONFIG)
-    run = load(tmp_path / "job.yaml", [], Run).config
+    run = load(tmp_path / "job.yaml", [], RunConfig).config
     directory.resolved.write_text(dump(run))
     data = datasets.build(run.data)
     model = initial_model(run, data, torch.device("cpu"))
     flat = FlatParameters(regularizer_setup.exchanged_modules(run, model, regularizer_setup.build(run, model, data)))
     folder = directory.checkpoints / "worker-0"
-    about = About(90, 0, 1, 0, 0, "gosgd", "sgd", flat.fingerprint, flat.dimension, {})
+    about = CheckpointMetadata(90, 0, 1, 0, 0, "gosgd", "sgd", flat.fingerprint, flat.dimension, {})
     to_file(about, {"vector": flat.vector, "exchange": {"job_step": 30}}).write(folder / "step-000000090.safetensors")
     (folder / "step-000000040.safetensors").write_bytes(b"rubbish")
     with torch.no_grad():
@@ -84,7 +84,7 @@ def test_the_samples_are_of_all_classes_if_the_files_are_sorted_by_class(tmp_pat
     (tmp_path / "job.yaml").write_text(CONFIG.replace("digits", data))
     directory = RunDirectory(tmp_path / "run")
     directory.final.mkdir(parents=True)
-    run = load(tmp_path / "job.yaml", [], Run).config
+    run = load(tmp_path / "job.yaml", [], RunConfig).config
     directory.resolved.write_text(dump(run))
     model = initial_model(run, datasets.build(run.data), torch.device("cpu"))
     with torch.no_grad():
@@ -143,7 +143,7 @@ def test_a_model_with_extra_state_has_initial_weights(finished, tmp_path):
     completed = load_completed_run(RunDirectory(finished))
     path = tmp_path / "extra.yaml"
     path.write_text(CONFIG.replace("mlp, hidden: [16, 8]", f"'{__name__}:SharedRelu'").replace("{name: vcl}", ""))
-    completed.run = load(path, [], Run).config
+    completed.run = load(path, [], RunConfig).config
     ((step, state),) = earlier_weights(completed, RunDirectory(tmp_path))
     SharedRelu().load_state_dict(state)
     assert step == 0

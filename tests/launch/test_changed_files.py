@@ -11,7 +11,7 @@ from gosgd.launch.jobs.file_digests import file_digests
 from gosgd.launch.report.groups import group_runs
 from gosgd.launch.report.tables import terminal_table
 from gosgd.launch.sweep.comparison import read_runs
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 
 EDITOR = """
 import atexit, os
@@ -56,5 +56,5 @@ def test_modules_on_the_import_path_count_but_installed_libraries_do_not(job, mo
     (job / "elsewhere/my_net.py").write_text("import gosgd, torch, my_layers\ndef net(): ...\n")
     (job / "elsewhere/my_layers.py").write_text("width = 1\n")
     monkeypatch.syspath_prepend(job / "elsewhere")
-    run = load("digits", ["model={name: 'my_net:net'}"], Run).config
+    run = load("digits", ["model={name: 'my_net:net'}"], RunConfig).config
     assert file_digests(run, Path("run")).keys() == {"my_net.py", "my_layers.py"}

@@ -18,7 +18,7 @@ from torch import nn
 
 import gosgd
 from gosgd.configs import load
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.runtime.job import Job
 from gosgd.launch.jobs.yaml_plan import make_plan
 from gosgd.launch.supervisor.fork_server import ForkServer
@@ -27,7 +27,7 @@ from gosgd.launch.tools.chaos.comparison import changed
 from gosgd.launch.tools.chaos.fault_injector import FaultInjector, JobState, WorkerRestart
 from gosgd.launch.tools.chaos.fault_schedule import Fault, FaultRates
 from gosgd.launch.tools.chaos.results import JobRecord, figures
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 
 SLEEPY = """\
 name: sleepy
@@ -52,7 +52,7 @@ def test_eight_workers_survive_fifteen_faults_and_keep_their_mass(tmp_path, monk
     assert len(schedule) == 15
     assert {fault.kind for fault in schedule} == {"kill", "kill_again", "stop"}
     assert 0 in {victim for fault in schedule if fault.kind != "stop" for victim in fault.victims}
-    plan = make_plan(changed(load(str(tmp_path / "sleepy.yaml"), [], Run), 300, tmp_path / "run"), "never")
+    plan = make_plan(changed(load(str(tmp_path / "sleepy.yaml"), [], RunConfig), 300, tmp_path / "run"), "never")
     injector = FaultInjector(schedule, prompt=True, last=True)
     with ForkServer() as fork_server:
         assert Supervisor(plan, fork_server, injector).run() == 0
@@ -136,7 +136,7 @@ def test_sigterm_ends_the_comparison_although_the_job_exits_with_code_0(job, cap
     assert err.splitlines()[-1].startswith("gosgd: interrupted after step ")
 
 
-def stepping(directory: JobDirectory, after: int, steps: int) -> gosgd.GoSGD:
+def stepping(directory: ShmDirectory, after: int, steps: int) -> gosgd.GoSGD:
     """The only worker of a job, after resuming at step `after` and making `steps` further steps."""
     exchange = gosgd.GoSGD(nn.Linear(2, 2), job=Job(0, 1, 0, directory, supervised=True), rho=0.5)
     exchange.start(after)
@@ -146,7 +146,7 @@ def stepping(directory: JobDirectory, after: int, steps: int) -> gosgd.GoSGD:
 
 
 def test_workers_that_are_all_started_anew_are_followed_from_where_they_go_on():
-    first, second = (JobDirectory.create(1, 1) for _ in range(2))
+    first, second = (ShmDirectory.create(1, 1) for _ in range(2))
     try:
         with subprocess.Popen(["sleep", "60"]) as victim:
             process = SimpleNamespace(pid=victim.pid, began=0.0)

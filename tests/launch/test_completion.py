@@ -10,7 +10,7 @@ from gosgd.configs.error_messages import key_paths
 from gosgd.launch.cli import main, parser
 from gosgd.launch.cli.completion import SHELLS, script
 from gosgd.regularizers import Shade
-from gosgd.trainers.config import Run, RunOptions, Train
+from gosgd.trainers.config import RunConfig, RunOptions, Train
 from gosgd.trainers.data.tables.table_dataset import TableConfig
 from gosgd.trainers.models.cnn import CnnConfig
 
@@ -62,7 +62,7 @@ def test_fish_completes(tmp_path):
 
 
 def test_every_key_of_the_schema_is_known():
-    known = [*key_paths(Run)]
+    known = [*key_paths(RunConfig)]
     assert {"exchange.rho", "exchange.schedule", "train.steps", "optimizer.schedule.warmup", "seed"} <= set(known)
     assert {"model.filters", "data.augment.crop", "run.dir", "train.profile", "train.profile.start"} <= set(known)
 

@@ -9,14 +9,14 @@ from support.commands import main
 from gosgd.configs import ConfigError, dump, load
 from gosgd.launch.jobs.load_config import read
 from gosgd.launch.sweep.combinations import combinations
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 
 pytestmark = pytest.mark.usefixtures("job")
 
 
 def loaded(text, *overrides):
     Path("job.yaml").write_text(text)
-    return load("job.yaml", overrides, Run)
+    return load("job.yaml", overrides, RunConfig)
 
 
 def test_a_chain_of_files_is_merged_key_by_key():
@@ -25,7 +25,7 @@ def test_a_chain_of_files_is_merged_key_by_key():
     Path("study/sync.yaml").write_text("extends: base.yaml\nexchange: {method: persyn, tau: 3}\ntrain: {steps: 7}")
     same = ["optimizer.lr=0.5", "run.dir=runs/mine-4", "exchange={method: persyn, tau: 3}", "train.steps=7"]
     run = loaded("extends: study/sync.yaml\nname: mine", "seed=4").config
-    assert run == load("digits", [*same, "name=mine", "seed=4"], Run).config
+    assert run == load("digits", [*same, "name=mine", "seed=4"], RunConfig).config
 
 
 def test_references_keep_types_and_see_overrides_and_defaults():
@@ -37,7 +37,7 @@ def test_references_keep_types_and_see_overrides_and_defaults():
 @pytest.mark.parametrize("resume", ["never", "auto"])
 def test_the_run_directory_follows_the_command_line(resume):
     Path("runs/s0-w3").mkdir(parents=True)
-    Path("runs/s0-w3/config.resolved.yaml").write_text(dump(load("digits", [], Run).config))
+    Path("runs/s0-w3/config.resolved.yaml").write_text(dump(load("digits", [], RunConfig).config))
     run = read("digits", ["run.dir=runs/s${seed}-w${run.workers}", "seed=5"], workers=3, resume=resume).config
     assert run.run.dir == "runs/s5-w3"
 
@@ -68,7 +68,7 @@ def test_other_text_survives_loading_and_storing(text, value, warning):
 
 def test_a_run_of_an_earlier_release_has_no_references():
     Path("config.resolved.yaml").write_text(Path("small.yaml").read_text().replace("run: {", "run: {dir: 's${seed}', "))
-    run = load("config.resolved.yaml", ["name=n${seed}"], Run).config
+    run = load("config.resolved.yaml", ["name=n${seed}"], RunConfig).config
     assert (run.run.dir, run.name) == ("s${seed}", "n3")
 
 
@@ -105,13 +105,13 @@ def test_validate_lists_all_problems(capsys):
 
 
 def test_options_of_the_default_task_need_no_name():
-    task = load("digits", ["task.label_smoothing=0.1", "task.class_weights=[1, 2]"], Run).config.task
+    task = load("digits", ["task.label_smoothing=0.1", "task.class_weights=[1, 2]"], RunConfig).config.task
     assert (task.name, task.label_smoothing, task.class_weights) == ("classification", 0.1, [1, 2])
     with pytest.raises(ConfigError, match=r"task\.label_smoothing: got an unknown key"):
-        load("gpt", ["task.label_smoothing=0.1"], Run)
+        load("gpt", ["task.label_smoothing=0.1"], RunConfig)
 
 
 def test_a_run_in_a_folder_that_looks_like_a_reference_can_be_resumed():
     Path("s${seed}").mkdir()
-    Path("s${seed}/config.resolved.yaml").write_text(dump(load("digits", [], Run).config))
+    Path("s${seed}/config.resolved.yaml").write_text(dump(load("digits", [], RunConfig).config))
     assert read("digits", [], resume="s${seed}").config.run.dir == "s${seed}"

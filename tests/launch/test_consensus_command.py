@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from launching import environment, job_directories, processes, until
 
-from gosgd.gossip.analysis.simulator import Settings
+from gosgd.gossip.analysis.simulator import ConsensusSimConfig
 from gosgd.launch.cli.main import main
 from gosgd.launch.consensus.live_workers import LiveWorker
 from gosgd.launch.errors import RunFailedError
@@ -172,7 +172,7 @@ def test_real_processes_run_merge_rules_and_overlapped_exchanges(here, capsys):
 def test_a_live_process_that_dies_between_two_calls_is_named():
     """The error is not confused with a closed output pipe."""
     environment_before = dict(os.environ)
-    with WorkerPool(1, LiveWorker, Settings(1, 1, 1)) as pool:
+    with WorkerPool(1, LiveWorker, ConsensusSimConfig(1, 1, 1)) as pool:
         assert os.environ == environment_before
         (worker,) = pool.processes
         worker.kill()

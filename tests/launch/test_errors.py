@@ -9,17 +9,17 @@ from support.commands import main
 from torch.distributed import HashStore
 
 from gosgd.gossip.communication.membership import control_block
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.store.rendezvous import Hosts
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 from gosgd.gossip.runtime.job import Job
 from gosgd.launch.cli import recipes
 from gosgd.launch.cli.main import main as run
-from gosgd.launch.errors import last_message, say
+from gosgd.launch.errors import last_message, print_message
 from gosgd.launch.jobs.load_config import read
+from gosgd.launch.jobs.yaml_definition import YamlJobDefinition
 from gosgd.launch.jobs.yaml_plan import make_plan
-from gosgd.launch.jobs.yaml_program import YamlProgram
 from gosgd.launch.rendezvous.torchrun_handshake import _answer, _plan_as_rank_0
 from gosgd.launch.supervisor.progress import ProgressBar
 from gosgd.launch.supervisor.restart_policy import RestartPolicy
@@ -53,8 +53,8 @@ def test_an_error_in_the_users_code_names_its_line(job, capsys, statement, code,
 
 def test_other_hosts_do_not_wait_for_a_job_that_the_users_code_has_ended(job):
     (job / "parts.py").write_text("def points():\n    open('no/such/file')\n")
-    hosts, directory = Hosts(HashStore(), b"key", "job", ((0,), (1,)), (0,)), JobDirectory.create(2, 2)
-    program = YamlProgram(config="own.yaml", overrides=["model={name: mlp}"], workers=2, resume="never")
+    hosts, directory = Hosts(HashStore(), b"key", "job", ((0,), (1,)), (0,)), ShmDirectory.create(2, 2)
+    program = YamlJobDefinition(config="own.yaml", overrides=["model={name: mlp}"], workers=2, resume="never")
     try:
         with pytest.raises(FileNotFoundError):
             _plan_as_rank_0(program, Job(0, 2, 0, directory, False, hosts))
@@ -82,7 +82,7 @@ def test_a_file_with_options_that_the_exchange_refuses_is_not_valid(job, capsys)
 
 
 def test_an_error_message_has_at_most_two_lines_and_is_found_in_a_log(capsys):
-    say("one\n\ntwo\nthree")
+    print_message("one\n\ntwo\nthree")
     text = capsys.readouterr().err
     assert text == "gosgd: one\ntwo three\n"
     assert last_message(f"noise\ngosgd: earlier\n{text}") == "one\ntwo three"
@@ -109,7 +109,7 @@ def test_restarts_after_minutes_are_in_a_row_if_the_job_gets_no_further():
 
 def test_steps_that_a_restarted_worker_repeats_are_no_progress(job):
     plan = make_plan(read("small.yaml", ["exchange={method: none}"], 1), "never")
-    directory = JobDirectory.create(1, 1)
+    directory = ShmDirectory.create(1, 1)
     try:
         with ProgressBar(plan, directory) as progress:
             for _ in range(2):

@@ -9,14 +9,14 @@ import torch
 
 from gosgd.configs import load
 from gosgd.gossip.analysis import expected_error
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.launch.cli.main import main
 from gosgd.launch.jobs import memory_check
 from gosgd.launch.jobs.load_config import exchanged_weights, read
 from gosgd.launch.jobs.yaml_plan import make_plan
 from gosgd.launch.tools import advice
 from gosgd.trainers import data
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.utils import usable_memory
 
 
@@ -142,7 +142,7 @@ def test_a_schedule_of_the_users_own_is_explained_and_a_wrong_one_refused(job, c
 
 @pytest.mark.parametrize("recipe", ["digits", "gpt"])
 def test_a_plan_without_memory_for_the_weights_has_the_right_sizes(recipe, monkeypatch):
-    run = load(recipe, [], Run).config
+    run = load(recipe, [], RunConfig).config
     samples = data.build(run.data)
     planned, _ = exchanged_weights(run, samples)
     monkeypatch.setattr("gosgd.launch.jobs.load_config.needs_check", lambda run: True)
@@ -166,16 +166,16 @@ def test_workers_that_join_are_not_taken_for_those_of_other_hosts(job, monkeypat
     with pytest.raises(
         ValueError, match=r"got 4 workers that need .*, which is too little for even one worker; use a smaller model$"
     ):
-        make_plan(load("small.yaml", [], Run), "never", here=4)
+        make_plan(load("small.yaml", [], RunConfig), "never", here=4)
 
 
 def test_messages_in_gpu_memory_need_no_shared_memory_in_a_job_of_torchrun(job, monkeypatch):
     """`gosgd train` counts them, because it can choose another folder for them."""
     monkeypatch.setattr(torch.accelerator, "device_count", lambda: 1)
-    directory = JobDirectory.create(2, 2)
+    directory = ShmDirectory.create(2, 2)
 
-    def needed(memory: str, made: JobDirectory | None) -> int:
-        return make_plan(load("small.yaml", [f"exchange.memory={memory}"], Run), "never", job=made).shared_memory
+    def needed(memory: str, made: ShmDirectory | None) -> int:
+        return make_plan(load("small.yaml", [f"exchange.memory={memory}"], RunConfig), "never", job=made).shared_memory
 
     auto, device, host = (needed(memory, directory) for memory in ("auto", "device", "host"))
     directory.remove()
@@ -185,9 +185,9 @@ def test_messages_in_gpu_memory_need_no_shared_memory_in_a_job_of_torchrun(job, 
 def test_the_central_variable_of_synchronous_easgd_has_to_fit_into_the_gpus(job, monkeypatch):
     monkeypatch.setattr(torch.accelerator, "device_count", lambda: 2)
     monkeypatch.setattr(memory_check, "_largest_gpu", lambda: 7 * 1216 * 4 // 2)  # 3.5 vectors
-    make_plan(load("small.yaml", ["exchange={method: persyn, tau: 5}"], Run), "never")
+    make_plan(load("small.yaml", ["exchange={method: persyn, tau: 5}"], RunConfig), "never")
     with pytest.raises(ValueError, match=r"got 2 workers that need .* of GPU memory each"):
-        make_plan(load("small.yaml", ["exchange={method: easgd, tau: 5}"], Run), "never")
+        make_plan(load("small.yaml", ["exchange={method: easgd, tau: 5}"], RunConfig), "never")
 
 
 @pytest.mark.parametrize(
@@ -211,11 +211,11 @@ def test_workers_to_which_torchrun_shows_one_gpu_each_are_not_taken_to_share_it(
     monkeypatch.setattr(torch.accelerator, "device_count", lambda: 1)
     monkeypatch.setattr(memory_check, "_largest_gpu", lambda: 15_000)  # the size of one worker and a half
     with pytest.raises(ValueError, match=r"they do not fit on .*, so use --workers 1"):
-        make_plan(load("small.yaml", [], Run), "never")
+        make_plan(load("small.yaml", [], RunConfig), "never")
     variables = {"TORCHELASTIC_RUN_ID": "a", "LOCAL_WORLD_SIZE": "2", "LOCAL_RANK": "0", "CUDA_VISIBLE_DEVICES": "0"}
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
-    make_plan(load("small.yaml", [], Run), "never")
+    make_plan(load("small.yaml", [], RunConfig), "never")
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from support.lock_holder import Holder
 from support.remote_objects import in_new_process, reaped
 from support.run_files import lines, summary_of
 
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory, remove_stale
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory, remove_stale
 from gosgd.launch.jobs.load_config import read
 from gosgd.trainers.run_files import run_directory
 from gosgd.trainers.run_files.run_directory import RunDirectory
@@ -88,8 +88,8 @@ def announced(job):
     with reaped([in_new_process(Holder, "")]) as (launcher,):
         launcher.answer()
 
-        def announce(*overrides: str) -> JobDirectory:
-            run, made = RunDirectory(job / "run"), JobDirectory.open(launcher.ask("make_a_job", 3, 2))
+        def announce(*overrides: str) -> ShmDirectory:
+            run, made = RunDirectory(job / "run"), ShmDirectory.open(launcher.ask("make_a_job", 3, 2))
             run.prepare(read("own.yaml", [*overrides, "run.dir=run"]), 2)
             run.write_job_file(made)
             run.release()

@@ -12,7 +12,7 @@ from support.commands import Command, gosgd
 from support.interpreters import python, torchrun, unshare_mounts
 from support.small_disk import disk
 
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory, enough_for
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory, enough_for
 from gosgd.gossip.communication.parameter_server.remote_workers import RemoteWorker
 
 SCRIPT = """
@@ -247,17 +247,17 @@ def test_a_disk_without_room_for_the_model_is_refused_before_the_first_step(job,
 
 
 def test_the_temporary_files_of_a_killed_job_are_removed_by_the_next_one(tmp_path):
-    program = "import os, sys, pathlib; from gosgd.gossip.communication.membership.shm_directory import JobDirectory\n"
-    program += "JobDirectory.create(1, 1).place_tensors(pathlib.Path(sys.argv[1])); os._exit(0)"
+    program = "import os, sys, pathlib; from gosgd.gossip.communication.membership.shm_directory import ShmDirectory\n"
+    program += "ShmDirectory.create(1, 1).place_tensors(pathlib.Path(sys.argv[1])); os._exit(0)"
     assert run(tmp_path, ["-c", program, str(tmp_path)], environment(), python) == (0, "")
     assert len(list(tmp_path.iterdir())) == 1
-    JobDirectory.create(1, 1).remove()
+    ShmDirectory.create(1, 1).remove()
     assert list(tmp_path.iterdir()) == []
 
 
 def publish_twice_for_another_host(arguments):
     weights = torch.zeros(250_000)
-    worker = RemoteWorker(JobDirectory.create(2, 2), 1, weights, fingerprint=0)
+    worker = RemoteWorker(ShmDirectory.create(2, 2), 1, weights, fingerprint=0)
     for step in (1, 2):
         worker.publish(weights, step, step)
     return 0

@@ -20,7 +20,7 @@ from gosgd.gossip.runtime.lifecycle.shared_memory_space import shared_memory
 from gosgd.launch.cli.main import main
 from gosgd.launch.cluster.kubernetes import name_of, size
 from gosgd.launch.jobs.yaml_plan import make_plan
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.utils.atomic_files import write_atomically
 
 METADATA = models.IoK8sApimachineryPkgApisMetaV1ObjectMeta
@@ -115,7 +115,7 @@ def test_all_manifests_of_a_kind_are_written_with_the_same_name_and_namespace(jo
     assert {document["metadata"]["name"] for document in found.values()} == {"small"}
     configuration = found["ConfigMap"]["data"]["launch.yaml"]
     write_atomically(job / "inside.yaml", lambda draft: draft.write_text(configuration))
-    run = configs.load(job / "inside.yaml", [], Run).config.run
+    run = configs.load(job / "inside.yaml", [], RunConfig).config.run
     assert (run.workers, run.dir, run.checkpoint_every) == (6, "runs/small", 10)
     for pod in pods(found):
         (container,) = pod["containers"]
@@ -277,7 +277,9 @@ def test_names_are_converted_to_valid_kubernetes_names():
 
 def test_a_host_needs_shared_memory_for_its_own_workers_only(job):
     def needed(workers: int, here: int) -> int:
-        return make_plan(configs.load("small.yaml", [f"run.workers={workers}"], Run), "never", here=here).shared_memory
+        return make_plan(
+            configs.load("small.yaml", [f"run.workers={workers}"], RunConfig), "never", here=here
+        ).shared_memory
 
     assert needed(8, here=2) == needed(2, here=2) < needed(8, here=8)
 

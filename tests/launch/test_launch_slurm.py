@@ -17,7 +17,7 @@ from gosgd.launch.cli.main import main
 from gosgd.launch.cluster.slurm import seconds
 from gosgd.launch.cluster.yaml_job import check_job
 from gosgd.launch.jobs.load_config import read
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
 
 SBATCH = """\
@@ -264,7 +264,7 @@ def test_the_script_is_shell_that_bash_can_read_and_asks_for_what_was_asked_for(
     assert all(
         part in text for part in [*expected, f"source {slurm}/environment.sh\nconda activate 'my env'\n", "port=31000"]
     )
-    loaded = configs.load(slurm / "my run" / "launch.yaml", [], Run).config
+    loaded = configs.load(slurm / "my run" / "launch.yaml", [], RunConfig).config
     assert (loaded.run.workers, loaded.run.dir) == (32, f"{slurm}/my run")
     assert (slurm / "my run" / "secret").stat().st_mode & 0o777 == 0o600
     secret = (slurm / "my run" / "secret").read_text()
@@ -325,7 +325,7 @@ def test_a_job_whose_data_is_elsewhere_asks_for_a_fixed_memory_and_says_so(slurm
 )
 def test_a_job_has_periodic_checkpoints_unless_the_user_decides(slurm, setting, every):
     assert main(["launch", "slurm", "small.yaml", setting, "--nodes", "1", "--gpus-per-node", "2", "--mem", "8G"]) == 0
-    assert configs.load("runs/small/launch.yaml", [], Run).config.run.checkpoint_every == every
+    assert configs.load("runs/small/launch.yaml", [], RunConfig).config.run.checkpoint_every == every
 
 
 def test_a_job_is_submitted_only_when_asked_for(slurm, capsys, monkeypatch):

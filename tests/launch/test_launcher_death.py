@@ -14,7 +14,7 @@ from support.interpreters import run_in_fork
 from support.lock_holder import Holder
 from support.remote_objects import in_new_process, reaped
 
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory, remove_stale
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory, remove_stale
 from gosgd.gossip.runtime.job import JOB
 from gosgd.launch.process_setup import SUPERVISOR, clean_up_after_launcher, prctl, reap_orphans
 from gosgd.trainers.run_files.run_directory import RunDirectory
@@ -48,17 +48,17 @@ def test_a_launcher_that_is_killed_while_the_job_starts_leaves_nothing(job):
 
 def test_the_last_worker_keeps_the_process_id_of_its_successor(tmp_path, monkeypatch):
     """A launcher that waits for the end of the job starts new workers while the shared memory is being deleted."""
-    pid_file, release = RunDirectory(tmp_path).pid_file(1), JobDirectory.release
+    pid_file, release = RunDirectory(tmp_path).pid_file(1), ShmDirectory.release
     pid_file.write_text("1\n")
 
     def released(directory):
         release(directory)
         pid_file.write_text("2\n")
 
-    monkeypatch.setattr(JobDirectory, "release", released)
+    monkeypatch.setattr(ShmDirectory, "release", released)
     monkeypatch.setattr(signal, "signal", lambda *_: None)  # this process does not end afterwards
     monkeypatch.setenv(SUPERVISOR, str(os.getpid()))  # not the parent of this process
-    monkeypatch.setenv(JOB, str(JobDirectory.create(2, 2).path))
+    monkeypatch.setenv(JOB, str(ShmDirectory.create(2, 2).path))
     monkeypatch.setenv("RANK", "1")
     clean_up_after_launcher(tmp_path)
     assert pid_file.read_text() == "2\n"
@@ -120,7 +120,7 @@ def test_what_a_job_left_whose_every_process_was_killed_is_removed_by_the_next(j
             assert processes(job) == []
         (left,) = [path for path in job_directories() if str(path) != other]
         assert any(left.glob("*.socket"))
-        next_one = JobDirectory.create(1, 1)
+        next_one = ShmDirectory.create(1, 1)
         try:
             assert {str(path) for path in job_directories()} == {other, str(next_one.path)}
         finally:

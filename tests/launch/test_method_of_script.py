@@ -37,7 +37,7 @@ def stored_exchange(plan):
     plan.prepare_directory()
     plan.directory.release()
     exchange = yaml.safe_load(plan.directory.resolved.read_text())["run"]["exchange"]
-    assert plan.method_kind.method == exchange["method"]
+    assert plan.method_traits.method == exchange["method"]
     return exchange
 
 

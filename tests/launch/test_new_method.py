@@ -16,11 +16,11 @@ ROOT = Path(__file__).parents[2]
 METHOD = """\
 from typing import Literal
 from gosgd.gossip.methods.matrix.exchange import METHODS, MatrixExchange, MethodConfig
-from gosgd.gossip.communication_matrices import Average, Together
+from gosgd.gossip.communication_matrices import Average, SyncMixing
 class NeighboursConfig(MethodConfig):
     method: Literal["neighbours"] = "neighbours"
     def exchanges(self, workers):
-        return [Together("a mean of two", lambda step: Average([step % workers + 1, (step + 1) % workers + 1]))]
+        return [SyncMixing("a mean of two", lambda step: Average([step % workers + 1, (step + 1) % workers + 1]))]
 @METHODS.register(NeighboursConfig)
 class Neighbours(MatrixExchange):
     Options = NeighboursConfig

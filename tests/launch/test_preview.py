@@ -12,7 +12,7 @@ from support.tiny_pretrained import TEXTS, chat, make_tokenizer, write_lines
 from gosgd.configs import load
 from gosgd.launch.cli.main import main
 from gosgd.trainers import data as datasets
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.text.corpus import beginning
 
 pytestmark = pytest.mark.usefixtures("job")
@@ -51,7 +51,7 @@ def test_chats_are_shown_in_the_order_of_the_file_with_their_answers_marked(toke
 @pytest.mark.parametrize("context", [33, 100])
 def test_the_marked_tokens_are_the_targets_of_the_training(tokenizer, capsys, context):
     overrides = [*CHATS[1:], f"data.context={context}", "data.batch_size=9"]
-    data = datasets.build(load("finetune", overrides, Run).config.data)
+    data = datasets.build(load("finetune", overrides, RunConfig).config.data)
     _, targets = next(data.batches(rank=0, world_size=1, seed=0))
     shown = page(capsys, "finetune", *overrides, "--samples", "20", "--json")
     trained = ["".join(sample["trained"]) for sample in json.loads(shown.out)]
@@ -96,7 +96,7 @@ def test_only_the_beginning_of_a_large_corpus_is_read(kind, tokenizer, capsys, m
 def test_the_training_gets_the_whole_corpus_after_a_preview(tokenizer, capsys, monkeypatch):
     monkeypatch.setattr(beginning, "_MOST_CONVERSATIONS", 4)
     assert "chat.jsonl: 4 conversations at the beginning" in page(capsys, *CHATS).out
-    assert datasets.build(load("finetune", CHATS[1:], Run).config.data).sizes == (9, 1)
+    assert datasets.build(load("finetune", CHATS[1:], RunConfig).config.data).sizes == (9, 1)
 
 
 def test_token_files_are_shown_as_ids_or_as_the_pretrained_model_reads_them(tokenizer, capsys):

@@ -5,7 +5,7 @@ from support.commands import main
 from support.run_files import lines
 from tqdm import tqdm
 
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.launch.jobs.load_config import read
 from gosgd.launch.jobs.yaml_plan import make_plan
 from gosgd.launch.supervisor import progress
@@ -32,7 +32,7 @@ def test_the_line_has_the_mean_training_loss_of_this_job(job, capsys, monkeypatc
         return capsys.readouterr().err
 
     write(0, 9.0)  # of an earlier job
-    directory = JobDirectory.create(2, 2)
+    directory = ShmDirectory.create(2, 2)
     try:
         with progress.ProgressBar(plan, directory) as shown:
             assert line_after() == "0 of 60 steps\n"
@@ -75,7 +75,7 @@ def test_every_notice_of_the_workers_is_shown_once(job, capsys):
     plan.prepare_directory()
     plan.directory.add_notice("from the time before this launcher")
     notices = ["worker 1 gets no samples", "worker 1 gets samples again", "worker 1 gets no samples"]
-    directory = JobDirectory.create(2, 2)
+    directory = ShmDirectory.create(2, 2)
     try:
         with progress.ProgressBar(plan, directory) as shown:
             for notice in notices[:2]:
@@ -112,7 +112,7 @@ def test_an_earlier_evaluation_is_not_shown_as_the_current_one(job, capsys, monk
         shown.update()
         return capsys.readouterr().err.splitlines()[-1]
 
-    directory = JobDirectory.create(2, 2)
+    directory = ShmDirectory.create(2, 2)
     try:
         with progress.ProgressBar(plan, directory) as shown:
             assert line_at(10, evaluated_at=0) == "10 of 60 steps"

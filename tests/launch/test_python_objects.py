@@ -20,7 +20,7 @@ from gosgd.launch.python_api.object_store import ObjectStore, digest
 from gosgd.launch.python_api.plain_config import plain, plain_overrides
 from gosgd.launch.report.page import render
 from gosgd.launch.report.run_reader import read_all
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
 
 CELL = """
@@ -95,7 +95,7 @@ def test_python_values_become_those_of_yaml(store):
         "model": lambda shape: shape,
         "exchange": {"method": "matrix", "schedule": torch.eye(4)},
     }
-    run = load("digits", plain_overrides(overrides, store), Run).config
+    run = load("digits", plain_overrides(overrides, store), RunConfig).config
     assert (run.optimizer.name, run.optimizer.lr, run.seed, run.run.dir) == ("torch.optim.adam:Adam", 1e-5, 3, "1e3")
     assert import_object(run.model.name)(7) == 7
     assert import_object(run.exchange.schedule).tolist() == np.eye(4).tolist()
@@ -124,11 +124,11 @@ def test_what_cannot_reach_the_workers_is_refused_with_its_key(store, config, sa
 
 def test_a_run_keeps_its_objects_and_names_a_file_that_cannot_be_loaded(store, tmp_path):
     directory = RunDirectory(tmp_path / "run")
-    directory.prepare(load("digits", plain_overrides({"model": lambda: 5}, store), Run), workers=1)
+    directory.prepare(load("digits", plain_overrides({"model": lambda: 5}, store), RunConfig), workers=1)
     directory.release()
     shutil.rmtree(tmp_path / "objects")
     moved = directory.path.rename(tmp_path / "moved")
-    path = load(moved / "config.resolved.yaml", [], Run).config.model.name
+    path = load(moved / "config.resolved.yaml", [], RunConfig).config.model.name
     assert import_object(path)() == 5
 
     stored_objects.load.cache_clear()

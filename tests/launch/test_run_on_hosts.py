@@ -32,9 +32,9 @@ with gosgd.attach(model, optimizer, rho=0.5) as exchange:
         optimizer.zero_grad()
         (model(torch.ones(1)) - 3).square().sum().backward()
         optimizer.step()
-        if exchange.me == (1, 0) and exchange.status.steps_made == 5:
+        if exchange.me == (1, 0) and exchange.status.process_steps == 5:
             os.kill(os.getpid(), signal.SIGKILL)
-        if exchange.me == (1, 1) and exchange.status.steps_made == 20:
+        if exchange.me == (1, 1) and exchange.status.process_steps == 20:
             Path(sys.argv[1]).touch()
         time.sleep(0.01)
 if exchange.holds_consensus:

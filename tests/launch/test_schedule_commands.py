@@ -9,7 +9,7 @@ from support import schedules
 from gosgd.configs import load
 from gosgd.gossip.analysis import expected_error
 from gosgd.launch.cli.main import main
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 
 
 def of(schedule):
@@ -79,5 +79,7 @@ def test_a_job_whose_workers_draw_different_matrices_ends_with_the_cause(job, ca
 
 
 def test_matrix_does_not_take_the_tau_of_the_method_that_it_replaces():
-    assert load("digits_easgd", [], Run).config.exchange.tau > 1
-    assert load("digits_easgd", ["exchange.method=matrix", "exchange.schedule=ring"], Run).config.exchange.tau == 1
+    assert load("digits_easgd", [], RunConfig).config.exchange.tau > 1
+    assert (
+        load("digits_easgd", ["exchange.method=matrix", "exchange.schedule=ring"], RunConfig).config.exchange.tau == 1
+    )

@@ -12,7 +12,7 @@ from gosgd.configs import load
 from gosgd.launch.cli.main import main
 from gosgd.launch.jobs.cluster_prediction import predict
 from gosgd.launch.tools import cluster_view
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 
 NODES = ["run.workers=4", "simulate.workers_per_node=2"]
 REPLICATED = ["run.workers=2", "train.replicate=2"]
@@ -45,7 +45,7 @@ def job_file(tmp_path, monkeypatch):
 @pytest.mark.parametrize("case", CASES)
 def test_the_prediction_equals_the_closed_form(case):
     workers, exchange, copies, seconds = CASES[case]
-    run = load("job.yaml", [LINKS, *workers, f"exchange={exchange}"], Run).config
+    run = load("job.yaml", [LINKS, *workers, f"exchange={exchange}"], RunConfig).config
     node_bytes, step_s, _ = predict(run, run.exchange, run.simulate, None)
     assert [5 * node_bytes / 1e6, 5 * step_s] == pytest.approx([copies, seconds])
 
@@ -96,7 +96,7 @@ def test_a_replicated_matrix_job_equals_one_process_per_worker_across_a_kill(cas
 
 
 def test_explain_compares_a_job_with_ddp_whose_buckets_overlap():
-    run = load("job.yaml", [RESNET, "exchange={method: persyn, tau: 1}", "run.workers=32"], Run).config
+    run = load("job.yaml", [RESNET, "exchange={method: persyn, tau: 1}", "run.workers=32"], RunConfig).config
     cluster = cluster_view.figures_of(run, run.exchange, run.simulate, None)
     ring = 2 * 31 / 32 * 102e6
     assert cluster["ddp"]["inter_node_bytes"] == cluster["this"]["inter_node_bytes"] == pytest.approx(ring)

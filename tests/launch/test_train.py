@@ -21,7 +21,7 @@ from gosgd.launch.jobs.yaml_plan import make_plan
 from gosgd.launch.report.page import render
 from gosgd.launch.report.run_reader import read_all
 from gosgd.launch.supervisor.progress import format_evaluation, format_summary
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
 
 
@@ -55,7 +55,7 @@ def test_two_workers_train_on_digits_with_every_method(job, capsys, method):
     saved = [job / "run/checkpoints" / f"worker-{rank}" / f"step-{own_steps[rank]:09d}.safetensors" for rank in (0, 1)]
     assert all(path.exists() for path in saved)
     assert json.loads((job / "run" / "env.json").read_text())["workers"] == 2
-    assert configs.load(job / "run" / "config.resolved.yaml", [], Run).config.run.workers == 2
+    assert configs.load(job / "run" / "config.resolved.yaml", [], RunConfig).config.run.workers == 2
     assert not (job / "run" / "events.jsonl").exists()
     assert processes(job) == []
     assert job_directories() == []
@@ -94,7 +94,7 @@ def test_the_same_job_runs_under_torchrun(job, method):
     rows = table_of(out)
     assert (rows["method"], rows["workers"], rows["steps/worker"]) == (method, "2", "60")
     assert json.loads((job / "run" / "final" / "summary.json").read_text())["accuracy"] > 0.4
-    assert configs.load(job / "run" / "config.resolved.yaml", [], Run).config.run.workers == 2
+    assert configs.load(job / "run" / "config.resolved.yaml", [], RunConfig).config.run.workers == 2
     assert job_directories() == []
 
 
@@ -221,9 +221,9 @@ def test_the_printed_configuration_is_one_that_prints_itself(job, capsys):
     (job / "again.yaml").write_text(printed)
     assert main(["train", "again.yaml", "--print-config"]) == 0
     assert capsys.readouterr().out == printed
-    again = configs.load(job / "again.yaml", [], Run).config
+    again = configs.load(job / "again.yaml", [], RunConfig).config
     assert (again.run.workers, again.optimizer.momentum) == (3, 0.9)
-    assert again == configs.load(job / "small.yaml", ["run.workers=3", "optimizer.momentum=0.9"], Run).config
+    assert again == configs.load(job / "small.yaml", ["run.workers=3", "optimizer.momentum=0.9"], RunConfig).config
 
 
 @pytest.mark.parametrize("recipe", configs.recipes())

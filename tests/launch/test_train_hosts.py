@@ -22,7 +22,7 @@ from support.train_workers import last_steps
 
 from benchmarks.common.network_namespaces import network, why_none
 from gosgd.gossip.communication.membership import control_block
-from gosgd.gossip.communication.membership.control_block import Member
+from gosgd.gossip.communication.membership.control_block import WorkerId
 from gosgd.gossip.communication.membership.published_weights import newest
 from gosgd.gossip.communication.queue.mass_audit import audit
 
@@ -99,14 +99,14 @@ def cluster(job):
 
 def steps(views, rank, generation=0):
     """Local steps of a worker since its start; 0 before it."""
-    member = Member(rank, generation)
+    member = WorkerId(rank, generation)
     # Before it has appeared, its control words may not exist, and `open` would remember that.
     return next((int(view.open(member)[control_block.DONE]) for view in views if view.board[rank] > generation), 0)
 
 
 def weights(views, rank):
     """Newest weights that a worker has published."""
-    member = Member(rank, 0)
+    member = WorkerId(rank, 0)
     view = next(view for view in views if view.board[rank])
     words = view.open(member)
     ring, last = torch.empty(0), -1
@@ -119,7 +119,7 @@ def weights(views, rank):
 
 def published(views):
     """Whether every worker has published all its weights."""
-    members = ((view, Member(rank, 0)) for rank, view in enumerate(views))
+    members = ((view, WorkerId(rank, 0)) for rank, view in enumerate(views))
     return all(
         view.board[member.rank] and view.open(member)[control_block.PUBLISHED] >= BLOCKS for view, member in members
     )
@@ -307,7 +307,7 @@ def test_three_hosts_train_with_a_server_on_the_first_and_no_move_is_lost_or_mad
         views = until(hosts.views)
 
         def own(rank):
-            return int(views[rank].open(Member(rank, 0))[control_block.DONE]) if views[rank].board[rank] else 0
+            return int(views[rank].open(WorkerId(rank, 0))[control_block.DONE]) if views[rank].board[rank] else 0
 
         until(lambda: all((job / f"held-{rank}").exists() for rank in range(3)))
         befalls(hosts, net, own)

@@ -26,7 +26,7 @@ from gosgd.gossip.communication.parameter_server import snapshots
 from gosgd.launch.jobs.load_config import read
 from gosgd.launch.jobs.yaml_plan import make_plan
 from gosgd.launch.supervisor import fork_server, supervisor
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 
 SLOW = ("train.steps=1500", "run.eval_every=0")
 ASYNC = "exchange={method: easgd, mode: async, tau: 3}"
@@ -208,7 +208,7 @@ def test_bad_options_are_named_by_file_and_line(job, capsys, exchange, expected)
 
 @pytest.mark.parametrize(("recipe", "place"), [("digits_downpour", "process"), ("digits_easgd", None)])
 def test_configurations_of_earlier_versions_name_the_place_of_the_central_variable(recipe, place):
-    assert load(recipe, [f"exchange.server={place or 'null'}"], Run).config.exchange.server == place
+    assert load(recipe, [f"exchange.server={place or 'null'}"], RunConfig).config.exchange.server == place
 
 
 def test_a_dry_run_counts_the_buffers_and_the_memory_of_the_central_variable(job, capsys):

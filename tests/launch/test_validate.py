@@ -4,7 +4,7 @@ import pytest
 
 from gosgd.configs import load
 from gosgd.launch.cli.main import main
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
 
 MONITORED_HEADS = ["exchange.local=[head.classifier.*]", "train.monitor={}", "run.eval_every=2"]
@@ -44,7 +44,7 @@ def test_without_the_data_the_other_settings_are_checked(job, capsys, words):
 
 def test_a_stored_run_that_monitors_personalized_layers_resumes_with_a_warning(job, capsys):
     directory = RunDirectory("run")
-    directory.prepare(load("small.yaml", MONITORED_HEADS, Run), workers=2)
+    directory.prepare(load("small.yaml", MONITORED_HEADS, RunConfig), workers=2)
     directory.release()
     assert main(["train", "small.yaml", "--resume=run", "--dry-run"]) == 0
     assert "warning: train.monitor: got exchange.local" in capsys.readouterr().err

@@ -11,7 +11,7 @@ from pydantic.json_schema import GenerateJsonSchema
 
 from gosgd.configs import recipes
 from gosgd.launch.cli.parser import parser
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 
 PROTOCOLS = ("__call__", "__enter__", "__exit__")
 
@@ -26,7 +26,7 @@ def describe(modules, paths):
         "exports": {},
         "python": {},
         "commands": describe_command(parser(), "gosgd"),
-        "yaml": describe_yaml(Run),
+        "yaml": describe_yaml(RunConfig),
         "recipes": {name: {} for name in recipes()},
     }
     for module in modules:
@@ -60,7 +60,7 @@ def describe_object(path, found):
     entry = {
         "kind": "class",
         "parameters": constructor_parameters(found),
-        "bases": sorted(base.__name__ for base in found.__mro__[1:]),
+        "bases": sorted(name for base in found.__mro__[1:] for name in names_of(base)),
         "abstract": sorted(getattr(found, "__abstractmethods__", [])),
     }
     names = [name for name in PROTOCOLS if any(name in vars(base) for base in found.__mro__)]
@@ -69,6 +69,11 @@ def describe_object(path, found):
         names += [name for name in defined if not name.startswith("__")]
     members = {f"{path}:{name}": describe_member(inspect.getattr_static(found, name, None)) for name in names}
     return {path: entry} | members
+
+
+def names_of(cls):
+    """Return the name of a class and its aliases from earlier releases."""
+    return {cls.__name__, *(name for name, value in vars(inspect.getmodule(cls)).items() if value is cls)}
 
 
 @functools.cache

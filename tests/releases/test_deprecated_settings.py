@@ -6,7 +6,7 @@ from torch import nn
 
 import gosgd
 from gosgd.configs import dump, load
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 
 WARNING = "server: sharded is deprecated; use server: process"
 
@@ -14,7 +14,7 @@ WARNING = "server: sharded is deprecated; use server: process"
 @pytest.mark.parametrize("recipe", ["digits_downpour", "digits_easgd_async"])
 def test_a_sharded_server_becomes_a_server_process(recipe):
     with pytest.warns(FutureWarning, match=WARNING) as caught:
-        config = load(recipe, ["exchange.server=sharded"], Run).config
+        config = load(recipe, ["exchange.server=sharded"], RunConfig).config
     assert [warning.filename for warning in caught] == [__file__]
     assert "server: process" in dump(config)
 

@@ -10,7 +10,7 @@ from safetensors.torch import save_file
 from support.run_files import lines
 from support.stored_runs import STORED, WITH_SERVER, contents, copy_of, json_of, newest_checkpoint
 
-from gosgd.gossip.communication.membership.control_block import Member
+from gosgd.gossip.communication.membership.control_block import WorkerId
 from gosgd.gossip.communication.parameter_server import snapshots
 from gosgd.gossip.runtime.trace import Recorder
 from gosgd.launch.cli.main import main
@@ -121,7 +121,7 @@ def test_a_recorder_does_not_overwrite_a_newer_trace():
     newer_trace(run)
     before = contents(run)
     with pytest.raises(UserError, match="format version 17, expected at most 3"):
-        Recorder(run / "trace", Member(1, 0), False, {}, None)
+        Recorder(run / "trace", WorkerId(1, 0), False, {}, None)
     assert contents(run) == before
 
 

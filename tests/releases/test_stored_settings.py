@@ -14,8 +14,8 @@ from gosgd.launch.cli.main import main
 from gosgd.launch.cluster.yaml_job import check_job
 from gosgd.launch.jobs.join_handshake import Proposal
 from gosgd.launch.jobs.load_config import read
+from gosgd.launch.jobs.yaml_definition import YamlJobDefinition
 from gosgd.launch.jobs.yaml_plan import make_plan
-from gosgd.launch.jobs.yaml_program import YamlProgram
 from gosgd.utils.errors import UserError
 
 pytestmark = pytest.mark.filterwarnings("ignore:server. sharded is deprecated")
@@ -179,7 +179,7 @@ def test_other_hosts_agree_to_the_stored_settings():
     plan.directory.release()
 
     def agree(*overrides):
-        program = YamlProgram(config="digits_persyn", overrides=overrides, workers=2, resume="run")
+        program = YamlJobDefinition(config="digits_persyn", overrides=overrides, workers=2, resume="run")
         program.prepare_other_host(proposal)
 
     agree("train.steps=20")

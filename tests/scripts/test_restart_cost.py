@@ -20,7 +20,7 @@ def test_the_state_of_a_peer_goes_to_the_disk_only_if_memory_is_short(
 
 
 def test_the_plain_entries_of_a_checkpoint_are_read_without_hashing_its_tensors(tmp_path):
-    about = file_format.About(
+    about = file_format.CheckpointMetadata(
         step=7,
         worker=0,
         workers=2,

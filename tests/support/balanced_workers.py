@@ -12,7 +12,7 @@ from torch.nn import functional
 from torch.utils.checkpoint import checkpoint
 
 import gosgd
-from gosgd.gossip.methods.balanced_sync.group import Group, GroupBrokenError
+from gosgd.gossip.methods.balanced_sync.group import GroupBrokenError, QuorumGroup
 
 SAMPLES = 24
 
@@ -143,7 +143,7 @@ class BalancedWorker(Training):
             os.kill(os.getpid(), getattr(signal, fault))
 
     def _instrument_commit(self):
-        real_gather, real_barrier = Group.gather_bytes, Group.barrier
+        real_gather, real_barrier = QuorumGroup.gather_bytes, QuorumGroup.barrier
 
         def commit(group, report):
             self._reach("has the sum")
@@ -155,7 +155,7 @@ class BalancedWorker(Training):
             real_barrier(group)
             self._reach("has formed a group")
 
-        Group.gather_bytes, Group.barrier = commit, barrier
+        QuorumGroup.gather_bytes, QuorumGroup.barrier = commit, barrier
 
     def _pass(self, part):
         self._reach("computes")

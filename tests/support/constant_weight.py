@@ -2,7 +2,7 @@
 
 from typing import Literal
 
-from gosgd.gossip.communication_matrices import Merge, WithPeer
+from gosgd.gossip.communication_matrices import Merge, PeerMixing
 from gosgd.gossip.methods.method_config import MethodConfig
 
 
@@ -14,5 +14,5 @@ class ConstantWeightConfig(MethodConfig):
     weight: float = 0.5
 
     def exchanges(self, workers):
-        rule = WithPeer("a push", lambda sender, receiver: Merge(receiver, sender, self.weight), self.rho)
+        rule = PeerMixing("a push", lambda sender, receiver: Merge(receiver, sender, self.weight), self.rho)
         return [rule] if workers > 1 else []

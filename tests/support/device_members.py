@@ -14,8 +14,8 @@ from support.members import Actor, Processes
 from support.remote_objects import Handle, in_new_process, process_state
 from torch import Event, Tensor
 
-from gosgd.gossip.communication.membership.control_block import Member
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.control_block import WorkerId
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.queue.copy_backends import backend_for
 from gosgd.gossip.communication.queue.message import MessageId
 from gosgd.gossip.communication.transports.cuda_driver import DriverError
@@ -84,10 +84,10 @@ class DeviceActor(Actor):
     kind = "cpu"
 
     def enter(self, place: Any, rank: int, dimension: int, slots: int) -> SharedMemory:
-        directory = JobDirectory.open(place)
+        directory = ShmDirectory.open(place)
         return SharedMemory(directory, rank, VectorSpec(dimension, slots=slots), ipc=self.prepare(directory, dimension))
 
-    def prepare(self, directory: JobDirectory, dimension: int) -> CudaIpc:
+    def prepare(self, directory: ShmDirectory, dimension: int) -> CudaIpc:
         """Have weights on the device, and a way to share its memory."""
         self.where = torch.device(self.kind, 0) if self.kind != "cpu" else torch.device("cpu")
         self._weights = torch.zeros(dimension, device=self.where)
@@ -98,7 +98,7 @@ class DeviceActor(Actor):
     def torn_messages(self) -> int:
         return int(self._differing)
 
-    def discover(self) -> list[Member]:
+    def discover(self) -> list[WorkerId]:
         met = super().discover()
         self.queue.finish()
         return met
@@ -118,7 +118,7 @@ class DeviceActor(Actor):
         self.queue.finish()
         return outcome
 
-    def remove_dead(self) -> list[Member]:
+    def remove_dead(self) -> list[WorkerId]:
         removed = super().remove_dead()
         self.queue.finish()
         return removed
@@ -152,5 +152,5 @@ class OnGpu(Processes):
     def _run(self, *arguments: Any) -> Handle:
         return in_new_process(CudaActor, str(self.directory.path), *arguments)
 
-    def slots_of(self, member: Member) -> int:
+    def slots_of(self, member: WorkerId) -> int:
         return len(list(self.directory.path.glob(f"{member.rank}-{member.generation}.ipc-*")))

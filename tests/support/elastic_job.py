@@ -16,13 +16,13 @@ from torch.distributed import HashStore
 
 import gosgd
 from gosgd.gossip.communication.membership.member import State
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.store.rendezvous import Hosts
 from gosgd.gossip.methods.gosgd.exchange import GoSGD
 from gosgd.gossip.runtime.job import Job
 
 
-class _LaunchersDirectory(JobDirectory):
+class _LaunchersDirectory(ShmDirectory):
     """Outlives its workers. They are in the process that owns it, and would otherwise release the lock of the owner."""
 
     def release(self) -> None:
@@ -46,7 +46,7 @@ class ElasticJob:
         self._clean_ups: dict[GoSGD, contextlib.ExitStack] = {}
         self.store = HashStore()
         self.ended = threading.Event()
-        self.directories: dict[str, JobDirectory] = {}
+        self.directories: dict[str, ShmDirectory] = {}
         self.workers: list[GoSGD] = []
 
     def build(self, host: str, rank: int) -> GoSGD:

@@ -7,7 +7,7 @@ import time
 import torch
 
 from gosgd.gossip.communication.membership.published_weights import Publisher
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 
@@ -16,7 +16,7 @@ class FastWriter:
     """Publishes vectors in which every element equals their step."""
 
     def __init__(self, directory: str, rank: int, dimension: int) -> None:
-        self.transport = SharedMemory(JobDirectory.open(directory), rank, VectorSpec(dimension))
+        self.transport = SharedMemory(ShmDirectory.open(directory), rank, VectorSpec(dimension))
         self.publisher = Publisher(self.transport)
         self.transport.appear()
         self.step = 0

@@ -22,10 +22,10 @@ from torch.distributed import HashStore
 
 from benchmarks.common import network_namespaces
 from benchmarks.common.network_namespaces import Network
-from gosgd.gossip.communication.membership.control_block import Member
+from gosgd.gossip.communication.membership.control_block import WorkerId
 from gosgd.gossip.communication.membership.host_members import JobMembers
 from gosgd.gossip.communication.membership.member_table import MemberTable
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory, root
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory, root
 from gosgd.gossip.communication.store.rendezvous import Hosts as JobHosts
 from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
 from gosgd.gossip.communication.transports.remote.state_updates import MemberAddress
@@ -79,11 +79,11 @@ class Abroad(Actor):
         directory, generation = self.arrive(*place)
         return MultiHost(directory, rank, VectorSpec(dimension, slots=slots), alone(rank, generation))
 
-    def arrive(self, path: str, generation: int, namespace: str) -> tuple[JobDirectory, int]:
+    def arrive(self, path: str, generation: int, namespace: str) -> tuple[ShmDirectory, int]:
         """Enter the network of a host and open its job directory."""
         if namespace:
             network_namespaces.move_to(namespace)
-        return JobDirectory.open(path), generation
+        return ShmDirectory.open(path), generation
 
     def address(self) -> MemberAddress:
         return self.transport.address()
@@ -117,7 +117,7 @@ class AbroadThroughHost(DeviceActor, Abroad):
     """Member on a device with slots in host memory."""
 
     def enter(self, place: Any, rank: int, dimension: int, slots: int) -> MultiHost:  # type: ignore[override]
-        self.prepare(JobDirectory.open(place[0]), dimension)
+        self.prepare(ShmDirectory.open(place[0]), dimension)
         return Abroad.enter(self, place, rank, dimension, slots)
 
 
@@ -143,21 +143,21 @@ class Union(MemberTable):
     def blocks(self) -> int:
         return max(view.blocks for view in self.views)
 
-    def _of(self, member: Member) -> JobMembers | None:
+    def _of(self, member: WorkerId) -> JobMembers | None:
         return next((view for view in self.views if view.file(member, "lock").exists()), None)
 
     def generations(self) -> list[int]:
         return [max(counts) for counts in zip(*(view.generations() for view in self.views), strict=True)]
 
-    def open(self, member: Member) -> Any:
+    def open(self, member: WorkerId) -> Any:
         view = self._of(member)
         return view.open(member) if view else [0] * 10_000
 
-    def dead(self, member: Member) -> bool:
+    def dead(self, member: WorkerId) -> bool:
         view = self._of(member)
         return view is None or view.dead(member)
 
-    def same_host(self, one: Member, other: Member) -> bool:
+    def same_host(self, one: WorkerId, other: WorkerId) -> bool:
         return self._of(one) is self._of(other)
 
 
@@ -185,7 +185,7 @@ class Hosts(Cluster):
         for _ in range(hosts):
             self.rooms.append(tempfile.mkdtemp(prefix="host-", dir=root() if before is None else before))
             os.environ["GOSGD_SHM_DIR"] = self.rooms[-1]
-            self.directories.append(JobDirectory.create(self.capacity, founders))
+            self.directories.append(ShmDirectory.create(self.capacity, founders))
             if before is None:
                 del os.environ["GOSGD_SHM_DIR"]
             else:
@@ -243,7 +243,7 @@ class Hosts(Cluster):
         self.acquaint()
         return member
 
-    def slots_of(self, member: Member) -> int:
+    def slots_of(self, member: WorkerId) -> int:
         kinds = {"slot", "ipc"}
         files = [path for one in self.directories for path in one.path.glob(f"{member.rank}-{member.generation}.*")]
         return len({path.suffix.partition("-")[2] for path in files if path.suffix[1:].partition("-")[0] in kinds})

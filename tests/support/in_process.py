@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from gosgd.gossip.communication.membership import control_block
-from gosgd.gossip.communication.membership.control_block import Member, State, Words
+from gosgd.gossip.communication.membership.control_block import ControlBlock, State, WorkerId
 from gosgd.gossip.communication.membership.member_table import MemberTable
 from gosgd.gossip.communication.transports.base import Transport
 
@@ -34,9 +34,9 @@ class Meeting(MemberTable):
         self.sides = [0] * capacity
         self._board = [0] * capacity
         self._taken = [0] * capacity
-        self._words: dict[Member, memoryview] = {}
-        self._slots: dict[Member, list[Tensor]] = {}
-        self._dead: set[Member] = set()
+        self._words: dict[WorkerId, memoryview] = {}
+        self._slots: dict[WorkerId, list[Tensor]] = {}
+        self._dead: set[WorkerId] = set()
         self._lock = threading.Lock()
 
     @property
@@ -47,23 +47,23 @@ class Meeting(MemberTable):
         """Number of members that have taken each rank."""
         return self._board
 
-    def open(self, member: Member) -> Words:
+    def open(self, member: WorkerId) -> ControlBlock:
         """A member's control words; zeros if it never existed, as with a real transport."""
         return self._words.get(member, memoryview(bytes(self._size)).cast("Q"))
 
-    def dead(self, member: Member) -> bool:
+    def dead(self, member: WorkerId) -> bool:
         """Whether the member was declared dead, has closed its transport, or never existed."""
         return member in self._dead or member not in self._words
 
-    def kill(self, member: Member) -> None:
+    def kill(self, member: WorkerId) -> None:
         """Declare a member dead; its thread must have stopped."""
         self._dead.add(member)
 
-    def slots(self, member: Member) -> list[Tensor]:
+    def slots(self, member: WorkerId) -> list[Tensor]:
         """Slots of a member, each [D]; empty after they were discarded."""
         return self._slots.get(member, [])
 
-    def take(self, rank: int) -> Member:
+    def take(self, rank: int) -> WorkerId:
         """Take a rank as its next member.
 
         Raises:
@@ -72,19 +72,19 @@ class Meeting(MemberTable):
         if not 0 <= rank < self.capacity:
             raise ValueError(f"got rank {rank}, expected 0 to {self.capacity - 1}")
         with self._lock:
-            member = Member(rank, self._taken[rank])
-            if member.generation and not self.dead(Member(rank, member.generation - 1)):
+            member = WorkerId(rank, self._taken[rank])
+            if member.generation and not self.dead(WorkerId(rank, member.generation - 1)):
                 raise ValueError(f"got rank {rank}, which a running member has; expected it to be closed or killed")
             self._taken[rank] += 1
             self._words[member] = memoryview(bytearray(self._size)).cast("Q")
             self._slots[member] = []
         return member
 
-    def appear(self, member: Member) -> None:
+    def appear(self, member: WorkerId) -> None:
         """Make a member visible to the others."""
         self._board[member.rank] = member.generation + 1
 
-    def discard(self, member: Member) -> None:
+    def discard(self, member: WorkerId) -> None:
         """Discard the slots of a member."""
         self._slots.pop(member, None)
 
@@ -129,11 +129,11 @@ class InProcess(Transport):
         """Number of members that have taken each rank."""
         return self.meeting.generations()
 
-    def open(self, member: Member) -> Words:
+    def open(self, member: WorkerId) -> ControlBlock:
         """A member's control words."""
         return self.meeting.open(member)
 
-    def slot(self, member: Member, index: int) -> Tensor:
+    def slot(self, member: WorkerId, index: int) -> Tensor:
         """Slot `index` of a member as a tensor [D]."""
         return self.meeting.slots(member)[index]
 
@@ -145,15 +145,15 @@ class InProcess(Transport):
         """Add a slot."""
         self.meeting.slots(self.me).append(torch.zeros(self.dimension, dtype=self.dtype))
 
-    def dead(self, member: Member) -> bool:
+    def dead(self, member: WorkerId) -> bool:
         """Whether the member was declared dead, or has closed its view."""
         return self.meeting.dead(member)
 
-    def reachable(self, member: Member) -> bool:
+    def reachable(self, member: WorkerId) -> bool:
         """Whether the other member is in the same partition."""
         return self.meeting.sides[member.rank] == self.meeting.sides[self.me.rank]
 
-    def discard(self, member: Member) -> None:
+    def discard(self, member: WorkerId) -> None:
         """Discard the slots of a member."""
         self.meeting.discard(member)
 

@@ -7,7 +7,7 @@ import signal
 from pathlib import Path
 
 from gosgd.gossip.communication.membership.liveness_locks import LockProbe, lock
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 
 
 class Holder:
@@ -19,10 +19,10 @@ class Holder:
         return LockProbe(self.path).held()
 
     def make_a_job(self, capacity: int = 1, founders: int = 1) -> str:
-        return str(JobDirectory.create(capacity, founders).path)
+        return str(ShmDirectory.create(capacity, founders).path)
 
     def find_a_job(self, token: str) -> str:
-        return str(JobDirectory.find_or_create(token, 2, 2).path)
+        return str(ShmDirectory.find_or_create(token, 2, 2).path)
 
     def fork_a_child(self) -> int:
         child = os.fork()

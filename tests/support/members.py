@@ -20,9 +20,9 @@ from support.remote_objects import Handle, in_a_thread, in_new_process
 from torch import Tensor
 
 from gosgd.gossip.communication.membership import control_block
-from gosgd.gossip.communication.membership.control_block import Member, State
+from gosgd.gossip.communication.membership.control_block import State, WorkerId
 from gosgd.gossip.communication.membership.host_members import JobMembers, make_partition
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.queue import first_weights
 from gosgd.gossip.communication.queue.mass import Ledger, share_out
 from gosgd.gossip.communication.queue.mass_audit import audit
@@ -65,14 +65,14 @@ class Actor:
     def enter(self, place: Any, rank: int, dimension: int, slots: int) -> InProcess | SharedMemory:
         if isinstance(place, Meeting):
             return InProcess(place, rank, dimension, torch.float32, slots)
-        return SharedMemory(JobDirectory.open(place), rank, VectorSpec(dimension, slots=slots))
+        return SharedMemory(ShmDirectory.open(place), rank, VectorSpec(dimension, slots=slots))
 
     def reserve(self) -> None:
         """Allocate slots for the current members."""
         if isinstance(self.transport, SharedMemory):
             self.transport.reserve()
 
-    def me(self) -> Member:
+    def me(self) -> WorkerId:
         return self.transport.me
 
     def mass(self) -> int:
@@ -97,14 +97,14 @@ class Actor:
     def torn_messages(self) -> int:
         return self.torn
 
-    def discover(self) -> list[Member]:
+    def discover(self) -> list[WorkerId]:
         self.queue.discover()
         return [peer.member for peer in self.queue.peers]
 
     def poll(self) -> int:
         return self.queue.poll()
 
-    def remove_dead(self) -> list[Member]:
+    def remove_dead(self) -> list[WorkerId]:
         return self.queue.remove_dead()
 
     def push(self, rank: int, shares: int | None = None) -> bool:
@@ -255,7 +255,7 @@ class Cluster:
         """Audit the mass."""
         return audit(self.view, self.founders, attempts)
 
-    def slots_of(self, member: Member) -> int:
+    def slots_of(self, member: WorkerId) -> int:
         """Number of allocated slots of a member."""
         raise NotImplementedError
 
@@ -292,11 +292,11 @@ class Threads(Cluster):
         return in_a_thread(Actor, self.view, *arguments)
 
     def kill(self, rank: int) -> None:
-        member = Member(rank, self.view.generations()[rank] - 1)
+        member = WorkerId(rank, self.view.generations()[rank] - 1)
         super().kill(rank)
         self.view.kill(member)
 
-    def slots_of(self, member: Member) -> int:
+    def slots_of(self, member: WorkerId) -> int:
         return len(self.view.slots(member))
 
 
@@ -307,14 +307,14 @@ class Processes(Cluster):
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
-        self.directory = JobDirectory.create(self.capacity, self.founders)
+        self.directory = ShmDirectory.create(self.capacity, self.founders)
         self.sides = make_partition(self.directory)
         self.view = JobMembers(self.directory)
 
     def _run(self, *arguments: Any) -> Handle:
         return in_new_process(Actor, str(self.directory.path), *arguments)
 
-    def slots_of(self, member: Member) -> int:
+    def slots_of(self, member: WorkerId) -> int:
         return len(list(self.directory.path.glob(f"{member.rank}-{member.generation}.slot-*")))
 
     def end(self) -> None:

@@ -5,13 +5,13 @@ from typing import Any
 
 from torch import Tensor
 
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.launch.tools.doctor import exchange_test
 
 
 class Prober(exchange_test.ExchangeTester):
     def __init__(self, folder: Path, rank: int, late: bool) -> None:
-        super().__init__(rank, [JobDirectory(folder, 2, 2)])
+        super().__init__(rank, [ShmDirectory(folder, 2, 2)])
         store = self.jobs[0].store("nixl")
 
         class Late(exchange_test.Agent):

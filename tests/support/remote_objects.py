@@ -34,7 +34,7 @@ _OF_TEST_MODULES = ["pytest", "hypothesis"]  # a fork imports the module that de
 _OURS = [
     "gosgd.launch.cli.main",
     "gosgd.launch.cli.parser",
-    "gosgd.launch.jobs.yaml_program",
+    "gosgd.launch.jobs.yaml_definition",
     "gosgd.launch.rendezvous.same_host",
     "gosgd.launch.rendezvous.open_job",
     "gosgd.launch.rendezvous.torchrun_handshake",

@@ -16,7 +16,7 @@ from support.remote_objects import Handle, in_new_process
 from support.workers import CentralServer, Team, Worker, make_worker
 from torch.distributed import TCPStore
 
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.parameter_server.server_process import listen
 from gosgd.gossip.communication.store.rendezvous import Hosts
 from gosgd.gossip.runtime.job import Job
@@ -33,7 +33,7 @@ def hosts_of(port: int, workers: int, rank: int) -> Hosts:
 def make_remote(make: partial[Worker], directory: str, port: int, workers: int, rank: int) -> Worker:
     """Worker on its own host."""
     method, options, arguments = make.args
-    job = Job(rank, workers, 0, JobDirectory.open(directory), supervised=True, hosts=hosts_of(port, workers, rank))
+    job = Job(rank, workers, 0, ShmDirectory.open(directory), supervised=True, hosts=hosts_of(port, workers, rank))
     return make_worker(method, options | {"job": job}, arguments, rank)
 
 
@@ -45,7 +45,7 @@ class RemoteTeam(Team):
     ) -> None:
         self.store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
         self.listener = listen(hosts_of(self.store.port, workers, 0))
-        self.elsewhere = [JobDirectory.create(workers, workers) for _ in range(workers - 1)]
+        self.elsewhere = [ShmDirectory.create(workers, workers) for _ in range(workers - 1)]
         super().__init__(method, workers, options, absent, **arguments)
 
     def serve(self) -> None:

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.parameter_server.client import CentralClient, LocalAddress
 from gosgd.gossip.communication.parameter_server.server import Server
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
@@ -32,7 +32,7 @@ class Mute(Server):
 class ServerThread:
     """Server in a thread of this process."""
 
-    def __init__(self, directory: JobDirectory, restarts: bool = False, **options: Any) -> None:
+    def __init__(self, directory: ShmDirectory, restarts: bool = False, **options: Any) -> None:
         self.figures: list[Any] = []
         report = lambda version, found: self.figures.append(found)  # noqa: E731
         self.server = Server(directory, restarts, report, **options)
@@ -54,7 +54,7 @@ class ServerInProcess:
     """Server in a separate process that can be restarted."""
 
     def __init__(self, path: str, kind: type[Server] = Server, **options: Any) -> None:
-        server = kind(JobDirectory.open(path), restarts=True, **options)
+        server = kind(ShmDirectory.open(path), restarts=True, **options)
         threading.Thread(target=server.run, daemon=True).start()
 
 
@@ -62,7 +62,7 @@ class Pusher:
     """Worker that only moves the central variable."""
 
     def __init__(self, path: str, rank: int, dimension: int) -> None:
-        self.client = client_of(JobDirectory.open(path), rank, dimension, patient=True)
+        self.client = client_of(ShmDirectory.open(path), rank, dimension, patient=True)
         self.client.join(torch.zeros(dimension), 0)
 
     def push(self, count: int) -> list[int]:
@@ -79,7 +79,7 @@ class Pusher:
 
 
 def client_of(
-    job: JobDirectory, rank: int = 0, dimension: int = D, fingerprint: int = 0, **options: Any
+    job: ShmDirectory, rank: int = 0, dimension: int = D, fingerprint: int = 0, **options: Any
 ) -> CentralClient:
     """Client of a new worker on this host."""
     transport = SharedMemory(job, rank, VectorSpec(dimension, fingerprint=fingerprint))

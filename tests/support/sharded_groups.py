@@ -8,11 +8,11 @@ import torch.distributed as dist
 
 from gosgd.configs import load
 from gosgd.gossip.runtime.job import Job
-from gosgd.gossip.runtime.kinds.base import Kind
-from gosgd.gossip.runtime.kinds.lockstep import Lockstep
+from gosgd.gossip.runtime.traits.base import MethodTraits
+from gosgd.gossip.runtime.traits.lockstep import LockstepTraits
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.trainers import data as datasets
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.local_step.model_sharding import sharded_model
 
 CPU = torch.device("cpu")
@@ -24,11 +24,11 @@ class Process:
 
     def build(self, collective, with_cuda=False):
         """Build the sharded model; `with_cuda` pretends that the host has a GPU."""
-        run = load("digits", ["model={name: mlp, hidden: [4]}", f"train.shard={SHARDS}"], Run).config
+        run = load("digits", ["model={name: mlp, hidden: [4]}", f"train.shard={SHARDS}"], RunConfig).config
         job = Job.from_environment(Shard(int(os.environ["RANK"]) % SHARDS, SHARDS, start="first"))
         data = datasets.build(run.data)
         with mock.patch.object(torch.cuda, "is_available", lambda: with_cuda):
-            _, self.job = sharded_model(run, data, job, CPU, (Lockstep if collective else Kind)("any"))
+            _, self.job = sharded_model(run, data, job, CPU, (LockstepTraits if collective else MethodTraits)("any"))
 
     def ranks_and_time_limits(self):
         """Ranks and time limit in seconds of the group of this worker, and of the group of this shard."""

@@ -3,7 +3,7 @@
 import gosgd
 from gosgd.configs import load
 from gosgd.gossip.runtime.job import Job
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.trainer import Worker
 
@@ -11,7 +11,7 @@ from gosgd.trainers.trainer import Worker
 def train(recipe, *overrides):
     """Train for three steps into the folder `run`, and open it."""
     small = ["train.steps=3", "optimizer={name: sgd, lr: 0.1}", "run={workers: 1, tensorboard: false}"]
-    loaded, directory = load(recipe, [*small, *overrides], Run), RunDirectory("run")
+    loaded, directory = load(recipe, [*small, *overrides], RunConfig), RunDirectory("run")
     directory.prepare(loaded, workers=1)
     try:
         Worker(loaded.config, directory, Job.from_environment(), resume=False).work()

@@ -8,10 +8,10 @@ from typing import Any
 
 import torch
 
-from gosgd.trainers.checkpoints.file_format import About
+from gosgd.trainers.checkpoints.file_format import CheckpointMetadata
 from gosgd.trainers.checkpoints.selection import Checkpoints
 
-ABOUT = About(
+ABOUT = CheckpointMetadata(
     step=0,
     worker=0,
     workers=3,

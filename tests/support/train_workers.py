@@ -12,11 +12,11 @@ from support.remote_objects import Handle, answers, in_new_process, reaped
 
 from gosgd.configs import load
 from gosgd.gossip.communication.membership import control_block
-from gosgd.gossip.communication.membership.control_block import Member
+from gosgd.gossip.communication.membership.control_block import WorkerId
 from gosgd.gossip.communication.membership.host_members import JobMembers
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.runtime.job import Job
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.local_step.train_step import LocalTrainer
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.trainer import Worker
@@ -33,7 +33,7 @@ class TrainWorker:
 
     def __init__(self, path: str, resume: bool, pause_s: float) -> None:
         directory = RunDirectory(path)
-        run = load(directory.resolved, [], Run).config
+        run = load(directory.resolved, [], RunConfig).config
         step = LocalTrainer.step
 
         def slowly(self: LocalTrainer, number: int) -> None:
@@ -63,11 +63,11 @@ def train(
     Args:
         meanwhile: called during training with the workers and a function that returns the steps of a worker.
     """
-    loaded = load(source, [*overrides, f"run.workers={workers}"], Run)
+    loaded = load(source, [*overrides, f"run.workers={workers}"], RunConfig)
     directory = RunDirectory(folder)
     directory.check(resume)
     directory.prepare(loaded, workers)
-    job = JobDirectory.create(workers, workers)
+    job = ShmDirectory.create(workers, workers)
     try:
         with reaped([]) as handles:
             for rank in range(workers):
@@ -78,7 +78,7 @@ def train(
             for handle in handles:
                 handle.begin("work")
             view = JobMembers(job)
-            meanwhile(handles, lambda rank: int(view.open(Member(rank, 0))[control_block.DONE]))
+            meanwhile(handles, lambda rank: int(view.open(WorkerId(rank, 0))[control_block.DONE]))
             return answers(handles)
     finally:
         job.remove()

@@ -12,7 +12,7 @@ from support.remote_objects import until
 from torch import Tensor
 
 from gosgd.gossip.communication.membership import control_block
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.store.rendezvous import Hosts
 from gosgd.gossip.communication.transports.cuda_ipc import CudaIpc
 from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
@@ -24,13 +24,13 @@ D = 64
 @contextlib.contextmanager
 def two_hosts() -> Iterator[Callable[..., MultiHost]]:
     """Create a member on each host, rank 0 and rank 1; close them at the end."""
-    directories = [JobDirectory.create(2, 2) for _ in range(2)]
+    directories = [ShmDirectory.create(2, 2) for _ in range(2)]
     members: list[MultiHost] = []
 
     def enter(
         rank: int,
         generation: int = 0,
-        ipc: Callable[[JobDirectory], CudaIpc] | None = None,
+        ipc: Callable[[ShmDirectory], CudaIpc] | None = None,
         hosts: Hosts | None = None,
         slots: int = 2,
         **spec: Any,

@@ -17,7 +17,7 @@ from torch import nn
 import gosgd
 from gosgd.gossip.analysis.replay import Replay, read
 from gosgd.gossip.communication.membership.host_members import JobMembers
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.parameter_server.server import Server
 from gosgd.gossip.communication.queue.mass import Ledger
 from gosgd.gossip.communication.queue.mass_audit import audit
@@ -195,7 +195,7 @@ class CentralServer:
     """Server process of the central variable, as in a launched job."""
 
     def __init__(self, directory: str, **options: Any) -> None:
-        self.server = Server(JobDirectory.open(directory), restarts=True, **options)
+        self.server = Server(ShmDirectory.open(directory), restarts=True, **options)
         self.thread = threading.Thread(target=self.server.run, daemon=True)
         self.thread.start()
 
@@ -234,7 +234,7 @@ class Team:
     ) -> None:
         self.make = partial(make_worker, method, options, arguments)
         self.size = workers
-        self.directory = JobDirectory.create(capacity or workers, workers)
+        self.directory = ShmDirectory.create(capacity or workers, workers)
         self.handles: list[Handle] = []
         self.server: Handle | None = None
         exchange = gosgd.METHODS.get(method)

@@ -17,7 +17,7 @@ from gosgd.extras.run.ranks import board_link
 from gosgd.extras.run.ranks.board import Board
 from gosgd.extras.run.ranks.board_link import BoardLink
 from gosgd.extras.run.ranks.signed_channel import SignedChannel
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.store.relayed_store import RelayedStore
 from gosgd.gossip.communication.store.rendezvous import Hosts
 from gosgd.utils.errors import UserError
@@ -38,11 +38,11 @@ class Process:
             getattr(self.board, method)(*arguments)
 
     def port(self):
-        return self.link._me.port
+        return self.link._worker_id.port
 
     def advertise(self, port):
-        self.link._me = self.link._me._replace(port=port)
-        self.hosts.put(f"board/{self.link._me.rank}", self.link._me)
+        self.link._worker_id = self.link._worker_id._replace(port=port)
+        self.hosts.put(f"board/{self.link._worker_id.rank}", self.link._worker_id)
 
     def limit_backlog(self, changes):
         board_link._BACKLOG = changes
@@ -341,7 +341,7 @@ def test_close_waits_neither_beyond_its_limit_nor_for_a_host_that_has_ended(job,
 
 
 def test_one_address_in_a_relayed_store_connects_both_directions(job):
-    directories = [JobDirectory.create(2, 2) for _ in range(2)]
+    directories = [ShmDirectory.create(2, 2) for _ in range(2)]
     for directory in directories:
         job.stack.callback(directory.remove)
     stores = [RelayedStore(directory) for directory in directories]
@@ -358,7 +358,7 @@ def local(job):
     """A link in this process, and a channel to it that has not been authenticated."""
     link = BoardLink(job.a, Hosts(HashStore(), KEY, "job", (), ()), 0, 1, "a")
     job.stack.callback(link.close, 0)
-    channel = SignedChannel(socket.create_connection(("127.0.0.1", link._me.port)))
+    channel = SignedChannel(socket.create_connection(("127.0.0.1", link._worker_id.port)))
     job.stack.callback(channel.close)
     return link, channel
 

@@ -6,7 +6,7 @@ from torch.utils.data import DataLoader, TensorDataset, WeightedRandomSampler
 
 from gosgd.configs import load
 from gosgd.trainers import data as datasets
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.sampling.evaluation_shard import EvaluationShard
 
 
@@ -17,7 +17,7 @@ def loaders(in_order=True):
 
 
 def build(data):
-    return datasets.build(load("digits", [f"data={data}"], Run).config.data)
+    return datasets.build(load("digits", [f"data={data}"], RunConfig).config.data)
 
 
 def inputs(batches):

@@ -11,7 +11,7 @@ from test_data_build import built, same, take, whole
 from gosgd.configs import load
 from gosgd.launch.cli.main import main
 from gosgd.trainers import run_data
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.images import image_folder
 
 
@@ -151,5 +151,5 @@ def test_preview_finds_a_damaged_image_that_training_does_not_inspect(tmp_path, 
 def test_dataloader_workers_follow_the_cpus_of_a_process(tmp_path, monkeypatch, cpus, processes, expected):
     folder(tmp_path, {"a": 3, "b": 3})
     monkeypatch.setattr(run_data, "usable_processors", lambda: cpus)
-    run = load("digits", [f"data={{name: image_folder, root: {tmp_path}, in_memory: false}}"], Run).config
+    run = load("digits", [f"data={{name: image_folder, root: {tmp_path}, in_memory: false}}"], RunConfig).config
     assert run_data.data_of_run(run, processes=processes).loader_workers == expected

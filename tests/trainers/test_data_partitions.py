@@ -9,9 +9,9 @@ import torch
 from torch.utils.data import IterableDataset, TensorDataset
 
 from gosgd.configs import load
-from gosgd.gossip.communication.membership.member import Member
+from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.trainers import data as datasets
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.sampling.partitions import ClassesConfig, DirichletConfig, IidConfig, divide
 from gosgd.trainers.data.sampling.sample_order import Reader
 from gosgd.trainers.data.shards import shard_batches
@@ -28,9 +28,9 @@ def class_counts(config, workers, labels=LABELS, seed=0):
 
 
 def batches_of(*overrides, workers=3, generation=0):
-    run = load("digits", list(overrides), Run).config
+    run = load("digits", list(overrides), RunConfig).config
     data = datasets.build(run.data, workers=workers)
-    return run, [training_batches(run, data, Member(rank, generation), workers) for rank in range(workers)]
+    return run, [training_batches(run, data, WorkerId(rank, generation), workers) for rank in range(workers)]
 
 
 def seen(batches):

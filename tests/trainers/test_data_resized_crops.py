@@ -8,7 +8,7 @@ from test_data_build import built, same, take
 
 from gosgd.configs import load
 from gosgd.gossip.weights.sharded_replicas import Shard
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.augmentation import Augment, Crops, random_box
 from gosgd.trainers.data.images.resized_crops import resized_crops
 from gosgd.trainers.data.sampling.samples import TensorSource
@@ -57,7 +57,7 @@ def test_the_processes_of_a_worker_decode_only_their_parts_and_get_the_whole_gra
     data = built(
         name="image_folder", root=str(tmp_path), size=4, batch_size=6, loader_workers=0, augment={"min_area": 0.3}
     )
-    run = load("digits", ["train.grad_accum_steps=2"], Run).config
+    run = load("digits", ["train.grad_accum_steps=2"], RunConfig).config
 
     def gradient(shard):
         torch.manual_seed(0)

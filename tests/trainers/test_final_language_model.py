@@ -13,7 +13,7 @@ from support.tiny_pretrained import TEXTS, chat, make_model, write_lines
 from gosgd.configs import load
 from gosgd.gossip.runtime.job import Job
 from gosgd.launch.cli.main import main
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.trainer import Worker
 
@@ -38,7 +38,7 @@ def project(tmp_path, monkeypatch):
 
 def train(*overrides):
     small = ["model.path=tiny", "train.steps=4", "optimizer.lr=3e-2", "run={workers: 1, tensorboard: false}"]
-    loaded, directory = load("finetune", [*small, *overrides], Run), RunDirectory("run")
+    loaded, directory = load("finetune", [*small, *overrides], RunConfig), RunDirectory("run")
     directory.prepare(loaded, workers=1)
     Worker(loaded.config, directory, Job.from_environment(), resume=False).work()
     directory.release()
@@ -145,7 +145,7 @@ def test_a_model_is_merged_in_bfloat16_and_overwrites_nothing(capsys):
 def test_a_classifier_of_transformers_is_not_sampled_as_a_language_model(capsys):
     """Its embedding would serve as the output layer."""
     directory = RunDirectory("run")
-    directory.prepare(load("digits", [], Run), workers=1)
+    directory.prepare(load("digits", [], RunConfig), workers=1)
     directory.release()
     transformers.AutoModelForSequenceClassification.from_pretrained("tiny").save_pretrained("run/final")
     transformers.AutoTokenizer.from_pretrained("tiny").save_pretrained("run/final")

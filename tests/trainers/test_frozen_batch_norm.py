@@ -12,7 +12,7 @@ from torch import nn
 from gosgd.configs import load
 from gosgd.regularizers import MeanSquare
 from gosgd.trainers import data
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.local_step.train_step import LocalTrainer, build_model
 from gosgd.trainers.optim.parameter_patterns import freeze, freeze_batch_norm
 from gosgd.utils.errors import UserError
@@ -33,7 +33,7 @@ def test_a_step_equals_pytorch_with_the_layers_in_evaluation_mode(patterns, bloc
     torch.optim.SGD(expected.parameters(), 0.1, weight_decay=0.1).step()
 
     freeze_batch_norm(model, patterns)
-    run = load("digits", ["train.steps=1", "optimizer={name: sgd, lr: 0.1, weight_decay: 0.1}"], Run).config
+    run = load("digits", ["train.steps=1", "optimizer={name: sgd, lr: 0.1, weight_decay: 0.1}"], RunConfig).config
     LocalTrainer(run, model, model, Same(x, y), x.device).step(0)
     torch.testing.assert_close(model.state_dict(), expected.state_dict())
 
@@ -71,7 +71,7 @@ JOBS = {
 def test_statistics_are_bitwise_constant_across_exchanges_evaluations_and_a_resume(tmp_path, monkeypatch, name):
     monkeypatch.chdir(tmp_path)
     settings = ["model.filters=[16]", "model.hidden=[4]", "run.eval_every=2", "run.tensorboard=false", "run.dir=run"]
-    run = load("digits", settings, Run).config
+    run = load("digits", settings, RunConfig).config
     initial = build_model(run, data.build(run.data)).state_dict()
     initial |= {key: torch.rand_like(value) + 0.5 for key, value in initial.items() if "running" in key}
     save_file(initial, "initial.safetensors")

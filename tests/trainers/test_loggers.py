@@ -18,7 +18,7 @@ from support.wandb_files import wandb_records
 
 from gosgd.configs import load
 from gosgd.gossip.runtime.job import Job
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files import loggers
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.trainer import Worker
@@ -41,7 +41,7 @@ def fail(series, step, figures):
 
 def write(tmp_path, steps, *names, overrides=()):
     """Lines of a worker and of the consensus in one job of the run `tmp_path/run`."""
-    loaded = load("digits", [f"run.loggers={json.dumps(names)}", *overrides], Run)
+    loaded = load("digits", [f"run.loggers={json.dumps(names)}", *overrides], RunConfig)
     loggers.check(loaded.config.run.loggers)
     directory = RunDirectory(tmp_path / "run")
     directory.prepare(loaded, workers=1)
@@ -87,7 +87,7 @@ def test_a_worker_that_has_to_stop_does_not_wait_for_a_logger_until_it_is_killed
     for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "GOSGD_JOB"):
         monkeypatch.delenv(name, raising=False)
     options = [f"run.loggers=['{__name__}:stop_and_hang']", "run.grace_s=1", "run.log_every=1", "run.tensorboard=false"]
-    loaded = load("digits", [*options, "train={steps: 1000000}"], Run)
+    loaded = load("digits", [*options, "train={steps: 1000000}"], RunConfig)
     directory = RunDirectory(tmp_path / "run")
     directory.prepare(loaded, workers=1)
     began = time.monotonic()
@@ -153,7 +153,7 @@ def test_weights_and_biases_has_a_group_for_the_job_and_a_run_for_each_series(tm
 
 def test_a_sweep_of_weights_and_biases_has_one_run_for_each_job(tmp_path, monkeypatch):
     monkeypatch.setenv("WANDB_SWEEP_ID", "sweep")
-    lines = iter([loggers.Line(1, 0.0, {"loss": 1.0})])
+    lines = iter([loggers.MetricsRecord(1, 0.0, {"loss": 1.0})])
     loggers.wandb(RunDirectory(tmp_path), "worker-0", lines)
     assert next(lines).step == 1, "the worker has sent nothing"
 
@@ -202,9 +202,10 @@ def test_tensorboard_does_not_import_tensorflow(tmp_path, monkeypatch):
     """Its import takes seconds in every worker, and is not needed to write files."""
     (tmp_path / "tensorflow.py").write_text("raise SystemExit('imported')\n")
     program = (
-        "import sys, time; from pathlib import Path; from gosgd.trainers.run_files.loggers import Line, tensorboard\n"
+        "import sys, time; from pathlib import Path; from gosgd.trainers.run_files.loggers import "
+        "MetricsRecord, tensorboard\n"
         "from gosgd.trainers.run_files.run_directory import RunDirectory\n"
-        "tensorboard(RunDirectory(sys.argv[1]), 'worker-0', iter([Line(1, time.time(), {'loss': 1.0})]))"
+        "tensorboard(RunDirectory(sys.argv[1]), 'worker-0', iter([MetricsRecord(1, time.time(), {'loss': 1.0})]))"
     )
     path = os.pathsep.join([str(tmp_path), str(Path(__file__).parent.parent.parent)])
     subprocess.run([sys.executable, "-c", program, tmp_path], env=os.environ | {"PYTHONPATH": path}, check=True)

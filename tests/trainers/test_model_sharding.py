@@ -5,14 +5,14 @@ import contextlib
 from support.remote_objects import answers, ask_all, in_new_process, reaped
 from support.sharded_groups import SHARDS, Process
 
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.runtime.job import JOB, SILENCE_S
 
 
 @contextlib.contextmanager
 def processes_of(workers):
     """The processes of a job on this host."""
-    directory = JobDirectory.create(workers, workers)
+    directory = ShmDirectory.create(workers, workers)
     job = {JOB: str(directory.path), "WORLD_SIZE": str(workers * SHARDS)}
     try:
         with reaped([]) as processes:

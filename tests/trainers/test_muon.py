@@ -14,7 +14,7 @@ from gosgd.configs import load
 from gosgd.gossip.weights import orthogonalization
 from gosgd.gossip.weights.hidden_matrices import hidden_matrices
 from gosgd.launch.jobs.memory_check import _optimizer_state
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.models.gpt import Gpt, GptConfig
 from gosgd.trainers.optim.muon import MuonConfig
 from gosgd.trainers.optim.optimizers import AdamWConfig, build, options_of, restore
@@ -213,7 +213,7 @@ train: {steps: 1}
 @pytest.mark.parametrize("name", ["adamw", "adam", "sgd", "qhm"])
 def test_an_override_replaces_muon_by_another_optimizer(name, tmp_path):
     (tmp_path / "run.yaml").write_text(RECIPE)
-    config = load(tmp_path / "run.yaml", [f"optimizer.name={name}"], Run).config.optimizer
+    config = load(tmp_path / "run.yaml", [f"optimizer.name={name}"], RunConfig).config.optimizer
     assert (config.name, config.lr, config.weight_decay, config.decay) == (name, 0.02, 0.1, "weights")
 
 
@@ -223,7 +223,7 @@ def test_muon_has_every_option_of_adamw_with_its_default():
 
 def test_the_memory_estimate_equals_the_state_after_a_step(tmp_path):
     (tmp_path / "run.yaml").write_text(RECIPE)
-    run = load(tmp_path / "run.yaml", ["optimizer.exclude=[blocks.0]"], Run).config
+    run = load(tmp_path / "run.yaml", ["optimizer.exclude=[blocks.0]"], RunConfig).config
     model = small_gpt()
     optimizer = build(run.optimizer, model.parameters(), model)
     train(model, optimizer)

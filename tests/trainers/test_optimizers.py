@@ -12,7 +12,7 @@ from torch import nn
 from gosgd.configs import load
 from gosgd.configs.component_registry import Custom
 from gosgd.trainers import data as datasets
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.local_step.train_step import LocalTrainer, initial_model
 from gosgd.trainers.optim import QHM
 from gosgd.trainers.optim.learning_rate_schedule import CosineConfig, LearningRate
@@ -215,7 +215,7 @@ train: {steps: 8}
 
 def test_a_users_optimizer_follows_a_schedule_like_ours(tmp_path):
     (tmp_path / "run.yaml").write_text(RUN)
-    run = load(tmp_path / "run.yaml", [], Run).config
+    run = load(tmp_path / "run.yaml", [], RunConfig).config
     data = datasets.build(run.data)
     model = initial_model(run, data, torch.device("cpu"))
     batches = data.batches(rank=0, world_size=1, seed=0)
@@ -227,7 +227,7 @@ def test_a_users_optimizer_follows_a_schedule_like_ours(tmp_path):
     assert isinstance(local.optimizer, torch.optim.NAdam)
     assert rates == pytest.approx([0.05, 0.1, 0.1, 0.1, 0.01, 0.01, 0.01, 0.01])
     with pytest.raises(ValueError, match=r"optimizer\.schedule\.warmup: got -1, expected a number >= 0"):
-        load(tmp_path / "run.yaml", ["optimizer.schedule.warmup=-1"], Run)
+        load(tmp_path / "run.yaml", ["optimizer.schedule.warmup=-1"], RunConfig)
 
 
 def by_shape(parameters, lr):
@@ -238,7 +238,7 @@ def by_shape(parameters, lr):
 
 def test_a_function_can_sort_the_parameters_into_groups(tmp_path):
     (tmp_path / "run.yaml").write_text(RUN)
-    run = load(tmp_path / "run.yaml", [f"optimizer={{name: '{__name__}:by_shape', lr: 0.1}}"], Run).config
+    run = load(tmp_path / "run.yaml", [f"optimizer={{name: '{__name__}:by_shape', lr: 0.1}}"], RunConfig).config
     data = datasets.build(run.data)
     model = initial_model(run, data, torch.device("cpu"))
     batches = data.batches(rank=0, world_size=1, seed=0)

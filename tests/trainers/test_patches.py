@@ -12,7 +12,7 @@ from torch.optim import Optimizer
 
 from gosgd.configs import load
 from gosgd.launch.jobs.memory_check import _optimizer_state
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.utils.errors import UserError
 from gosgd.utils.patches import warn_if_missing, when_imported, wrap
 from gosgd.utils.replaced_attributes import NOT_IN_ALL_VERSIONS, REPLACED
@@ -22,7 +22,7 @@ HEALTH_CHECK_OF_TORCH_2_10 = "_cuda_graph_capture_health_check"
 
 
 def memory_of_adam():
-    run = load("digits", ["optimizer={name: adam}"], Run).config
+    run = load("digits", ["optimizer={name: adam}"], RunConfig).config
     return _optimizer_state(run, [torch.zeros(10, requires_grad=True)])
 
 

@@ -12,10 +12,10 @@ from support.train_workers import train
 from torch import nn
 
 from gosgd.configs import load
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.weights.flat_parameters import FlatParameters
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.local_step.device_and_threads import choose_device
 from gosgd.trainers.local_step.train_step import LocalTrainer, to_channels_last
 from gosgd.trainers.torch_settings import rng_state
@@ -36,7 +36,7 @@ run: {tensorboard: false}
 def run_of(folder, *overrides):
     path = folder / "run.yaml"
     path.write_text(RUN)
-    return load(path, overrides, Run).config
+    return load(path, overrides, RunConfig).config
 
 
 @dataclass
@@ -289,7 +289,7 @@ def test_a_gpu_without_workers_is_refused(tmp_path):
 def test_workers_on_the_cpu_hide_the_gpus_from_torch(tmp_path, monkeypatch):
     """Adam asks the current GPU for its state in every step, which takes memory there."""
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
-    job = Job(0, 1, 0, JobDirectory(tmp_path, 1, 1), supervised=True)
+    job = Job(0, 1, 0, ShmDirectory(tmp_path, 1, 1), supervised=True)
     assert choose_device(run_of(tmp_path, "run.device=cpu"), job) == torch.device("cpu")
     assert os.environ["CUDA_VISIBLE_DEVICES"] == ""
 
@@ -298,6 +298,6 @@ def test_workers_on_the_cpu_hide_the_gpus_from_torch(tmp_path, monkeypatch):
 def test_cudnn_benchmark_reaches_torch(tmp_path, monkeypatch, wanted):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
     monkeypatch.setattr(torch.backends.cudnn, "benchmark", False)
-    job = Job(0, 1, 0, JobDirectory(tmp_path, 1, 1), supervised=True)
+    job = Job(0, 1, 0, ShmDirectory(tmp_path, 1, 1), supervised=True)
     choose_device(run_of(tmp_path, "run.device=cpu", f"train.cudnn_benchmark={wanted}"), job)
     assert torch.backends.cudnn.benchmark == wanted

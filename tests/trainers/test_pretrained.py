@@ -22,7 +22,7 @@ from gosgd.gossip.runtime.job import Job
 from gosgd.launch.cli.main import main
 from gosgd.trainers import data as datasets
 from gosgd.trainers import tasks
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.trainer import Worker
 
@@ -48,7 +48,7 @@ def here(tiny, tmp_path, monkeypatch):
 
 def loaded(*overrides):
     small = ["model.path=tiny", "train.steps=4", "optimizer.lr=1e-2", "run={workers: 1, tensorboard: false}"]
-    return load("finetune", [*small, *overrides], Run)
+    return load("finetune", [*small, *overrides], RunConfig)
 
 
 def test_documents_have_the_ids_of_the_models_tokenizer_also_if_they_are_long():

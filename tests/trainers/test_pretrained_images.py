@@ -15,7 +15,7 @@ from support.single_worker import train
 from gosgd.configs import load
 from gosgd.launch.cli.main import main
 from gosgd.trainers import models
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.models.pretrained import PretrainedConfig
 from gosgd.trainers.optim import optimizers
 
@@ -77,7 +77,7 @@ def test_the_final_model_has_all_that_was_trained(overrides):
 def test_the_recipe_has_a_learning_rate_for_each_architecture(path, lora, expected):
     model = models.build(PretrainedConfig(path=path, lora=lora), (3, 16, 16), 3)
     for overrides in ([], ["optimizer.name=sgd"], ["optimizer.name=torch.optim:RMSprop"]):
-        config = load("finetune_images", overrides, Run).config.optimizer
+        config = load("finetune_images", overrides, RunConfig).config.optimizer
         assert optimizers.build(config, model.parameters(), model).param_groups[0]["lr"] == expected
 
 

@@ -14,7 +14,7 @@ from gosgd.regularizers import Regularizer
 from gosgd.regularizers.base import RegularizerConfig
 from gosgd.trainers import data as datasets
 from gosgd.trainers import tasks
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.local_step import regularizer_setup
 from gosgd.trainers.local_step.train_step import LocalTrainer, initial_model
 
@@ -48,7 +48,7 @@ class Narrow(Own):
 
 def made(folder, written):
     (folder / "run.yaml").write_text(RUN + f"regularizers: [{written}]\n")
-    run = load(folder / "run.yaml", [], Run).config
+    run = load(folder / "run.yaml", [], RunConfig).config
     data = datasets.build(run.data)
     model = nn.Sequential(nn.Flatten(), nn.Linear(64, 8), nn.ReLU(), nn.Linear(8, 10))
     (found,) = regularizer_setup.build(run, model, data)
@@ -106,7 +106,7 @@ def test_a_stored_custom_regularizer_keeps_its_place(tmp_path):
     file, places = tmp_path / "run.yaml", []
     file.write_text(RUN + f"regularizers: [{{name: '{__name__}:Own'}}]")  # as earlier releases stored it
     for _ in range(2):
-        run = load(file, [], Run).config
+        run = load(file, [], RunConfig).config
         places.append(regularizer_setup.with_earlier_values(run).regularizers[0].at)
         file.write_text(dump(run))
     assert places == ["layer", "activation"]
@@ -133,7 +133,7 @@ def gradients_on_sequences(folder, regularizer, *overrides):
         f"data={{name: '{__name__}:padded_sequences', batch_size: 4}}",
         f"model={{name: '{__name__}:language_model'}}",
     ]
-    run = load(folder / "run.yaml", [*parts, *overrides], Run).config
+    run = load(folder / "run.yaml", [*parts, *overrides], RunConfig).config
     data, device = datasets.build(run.data), torch.device("cpu")
     model = initial_model(run, data, device)
     batches, regularizers = data.batches(rank=0, world_size=1, seed=0), regularizer_setup.build(run, model, data)

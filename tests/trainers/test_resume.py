@@ -26,7 +26,7 @@ from gosgd.gossip.runtime.lifecycle.stopping import Stopping
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.trainers.checkpoints.file_format import read, to_file
 from gosgd.trainers.checkpoints.model_state import load_local_state, local_state
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.evaluation.consensus_evaluation import ConsensusEvaluation
 from gosgd.trainers.local_step.train_step import LocalTrainer
 from gosgd.trainers.run_files.run_directory import RunDirectory
@@ -72,7 +72,7 @@ def alone(source, name: str, *overrides: str, resume: bool = False) -> tuple[tor
     """Train one worker in this process and return its final weights and regularizers."""
     directory = RunDirectory(source.parent / name)
     directory.check(resume)
-    loaded = load(source, list(overrides), Run)
+    loaded = load(source, list(overrides), RunConfig)
     directory.prepare(loaded, workers=1)
     job = Job.from_environment()
     try:
@@ -146,7 +146,7 @@ def test_regularizers_go_on_to_the_bit_after_a_signal(source, monkeypatch):
 def test_a_worker_that_restarts_in_two_jobs_of_a_run_reads_other_samples_each_time(source):
     first = []
     for resume in (False, True):
-        directory, loaded = RunDirectory(source.parent / "run"), load(source, [], Run)
+        directory, loaded = RunDirectory(source.parent / "run"), load(source, [], RunConfig)
         directory.check(resume)
         directory.prepare(loaded, workers=1)
         job = Job.from_environment()

@@ -11,14 +11,14 @@ from support.in_process import InProcess, Meeting
 
 from gosgd.configs import load
 from gosgd.gossip.communication.membership import control_block
-from gosgd.gossip.communication.membership.control_block import Member, State
+from gosgd.gossip.communication.membership.control_block import State, WorkerId
 from gosgd.gossip.communication.queue.mass import share_out, split
 from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.trainers import data as datasets
-from gosgd.trainers.checkpoints.file_format import About
+from gosgd.trainers.checkpoints.file_format import CheckpointMetadata
 from gosgd.trainers.checkpoints.selection import Checkpoints
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.local_step.train_step import LocalTrainer, initial_model, worker_batches
 
 WORKERS = 4
@@ -36,11 +36,11 @@ train: {steps: 40}
 class TrainWorker:
     """Training, message queue and random generator of one worker."""
 
-    def __init__(self, run: Run, data: datasets.base.Data, meeting: Meeting, rank: int, folder) -> None:
+    def __init__(self, run: RunConfig, data: datasets.base.Data, meeting: Meeting, rank: int, folder) -> None:
         device = torch.device("cpu")
         model = initial_model(run, data, device)
         self.flat, self.rank, self.step = FlatParameters(model), rank, 0
-        batches = worker_batches(run, data, Member(rank, 0), WORKERS)
+        batches = worker_batches(run, data, WorkerId(rank, 0), WORKERS)
         self.local = LocalTrainer(run, model, model, batches, device)
         self.generator = torch.get_rng_state()
         self.transport = InProcess(meeting, rank, self.flat.dimension, torch.float32, 4)
@@ -69,7 +69,7 @@ class TrainWorker:
 
     def save(self) -> None:
         torch.set_rng_state(self.generator)
-        about = About(
+        about = CheckpointMetadata(
             self.step, self.rank, WORKERS, 0, 0, "gosgd", "adam", self.flat.fingerprint, self.flat.dimension, {}
         )
         assert self.checkpoints.save(about, {"vector": self.flat.vector, "local": self.local.state_dict()})
@@ -85,7 +85,7 @@ class TrainWorker:
         self.generator = torch.get_rng_state()
 
 
-def job(run: Run, data, folder, schedule, resume: bool = False) -> list[torch.Tensor]:
+def job(run: RunConfig, data, folder, schedule, resume: bool = False) -> list[torch.Tensor]:
     """Weights of the workers after the rounds of a schedule, which are lists of pairs; ends with a checkpoint."""
     meeting = Meeting(WORKERS)
     trainees = [TrainWorker(run, data, meeting, rank, folder) for rank in range(WORKERS)]
@@ -109,7 +109,7 @@ def job(run: Run, data, folder, schedule, resume: bool = False) -> list[torch.Te
 
 def test_a_job_by_a_recorded_schedule_goes_on_to_the_bit(tmp_path):
     (tmp_path / "small.yaml").write_text(CONFIG)
-    run = load(tmp_path / "small.yaml", [], Run).config
+    run = load(tmp_path / "small.yaml", [], RunConfig).config
     data = datasets.build(run.data)
     generator = random.Random(0)
     schedule = []

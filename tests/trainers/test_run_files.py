@@ -13,7 +13,7 @@ from support.interpreters import python
 from support.remote_objects import RemoteError, in_new_process, reaped
 
 from gosgd.configs import load
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files import loggers
 from gosgd.trainers.run_files.loggers import Metrics, numbers
 from gosgd.trainers.run_files.run_directory import RunDirectory
@@ -84,7 +84,7 @@ metrics.close()
 
 
 def test_what_a_run_writes_is_its_users_alone(tmp_path):
-    loaded = load("digits", [], Run)
+    loaded = load("digits", [], RunConfig)
     directory = RunDirectory(tmp_path / "new")
     directory.prepare(loaded, workers=1)
     metrics = Metrics(directory.worker_folder(0) / "metrics.jsonl", loggers.build(loaded.config, directory, "worker-0"))
@@ -102,7 +102,7 @@ def test_a_directory_that_the_user_made_keeps_its_mode(tmp_path, mode):
     directory = RunDirectory(tmp_path / "mine")
     directory.path.mkdir()
     directory.path.chmod(mode)
-    directory.prepare(load("digits", [], Run), workers=1)
+    directory.prepare(load("digits", [], RunConfig), workers=1)
     directory.release()
     assert directory.path.stat().st_mode & 0o777 == mode
     assert {path.stat().st_mode & 0o077 for path in directory.path.iterdir()} == {0}
@@ -117,7 +117,7 @@ def test_jobs_in_a_directory_are_counted(tmp_path):
     directory = RunDirectory(tmp_path / "run")
     assert directory.job_number() == -1
     for number in range(3):
-        directory.prepare(load("digits", [], Run), workers=1)
+        directory.prepare(load("digits", [], RunConfig), workers=1)
         directory.release()
         assert directory.job_number() == number
     (directory.path / "env.json").write_text("rubbish")
@@ -149,13 +149,13 @@ def test_a_start_that_failed_halfway_can_be_resumed(tmp_path):
     directory = RunDirectory(tmp_path / "run")
     (directory.path / "config.yaml").mkdir(parents=True)  # so that this file cannot be written
     with pytest.raises(IsADirectoryError):
-        directory.prepare(load("digits", [], Run), workers=1)
+        directory.prepare(load("digits", [], RunConfig), workers=1)
     (directory.path / "config.yaml").rmdir()
     directory.check(resume=True)
 
 
 def test_a_restart_of_all_workers_on_a_full_disk_keeps_the_run(tmp_path, monkeypatch):
-    loaded, directory = load("digits", [], Run), RunDirectory(tmp_path / "run")
+    loaded, directory = load("digits", [], RunConfig), RunDirectory(tmp_path / "run")
     directory.prepare(loaded, workers=1)
 
     def fail(*_):
@@ -169,7 +169,7 @@ def test_a_restart_of_all_workers_on_a_full_disk_keeps_the_run(tmp_path, monkeyp
 
 
 def test_a_directory_that_another_job_has_used_since_it_was_checked_is_refused(tmp_path):
-    loaded = load("digits", [], Run)
+    loaded = load("digits", [], RunConfig)
     quick, slow = (RunDirectory(tmp_path / "run") for _ in range(2))
     for directory in (quick, slow):
         directory.check(resume=False)
@@ -181,7 +181,7 @@ def test_a_directory_that_another_job_has_used_since_it_was_checked_is_refused(t
 
 
 def test_a_new_directory_that_another_job_has_locked_first_is_not_removed(tmp_path, monkeypatch):
-    loaded, slow = load("digits", [], Run), RunDirectory(tmp_path / "run")
+    loaded, slow = load("digits", [], RunConfig), RunDirectory(tmp_path / "run")
     with reaped([in_new_process(RunDirectory, tmp_path / "run")]) as (quick,):
         quick.answer()
         # Between the creation of the directory and its lock.
@@ -193,7 +193,7 @@ def test_a_new_directory_that_another_job_has_locked_first_is_not_removed(tmp_pa
 
 def test_the_directory_of_another_user_is_refused(tmp_path, monkeypatch):
     """Its owner could replace the configuration, which names the code that workers run."""
-    loaded, directory = load("digits", [], Run), RunDirectory(tmp_path / "theirs")
+    loaded, directory = load("digits", [], RunConfig), RunDirectory(tmp_path / "theirs")
     directory.path.mkdir()
     owner = os.getuid() or 1000
     os.chown(directory.path, owner, -1)  # that of root is accepted
@@ -211,13 +211,13 @@ def test_process_ids_of_an_earlier_job_are_removed(tmp_path):
     files = [directory.pid_file(3), directory.pid_file(None)]
     for file in files:
         file.write_text("1\n")
-    directory.prepare(load("digits", [], Run), workers=2)
+    directory.prepare(load("digits", [], RunConfig), workers=2)
     directory.release()
     assert not any(file.exists() for file in files)
 
 
 def test_a_run_directory_belongs_to_one_job_at_a_time(tmp_path, monkeypatch):
-    loaded = load("digits", [], Run)
+    loaded = load("digits", [], RunConfig)
     directory = RunDirectory(tmp_path / "run")
     directory.prepare(loaded, workers=1)
     with reaped([in_new_process(RunDirectory, tmp_path / "run")]) as (again,):
@@ -242,7 +242,7 @@ def test_a_file_system_without_locks_holds_a_run_all_the_same(tmp_path, monkeypa
 
     monkeypatch.setattr("gosgd.trainers.run_files.run_directory.fcntl.lockf", lock)
     directory = RunDirectory(tmp_path / "run")
-    directory.prepare(load("digits", [], Run), workers=1)
+    directory.prepare(load("digits", [], RunConfig), workers=1)
     directory.release()
     assert (
         "run does not support file locks (Function not implemented): make sure that no job on another host uses this"

@@ -9,7 +9,7 @@ from support.run_files import lines
 from support.train_workers import train
 from torch.utils.data import TensorDataset
 
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.runtime.lifecycle.gathering import gather
 from gosgd.launch.cli.main import main
@@ -105,7 +105,7 @@ def test_preview_shows_the_classes_of_a_module_that_reads_the_rank_when_it_is_im
 
 
 def test_a_late_worker_gets_the_values_with_which_the_others_have_begun():
-    directory = JobDirectory.create(2, 2)
+    directory = ShmDirectory.create(2, 2)
     try:
         first, late = (Job(rank, 2, rank, directory, supervised=True) for rank in range(2))
         assert gather(first, "size", 5, timeout_s=0) == [5, None]

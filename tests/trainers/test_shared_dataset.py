@@ -11,7 +11,7 @@ from support.simulated_jobs import JOB, train
 
 from benchmarks.common import synthetic_files
 from gosgd.configs import load
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.preprocessing import Encoding
 from gosgd.trainers.data.shared_dataset import SharedDataset, map_shared_dataset
 from gosgd.trainers.run_data import data_of_run
@@ -47,7 +47,7 @@ def batches_of(data):
 
 @pytest.mark.parametrize("case", CASES)
 def test_mapped_data_equals_loaded_data_even_if_another_worker_writes_to_it(case, monkeypatch):
-    run = load("job.yaml", CASES[case], Run).config
+    run = load("job.yaml", CASES[case], RunConfig).config
     shared, of_other_worker = mapped_twice(run, monkeypatch)
     for inputs, targets in of_other_worker.test_batches():
         inputs.zero_()
@@ -58,7 +58,7 @@ def test_mapped_data_equals_loaded_data_even_if_another_worker_writes_to_it(case
 
 
 def test_custom_data_is_not_shared(monkeypatch):
-    assert mapped_twice(load("job.yaml", [], Run).config, monkeypatch) == (None, None)
+    assert mapped_twice(load("job.yaml", [], RunConfig).config, monkeypatch) == (None, None)
 
 
 def sgd_on_shared_data(parameters, lr):

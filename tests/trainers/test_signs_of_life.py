@@ -15,7 +15,7 @@ from gosgd.extras.run.ranks.running_ranks import RunningRanks
 from gosgd.extras.run.ranks.signs_of_life import RankProcess, SignsOnBoard
 from gosgd.extras.run.ranks.status import Status
 from gosgd.gossip.communication.membership.failure_detector import FailureDetector, Liveness
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 
 HOLDS_LOCK = "import fcntl, sys; fcntl.lockf(file := open(sys.argv[1], 'w'), fcntl.LOCK_EX); print(flush=True); input()"
 
@@ -57,7 +57,7 @@ def test_a_process_of_another_host_responds_only_while_its_heartbeat_arrives(boa
 
 
 def test_a_supervisor_reports_a_process_only_while_it_runs(request):
-    directory = JobDirectory.create(2, 2)
+    directory = ShmDirectory.create(2, 2)
     request.addfinalizer(directory.remove)
     board, running = Board(directory.path / BOARD_FOLDER), RunningRanks(directory)
     command = [sys.executable, "-c", HOLDS_LOCK, SignsOnBoard(board, 1, directory.host()).lock_of(1, 0)]

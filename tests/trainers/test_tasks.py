@@ -20,7 +20,7 @@ from gosgd.gossip.runtime.devices import device_assignment
 from gosgd.gossip.runtime.job import Job
 from gosgd.launch.cli import main
 from gosgd.trainers import data, tasks
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.evaluation.held_out_metrics import evaluate
 from gosgd.trainers.local_step.train_step import LocalTrainer, initial_model, worker_batches
 from gosgd.trainers.run_files.run_directory import RunDirectory
@@ -135,7 +135,7 @@ tokenizer = SimpleNamespace(
 
 def trained(*overrides: str, steps: int = 30):
     """Figures of the last training steps and of the held-out samples."""
-    run = load("text.yaml", overrides, Run).config
+    run = load("text.yaml", overrides, RunConfig).config
     samples, device = data.build(run.data), torch.device("cpu")
     model, task = initial_model(run, samples, device), tasks.build(run.task, samples)
     local = LocalTrainer(run, model, model, worker_batches(run, samples, (0, 0), 1), device, task=task)
@@ -174,7 +174,7 @@ def test_label_smoothing_and_class_weights_change_only_the_training_loss():
 
 @pytest.mark.slow
 def test_a_language_model_trains_and_continues_a_text(capsys, tmp_path):
-    loaded, directory = load("text.yaml", [], Run), RunDirectory(tmp_path / "run")
+    loaded, directory = load("text.yaml", [], RunConfig), RunDirectory(tmp_path / "run")
     directory.prepare(loaded, workers=1)
     Worker(loaded.config, directory, Job.from_environment(), resume=False).work()
     directory.release()
@@ -201,7 +201,7 @@ def test_a_text_is_continued_with_bytes_only_and_not_by_a_model_that_has_diverge
     """The model has logits for more ids than there are bytes, as those of transformers may have."""
     model = "model={name: 'torch.nn:Embedding', num_embeddings: 256, embedding_dim: 300}"
     directory, weights = RunDirectory(tmp_path / "run"), torch.zeros(256, 300)
-    directory.prepare(load("text.yaml", [model], Run), workers=1)
+    directory.prepare(load("text.yaml", [model], RunConfig), workers=1)
     directory.release()
     weights[:, ord("z")], weights[:, 299] = 1, 2
     save_file({"weight": weights}, directory.final / "model.safetensors")
@@ -229,7 +229,7 @@ def test_a_text_is_continued_without_a_gpu_that_has_no_room_or_is_not_wanted(cap
     monkeypatch.setattr(device_assignment, "find_accelerators", lambda: gpu)
     model = "model={name: 'torch.nn:Embedding', num_embeddings: 256, embedding_dim: 256}"
     directory = RunDirectory(tmp_path / "run")
-    directory.prepare(load("text.yaml", [model, option], Run), workers=1)
+    directory.prepare(load("text.yaml", [model, option], RunConfig), workers=1)
     directory.release()
     save_file({"weight": torch.eye(256)}, directory.final / "model.safetensors")
     assert main.main(["sample", "run", "abc", "--length=3", "--temperature=0"]) == 0
@@ -282,7 +282,7 @@ def test_a_gossip_job_is_over_although_its_consensus_model_cannot_be_evaluated(t
     """A restarted worker would replace the model by weights that are no consensus; a server still has w~ for it."""
     custom = f"data={{name: '{HERE}:Pairs', batch_size: 8}}", f"model={{name: '{HERE}:Product'}}"
     options = [*custom, f"task={{name: '{HERE}:Unmeasured'}}", "train.steps=3", f"exchange.method={method}"]
-    loaded, directory = load("text.yaml", options, Run), RunDirectory(tmp_path / "run")
+    loaded, directory = load("text.yaml", options, RunConfig), RunDirectory(tmp_path / "run")
     directory.prepare(loaded, workers=1)
     worker = Worker(loaded.config, directory, Job.from_environment(), resume=False)
     with pytest.raises(KeyError):
@@ -362,7 +362,7 @@ def test_a_model_for_16_bits_is_checked_trained_and_evaluated_in_this_precision(
 
 
 def test_a_model_that_is_sharded_later_makes_no_forward_pass_on_the_cpu(monkeypatch):
-    run = load("text.yaml", [f"model={{name: '{HERE}:sixteen_bits'}}"], Run).config
+    run = load("text.yaml", [f"model={{name: '{HERE}:sixteen_bits'}}"], RunConfig).config
     samples = data.build(run.data)
     samples.device = torch.device("cuda")
     monkeypatch.setattr(samples, "example", None)

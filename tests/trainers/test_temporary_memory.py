@@ -16,7 +16,7 @@ from gosgd.gossip.weights.divergence import Magnitude
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.trainers.checkpoints.final_model import save_model
 from gosgd.trainers.checkpoints.model_state import load_local_state, local_state
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.trainer import Worker
 
@@ -170,7 +170,7 @@ def test_the_state_of_a_model_is_saved_and_restored_without_a_copy_of_a_tensor(c
 
 def new_worker(size, folder):
     overrides = [f"model={{name: mlp, hidden: [{size // 4 // 75}]}}", "optimizer={name: sgd, momentum: 0.9}"]
-    run = load("digits", [*overrides, "data.batch_size=1", "run.tensorboard=false"], Run).config
+    run = load("digits", [*overrides, "data.batch_size=1", "run.tensorboard=false"], RunConfig).config
     return Worker(run, RunDirectory(folder), Job.from_environment(), False)
 
 

@@ -11,7 +11,7 @@ from torch import nn
 from gosgd.configs import load
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.trainers import data
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.text.text_dataset import TextConfig
 from gosgd.trainers.local_step.train_step import LocalTrainer, build_model, initial_model
 from gosgd.trainers.tasks import Classification, LanguageModel
@@ -63,7 +63,7 @@ def test_the_initial_weights_do_not_depend_on_what_a_module_does_when_it_is_impo
     (tmp_path / "run.yaml").write_text(RUN)
     (tmp_path / "own_seeded.py").write_text(SEEDED)
     monkeypatch.syspath_prepend(str(tmp_path))
-    run = load(tmp_path / "run.yaml", ["model={name: 'own_seeded:net'}", "seed=1"], Run).config
+    run = load(tmp_path / "run.yaml", ["model={name: 'own_seeded:net'}", "seed=1"], RunConfig).config
     others, first = (initial_model(run, data.build(run.data), torch.device("cpu")) for _ in range(2))
     assert torch.equal(others[1].weight, first[1].weight)
 
@@ -71,7 +71,7 @@ def test_the_initial_weights_do_not_depend_on_what_a_module_does_when_it_is_impo
 def moved(folder, task, model, batches, *overrides, shard=None):
     """Change of the weights in one step."""
     (folder / "run.yaml").write_text(RUN)
-    run, before = load(folder / "run.yaml", overrides, Run).config, model
+    run, before = load(folder / "run.yaml", overrides, RunConfig).config, model
     model = copy.deepcopy(model)
     LocalTrainer(run, model, model, Given(*batches), torch.device("cpu"), task=task, shard=shard).step(0)
     return [old.detach() - new.detach() for old, new in zip(before.parameters(), model.parameters(), strict=True)]
@@ -108,7 +108,7 @@ def test_the_reported_loss_does_not_depend_on_how_a_batch_is_split(tmp_path):
     model, x, y = nn.Linear(5, 3), torch.randn(8, 5), RARE
     expected = nn.functional.cross_entropy(model(x), y).item()
     for parts in (1, 4):
-        run = load(tmp_path / "run.yaml", [f"train.grad_accum_steps={parts}"], Run).config
+        run = load(tmp_path / "run.yaml", [f"train.grad_accum_steps={parts}"], RunConfig).config
         batches = Given(*zip(x.chunk(parts), y.chunk(parts), strict=True))
         own = copy.deepcopy(model)
         local = LocalTrainer(run, own, own, batches, torch.device("cpu"), task=Classification(ClassificationConfig()))
@@ -124,7 +124,7 @@ def pretrained():
 
 def test_a_model_that_arrives_in_evaluation_mode_is_trained(tmp_path):
     (tmp_path / "run.yaml").write_text(RUN)
-    run = load(tmp_path / "run.yaml", [f"model={{name: '{__name__}:pretrained'}}"], Run).config
+    run = load(tmp_path / "run.yaml", [f"model={{name: '{__name__}:pretrained'}}"], RunConfig).config
     assert all(module.training for module in build_model(run, data.build(run.data)).modules())
 
 
@@ -137,7 +137,7 @@ def with_constants():
 
 def test_random_constants_of_a_model_are_the_same_in_all_workers(tmp_path):
     (tmp_path / "run.yaml").write_text(RUN)
-    run = load(tmp_path / "run.yaml", [f"model={{name: '{__name__}:with_constants'}}"], Run).config
+    run = load(tmp_path / "run.yaml", [f"model={{name: '{__name__}:with_constants'}}"], RunConfig).config
     digits = data.build(run.data)
     one, other = (initial_model(run, digits, torch.device("cpu")) for _ in range(2))
     assert one.constants == other.constants

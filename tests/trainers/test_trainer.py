@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader, TensorDataset
 from gosgd.configs import load
 from gosgd.gossip.runtime.health.recovery import DivergedError
 from gosgd.gossip.runtime.job import Job
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.base import Batches
 from gosgd.trainers.data.sampling.sample_order import Reader
 from gosgd.trainers.local_step.train_step import LocalTrainer, step_count
@@ -46,7 +46,7 @@ def alone(monkeypatch):
 def train(folder: Path, *overrides: str, resume: bool = False) -> RunDirectory:
     source = folder.parent / "small.yaml"
     source.write_text(CONFIG)
-    loaded = load(source, list(overrides), Run)
+    loaded = load(source, list(overrides), RunConfig)
     directory = RunDirectory(folder)
     directory.check(resume)
     directory.prepare(loaded, workers=1)
@@ -185,10 +185,10 @@ def fixed(inputs, targets, size):
     return Batches(start, Reader(0, 1, 0), len(batches), size)
 
 
-def run_of(tmp_path, *overrides: str) -> Run:
+def run_of(tmp_path, *overrides: str) -> RunConfig:
     source = tmp_path / "small.yaml"
     source.write_text(CONFIG)
-    return load(source, ["model.dropout=0", *overrides], Run).config
+    return load(source, ["model.dropout=0", *overrides], RunConfig).config
 
 
 def test_the_gradient_of_each_layer_is_clipped_on_its_own(tmp_path):

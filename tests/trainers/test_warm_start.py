@@ -16,7 +16,7 @@ from gosgd.launch.jobs.config_on_resume import with_stored_settings
 from gosgd.launch.jobs.yaml_plan import make_plan
 from gosgd.trainers.checkpoints.final_model import save_model
 from gosgd.trainers.checkpoints.warm_start import WarmStart
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.preprocessing import Encoding
 from gosgd.trainers.evaluation.completed_run import load_completed_run
 from gosgd.trainers.optim import optimizers
@@ -36,7 +36,7 @@ def network(classes=10):
 
 
 def loaded(*overrides):
-    return load("digits", [MODEL, *overrides], Run)
+    return load("digits", [MODEL, *overrides], RunConfig)
 
 
 def warm_start(model, source):
@@ -62,7 +62,7 @@ def test_another_scale_of_the_targets_is_not_reported_as_another_input_normaliza
     Path("rows.csv").write_text("x,y\n" + "".join(f"{x % 7},{x}\n" for x in range(50)))
     train("digits", *regression)
     Path("rows.csv").write_text("x,y\n" + "".join(f"{x % 7},{10 * x}\n" for x in range(50)))
-    make_plan(load("digits", [*regression, "train.init_from=run"], Run), "never")
+    make_plan(load("digits", [*regression, "train.init_from=run"], RunConfig), "never")
     said = capsys.readouterr().err
     assert "the target normalization was recomputed" in said and "input normalization" not in said
 
@@ -76,13 +76,13 @@ def test_the_encoding_of_a_table_can_be_kept_despite_a_new_category(capsys):
     Path("run").rename("first")
     Path("rows.csv").write_text(rows + "70,a,90\n")
     warm = [*table, "train.init_from=first"]
-    make_plan(load("digits", warm, Run), "never")
+    make_plan(load("digits", warm, RunConfig), "never")
     assert "set train.keep_encoding=true" in capsys.readouterr().err
     with pytest.raises(UserError, match="normalize=false, expected true"):
-        make_plan(load("digits", [*warm, "train.keep_encoding=true", "data.normalize=false"], Run), "never")
+        make_plan(load("digits", [*warm, "train.keep_encoding=true", "data.normalize=false"], RunConfig), "never")
     assert train("digits", *warm, "train.keep_encoding=true").metrics[0]["test_rmse"] == rmse
     shutil.rmtree("first")
-    make_plan(load("run/config.resolved.yaml", ["train.init_from=null"], Run), "auto")
+    make_plan(load("run/config.resolved.yaml", ["train.init_from=null"], RunConfig), "auto")
     assert "has categories such as 'a'" in capsys.readouterr().err
 
 

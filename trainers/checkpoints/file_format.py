@@ -27,7 +27,7 @@ from gosgd.utils.format_versions import CHECKPOINT, NewerFormatError
 
 
 @dataclass(frozen=True)
-class About:
+class CheckpointMetadata:
     """Description of a checkpoint.
 
     Attributes:
@@ -60,7 +60,9 @@ class About:
     weights_step: int = 0
 
 
-def to_file(about: About, state: dict[str, Any], writers: Writers | None = None, copy: bool = False) -> TensorFile:
+def to_file(
+    about: CheckpointMetadata, state: dict[str, Any], writers: Writers | None = None, copy: bool = False
+) -> TensorFile:
     """The content of a checkpoint.
 
     Args:
@@ -76,7 +78,7 @@ def to_file(about: About, state: dict[str, Any], writers: Writers | None = None,
     return TensorFile(tensors, metadata | {"format": CHECKPOINT.label, "tree": json.dumps(tree)}, writers, copy)
 
 
-def peek(path: Path) -> About:
+def peek(path: Path) -> CheckpointMetadata:
     """Read the description of a checkpoint without verifying its checksum.
 
     Raises:
@@ -87,7 +89,7 @@ def peek(path: Path) -> About:
         return _about(_header(path)[1])
 
 
-def read(path: Path, shard: Shard | None = None, verifies: bool = True) -> tuple[About, dict[str, Any]]:
+def read(path: Path, shard: Shard | None = None, verifies: bool = True) -> tuple[CheckpointMetadata, dict[str, Any]]:
     """Verify the checksum of a checkpoint and return its description and state, with tensors on the CPU.
 
     The tensors are views of the file, so that they can be copied straight to their place. Copy those that you keep: a
@@ -161,14 +163,16 @@ def _header(path: Path) -> tuple[bytes, dict[str, str]]:
     return size + header, metadata
 
 
-def _about(metadata: dict[str, str]) -> About:
+def _about(metadata: dict[str, str]) -> CheckpointMetadata:
     numbers = ("step", "worker", "workers", "incarnation", "job", "fingerprint", "dimension")
     values = {name: json.loads(metadata[name]) for name in numbers}
     values |= {name: json.loads(metadata.get(name, "0")) for name in ("job_step", "weights_step")}
     packages = json.loads(metadata["packages"])
     if not all(type(value) is int and value >= 0 for value in values.values()) or not isinstance(packages, dict):
         raise UserError("the file's metadata is not that of a checkpoint")
-    return About(**values, method=str(metadata["method"]), optimizer=str(metadata["optimizer"]), packages=packages)
+    return CheckpointMetadata(
+        **values, method=str(metadata["method"]), optimizer=str(metadata["optimizer"]), packages=packages
+    )
 
 
 def _dtype(name: str) -> torch.dtype:

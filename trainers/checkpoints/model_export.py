@@ -12,7 +12,7 @@ from gosgd.trainers.checkpoints.final_model import save_model
 from gosgd.trainers.checkpoints.model_folder import save_descriptions, save_image_descriptions
 from gosgd.trainers.checkpoints.model_inputs import inputs_of_run
 from gosgd.trainers.checkpoints.tensor_file import Writers
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.models.pretrained import PretrainedConfig
 
@@ -21,7 +21,7 @@ from gosgd.trainers.models.pretrained import PretrainedConfig
 class ModelExport:
     """The model of a worker, and the processes that write it together."""
 
-    run: Run
+    run: RunConfig
     model: nn.Module
     data: Data
     writers: Writers

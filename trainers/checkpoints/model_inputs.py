@@ -8,7 +8,7 @@ from typing import Annotated
 from pydantic import Field
 from safetensors import SafetensorError, safe_open
 
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.data.preprocessing import Encoding
 from gosgd.trainers.models.gpt import GptConfig
@@ -46,7 +46,7 @@ class ModelInputs(Encoding):
         return {_KEY: self.to_json()}
 
 
-def inputs_of_run(run: Run, data: Data) -> ModelInputs:
+def inputs_of_run(run: RunConfig, data: Data) -> ModelInputs:
     """Describe the inputs of a run's model. This reads no batch, because the user's loader may fail."""
     return ModelInputs(
         model=run.model if isinstance(run.model, GptConfig | PretrainedConfig) else None,

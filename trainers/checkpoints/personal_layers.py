@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.weights.flat_parameters import FlatParameters
-from gosgd.trainers.checkpoints.file_format import About
+from gosgd.trainers.checkpoints.file_format import CheckpointMetadata
 from gosgd.trainers.checkpoints.tensor_file import TensorFile
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.utils.errors import UserError
@@ -33,7 +33,7 @@ class PersonalLayers:
         self._rank = exchange.me.rank
         self._directory = directory
 
-    def restore(self, own_checkpoint: tuple[About, dict[str, Any]] | None) -> None:
+    def restore(self, own_checkpoint: tuple[CheckpointMetadata, dict[str, Any]] | None) -> None:
         """Load them from this worker's checkpoint, wherever its other weights have come from."""
         if own_checkpoint is None:
             self._directory.add_notice(

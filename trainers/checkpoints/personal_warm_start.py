@@ -13,12 +13,12 @@ from torch import nn
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.trainers.checkpoints.personal_layers import personal_tensors
 from gosgd.trainers.checkpoints.warm_start import find_weights, source_config
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.summary_line import listed
 from gosgd.utils.errors import UserError, one_line
 
 
-def load_initial_personal_layers(run: Run, model: nn.Module, flat: FlatParameters, rank: int) -> None:
+def load_initial_personal_layers(run: RunConfig, model: nn.Module, flat: FlatParameters, rank: int) -> None:
     """Replace worker 0's personalized layers, which `WarmStart` has loaded with the consensus model."""
     if run.train.init_from is None or not flat.local_ids():
         return
@@ -29,7 +29,7 @@ def load_initial_personal_layers(run: Run, model: nn.Module, flat: FlatParameter
             tensor.copy_(stored[name])
 
 
-def personal_layer_warnings(run: Run, model: nn.Module, flat: FlatParameters) -> Iterator[str]:
+def personal_layer_warnings(run: RunConfig, model: nn.Module, flat: FlatParameters) -> Iterator[str]:
     """Yield the reasons why a worker does not continue with layers that were trained on its data.
 
     Raises:

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from gosgd.trainers.checkpoints.file_format import About, peek, read, to_file
+from gosgd.trainers.checkpoints.file_format import CheckpointMetadata, peek, read, to_file
 from gosgd.trainers.checkpoints.tensor_file import TensorFile, Writers
 from gosgd.utils.errors import UserError
 from gosgd.utils.format_versions import NewerFormatError
@@ -79,7 +79,7 @@ class Checkpoints:
         for draft in self._own.glob(".step-*"):  # left by a worker that was killed while writing
             _remove(draft)
 
-    def save(self, about: About, state: dict[str, Any], wait: bool = True) -> bool:
+    def save(self, about: CheckpointMetadata, state: dict[str, Any], wait: bool = True) -> bool:
         """Write a checkpoint and remove outdated ones.
 
         Args:
@@ -88,9 +88,9 @@ class Checkpoints:
         Returns:
             False if it could not be written; the earlier checkpoints are then kept.
         """
-        began = time.monotonic()
+        start_time = time.monotonic()
         self.finish()
-        if (waited := time.monotonic() - began) > _DELAY_S:
+        if (waited := time.monotonic() - start_time) > _DELAY_S:
             _log.warning(
                 "the checkpoint of step %d was delayed by %.1f s until the previous one was written; raise"
                 " run.checkpoint_every, or use a faster disk",
@@ -114,7 +114,7 @@ class Checkpoints:
             self._thread.join()
             self._thread = None
 
-    def _write(self, about: About, content: TensorFile) -> None:
+    def _write(self, about: CheckpointMetadata, content: TensorFile) -> None:
         try:
             content.write(_checkpoint_path(self._folder, self._rank, about.step))
         except Exception as error:  # also a lack of memory
@@ -127,7 +127,7 @@ class Checkpoints:
                 if step not in kept:
                     _remove(path)
 
-    def _failed(self, about: About, error: Exception) -> None:
+    def _failed(self, about: CheckpointMetadata, error: Exception) -> None:
         self.failures += 1
         _log.warning("checkpoint of step %d not written, training continues: %s", about.step, error)
 
@@ -140,7 +140,7 @@ class Checkpoints:
         beyond = [step for step in own if not complete or step > complete[-1]]
         return {*complete, *beyond[-_MOST_AHEAD:]}
 
-    def newest(self) -> tuple[About, dict[str, Any]] | None:
+    def newest(self) -> tuple[CheckpointMetadata, dict[str, Any]] | None:
         """The checkpoint from which this worker resumes independently; damaged ones are skipped with a warning.
 
         It is the newest one that this worker wrote in the last job. If there is none, because the job has more workers
@@ -148,20 +148,22 @@ class Checkpoints:
         """
         return self._read_first(self._by_preference())
 
-    def newest_own(self) -> tuple[About, dict[str, Any]] | None:
+    def newest_own(self) -> tuple[CheckpointMetadata, dict[str, Any]] | None:
         """The newest intact checkpoint that this worker has written, in any job."""
         own = sorted((about for about in _readable(self._folder) if about.worker == self._rank), key=_newest_first)
         return self._read_first((about.step, about.worker) for about in own)
 
-    def furthest(self) -> tuple[About, dict[str, Any]] | None:
+    def furthest(self) -> tuple[CheckpointMetadata, dict[str, Any]] | None:
         """The intact checkpoint with the newest weights; of several, that of this worker."""
 
-        def order(about: About) -> tuple[int, int, bool]:
+        def order(about: CheckpointMetadata) -> tuple[int, int, bool]:
             return *_newest_first(about)[:2], about.worker != self._rank
 
         return self._read_first((about.step, about.worker) for about in sorted(_readable(self._folder), key=order))
 
-    def with_newer_weights(self, chosen: About, tolerance: int) -> tuple[About, dict[str, Any]] | None:
+    def with_newer_weights(
+        self, chosen: CheckpointMetadata, tolerance: int
+    ) -> tuple[CheckpointMetadata, dict[str, Any]] | None:
         """The checkpoint with the newest weights of the job that wrote `chosen`; None if `chosen` has them itself.
 
         Args:
@@ -177,7 +179,7 @@ class Checkpoints:
 
         return self._read_first(choices())
 
-    def _read_first(self, choices: Iterator[tuple[int, int]]) -> tuple[About, dict[str, Any]] | None:
+    def _read_first(self, choices: Iterator[tuple[int, int]]) -> tuple[CheckpointMetadata, dict[str, Any]] | None:
         """Read the first intact checkpoint. Only the first process of a worker runs the generator `choices`."""
         shard = self._writers.shard
         if shard.index > 0:
@@ -196,7 +198,7 @@ class Checkpoints:
         newest = max((about.job_step or about.step for about in known if about.job == last), default=0)
         oldest = newest - max(10, newest // 100, 2 * self._interval)
 
-        def order(about: About) -> tuple[bool, tuple[int, int, int]]:
+        def order(about: CheckpointMetadata) -> tuple[bool, tuple[int, int, int]]:
             # Older files have only the worker's own steps, which are also few if it was slow.
             left_early = 0 < about.job_step < oldest
             own = about.worker == self._rank and about.job == last and not left_early
@@ -205,7 +207,7 @@ class Checkpoints:
         for about in sorted(known, key=order):
             yield about.step, about.worker
 
-    def read(self, step: int, worker: int) -> tuple[About, dict[str, Any]] | None:
+    def read(self, step: int, worker: int) -> tuple[CheckpointMetadata, dict[str, Any]] | None:
         """The checkpoint of one worker at one step; None, with a warning, if it is missing or damaged."""
         found = None
         try:
@@ -229,9 +231,9 @@ def find_common_step(folder: Path, workers: int, damaged: Collection[tuple[int, 
         workers: number of workers.
         damaged: step and worker of checkpoints that could not be read, and are skipped.
     """
-    known: dict[Path, About | None] = {}
+    known: dict[Path, CheckpointMetadata | None] = {}
 
-    def intact(worker: int, step: int) -> About | None:
+    def intact(worker: int, step: int) -> CheckpointMetadata | None:
         path = _checkpoint_path(folder, worker, step)
         if path not in known:
             known[path] = _peek(path) if path.exists() and (step, worker) not in damaged else None
@@ -265,12 +267,12 @@ def find_common_step(folder: Path, workers: int, damaged: Collection[tuple[int, 
     return CommonStep(newest.step, sources)
 
 
-def _weights_step(about: About) -> int:
+def _weights_step(about: CheckpointMetadata) -> int:
     """Step of the job that the weights of a checkpoint contain; older files have only an estimate."""
     return about.weights_step or about.job_step or about.step
 
 
-def _newest_first(about: About) -> tuple[int, int, int]:
+def _newest_first(about: CheckpointMetadata) -> tuple[int, int, int]:
     """Key that sorts checkpoints by the age of their weights."""
     return -about.job, -_weights_step(about), about.worker
 
@@ -308,13 +310,13 @@ def _complete_steps(folder: Path, workers: int) -> set[int]:
     return set.intersection(*({step for step, _ in _saved(folder, worker)} for worker in range(workers)))
 
 
-def _readable(folder: Path) -> list[About]:
+def _readable(folder: Path) -> list[CheckpointMetadata]:
     """Descriptions of all checkpoints that can be read."""
     paths = [path for worker in _ranks(folder) for _, path in _saved(folder, worker)]
     return [about for path in paths if (about := _peek(path))]
 
 
-def _peek(path: Path) -> About | None:
+def _peek(path: Path) -> CheckpointMetadata | None:
     try:
         return peek(path)
     except NewerFormatError:

@@ -18,7 +18,7 @@ from gosgd.trainers.checkpoints.final_model import OTHERS, TENSORS, weights_file
 from gosgd.trainers.checkpoints.model_folder import ADAPTER, adapter_state, has_adapter, load_adapter
 from gosgd.trainers.checkpoints.model_inputs import stored_inputs
 from gosgd.trainers.checkpoints.model_state import unpack
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.preprocessing import FITTED_OPTIONS, Encoding
 from gosgd.trainers.hub.weight_conversion import converted_state
 from gosgd.trainers.models.pretrained import PretrainedConfig
@@ -45,7 +45,7 @@ class WarmStart:
         UserError: the file cannot be read, or has none of the model's parameters.
     """
 
-    def __init__(self, run: Run, model: nn.Module) -> None:
+    def __init__(self, run: RunConfig, model: nn.Module) -> None:
         assert run.train.init_from is not None
         self.file = find_weights(run.train.init_from)
         self._model = model
@@ -114,7 +114,7 @@ def source_config(file: Path) -> dict[str, Any]:
     return directory.read_config() if directory.resolved.is_file() else {}
 
 
-def kept_encoding(run: Run) -> Encoding:
+def kept_encoding(run: RunConfig) -> Encoding:
     """Return the encoding for `train.keep_encoding`.
 
     Raises:

@@ -17,7 +17,7 @@ from gosgd.trainers.checkpoints.file_format import read
 from gosgd.trainers.checkpoints.final_model import TENSORS, load_model, weights_file
 from gosgd.trainers.checkpoints.model_inputs import ModelInputs
 from gosgd.trainers.checkpoints.model_state import load_local_state
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.local_step import regularizer_setup
 from gosgd.trainers.local_step.train_step import initial_model
@@ -34,14 +34,14 @@ from gosgd.utils.format_versions import NewerFormatError
 class CompletedRun:
     """Completed run with its consensus model, after `steps` steps of the job."""
 
-    run: Run
+    run: RunConfig
     data: Data
     task: Task
     model: nn.Module
     steps: int
 
 
-def load_config(directory: RunDirectory) -> Run:
+def load_config(directory: RunDirectory) -> RunConfig:
     """Load the configuration of a run.
 
     Raises:
@@ -50,7 +50,7 @@ def load_config(directory: RunDirectory) -> Run:
     directory.check_version()
     if not directory.resolved.is_file():
         raise UserError(f"got {directory.path} without {directory.resolved.name}, expected a run directory")
-    return regularizer_setup.with_earlier_values(load(directory.resolved, [], Run).config)
+    return regularizer_setup.with_earlier_values(load(directory.resolved, [], RunConfig).config)
 
 
 def final_weights(directory: RunDirectory) -> Path:

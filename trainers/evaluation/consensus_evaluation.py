@@ -19,7 +19,7 @@ from gosgd.gossip.weights.consensus_error import Consensus
 from gosgd.trainers.checkpoints.model_export import ModelExport
 from gosgd.trainers.checkpoints.model_folder import is_pretrained
 from gosgd.trainers.checkpoints.tensor_file import Writers
-from gosgd.trainers.config import Run, evaluates_local_models
+from gosgd.trainers.config import RunConfig, evaluates_local_models
 from gosgd.trainers.data.base import Data, split_options
 from gosgd.trainers.data.batch import Batch, part_of, targets_of
 from gosgd.trainers.evaluation.confusion_matrix import confusion_matrix, store_confusion
@@ -59,7 +59,7 @@ class ConsensusEvaluation:
 
     def __init__(
         self,
-        run: Run,
+        run: RunConfig,
         directory: RunDirectory,
         exchange: Exchange,
         local: LocalTrainer,
@@ -171,7 +171,7 @@ class ConsensusEvaluation:
         restore_generators = remember(flat.vector.device)
         sums = self._sums(self._sets.own_batches(None if is_final else self._run.run.eval_samples))
         restore_generators()
-        flat.forget_gathered()
+        flat.reshard()
         if sums is None:
             return {}
         record = {f"test_{name}": value for name, value in mean_metrics(self._local.task, [sums]).items()}

@@ -12,7 +12,7 @@ import torch
 
 from gosgd.configs import load
 from gosgd.trainers import tasks
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.base import CustomData, Data, split_options
 from gosgd.trainers.data.batch import Batch, targets_of, to_device
 from gosgd.trainers.data.sampling.partitions import OwnConfig
@@ -85,7 +85,7 @@ def evaluate_final_model(trained: TrainedModel, overrides: Sequence[str]) -> Eva
     return Evaluation(metrics, sum(sizes), data_summary, warnings, confusion)
 
 
-def _held_out_sets(run: Run, trained: TrainedModel, data: Data) -> tuple[list[Data], list[str]]:
+def _held_out_sets(run: RunConfig, trained: TrainedModel, data: Data) -> tuple[list[Data], list[str]]:
     """Return the workers' own held-out sets or their common one, and warnings about sets that are left out."""
     if not isinstance(split_options(run.data).partition, OwnConfig):
         return [data], []
@@ -110,8 +110,8 @@ def _held_out_sets(run: Run, trained: TrainedModel, data: Data) -> tuple[list[Da
     return [data], warnings
 
 
-def _with_overrides(trained: TrainedModel, overrides: Sequence[str]) -> Run:
-    run = load(trained.directory.resolved, overrides, Run).config
+def _with_overrides(trained: TrainedModel, overrides: Sequence[str]) -> RunConfig:
+    run = load(trained.directory.resolved, overrides, RunConfig).config
     keys = [override.partition("=")[0].strip() for override in overrides]
     for key in keys:
         if key.partition(".")[0] not in ("data", "task") and key not in ("train.precision", "run.device"):
@@ -130,7 +130,7 @@ def _with_overrides(trained: TrainedModel, overrides: Sequence[str]) -> Run:
     if "data.test_root" in keys:
         implied.append("data.test_labels=null")
     implied = [override for override in implied if override.partition("=")[0] not in keys]
-    return load(trained.directory.resolved, [*overrides, *implied], Run).config
+    return load(trained.directory.resolved, [*overrides, *implied], RunConfig).config
 
 
 def _changed(data: Any, stored: Any, options: Sequence[str]) -> str | None:

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from gosgd.configs import Custom
 from gosgd.gossip.weights.tensor_pieces import as_integers, pieces
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.data.batch import Batch, map_tensors
 from gosgd.trainers.torch_settings.rng_state import seeded
@@ -20,7 +20,7 @@ _MOST_VALUES = 2**26
 """Larger held-out sets are sampled, because decoding all their images would delay the start by minutes."""
 
 
-def held_out_digest(run: Run, data: Data) -> str:
+def held_out_digest(run: RunConfig, data: Data) -> str:
     """Return a digest of the evaluated samples, and of the options of a custom task, which define its metrics."""
     checksums = sample_checksums(data, run.run.eval_samples)
     task = run.task.model_dump(mode="json") if isinstance(run.task, Custom) else None

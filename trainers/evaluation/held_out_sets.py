@@ -11,7 +11,7 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.data.batch import Batch
 from gosgd.trainers.data.custom.custom_dataset import reload_own_shard
@@ -33,7 +33,7 @@ def fingerprint(data: Data) -> Fingerprint:
     return Fingerprint(data.test_size(), list(sample_checksums(data).values()))
 
 
-def load_held_out_set(run: Run, own: Data, rank: int, workers: int) -> Data:
+def load_held_out_set(run: RunConfig, own: Data, rank: int, workers: int) -> Data:
     """Load another worker's held-out set with the encoding and on the device of `own`."""
     with seeded(0, own.device):  # loading reseeds the generators that training uses
         data = reload_own_shard(run.data, rank, workers, own.encoding())
@@ -51,7 +51,12 @@ class HeldOutSets:
     """
 
     def __init__(
-        self, run: Run, data: Data, rank: int, fingerprints: Sequence[Fingerprint | None], warn: Callable[[str], None]
+        self,
+        run: RunConfig,
+        data: Data,
+        rank: int,
+        fingerprints: Sequence[Fingerprint | None],
+        warn: Callable[[str], None],
     ) -> None:
         self._run = run
         self._data = data

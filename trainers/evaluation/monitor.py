@@ -15,7 +15,7 @@ from gosgd.gossip.communication.membership.member import JobPhase
 from gosgd.gossip.methods import Exchange
 from gosgd.trainers.checkpoints.best_model import BestModel, Criterion, replace_best, stored_best
 from gosgd.trainers.checkpoints.model_export import ModelExport
-from gosgd.trainers.config import Run, method_options_of_run
+from gosgd.trainers.config import RunConfig, method_options_of_run
 from gosgd.trainers.data.base import Data, split_options
 from gosgd.trainers.evaluation.held_out_sets import HeldOutSets
 from gosgd.trainers.monitor_options import MonitorOptions, usual_mode
@@ -25,7 +25,7 @@ from gosgd.trainers.run_files.run_summary import RunSummary
 _log = logging.getLogger("gosgd")
 
 
-def criterion_of(run: Run, data: Data, digest: str | None) -> Criterion:
+def criterion_of(run: RunConfig, data: Data, digest: str | None) -> Criterion:
     """Return how a job with `train.monitor` compares models, given its `held_out_digest`."""
     assert run.train.monitor is not None
     return Criterion(
@@ -88,7 +88,7 @@ class Monitor:
         (improves,) = self._processes.agree(self._improves(value))
         if not improves:
             return
-        self._exchange.flat.forget_gathered()
+        self._exchange.flat.reshard()
         try:
             self._export.write(self._draft, BestModel(step=step, metrics=metrics, criterion=self._criterion).metadata())
             # Around a restart, two workers may evaluate at the same time.
@@ -173,7 +173,7 @@ class Monitor:
         summary["stopped_early"] = self.stops and summary["steps"] < planned_steps
 
 
-def has_stopped_early(run: Run, directory: RunDirectory, criterion: Criterion | None) -> bool:
+def has_stopped_early(run: RunConfig, directory: RunDirectory, criterion: Criterion | None) -> bool:
     """Return whether a run has stopped early, and would do so again at once with this configuration."""
     options, summary = run.train.monitor, directory.stored_summary()
     if options is None or options.patience is None or not summary.get("stopped_early"):
@@ -185,7 +185,7 @@ def has_stopped_early(run: Run, directory: RunDirectory, criterion: Criterion | 
     return has_same_goal and options.patience <= summary["patience"]
 
 
-def monitor_conflict(run: Run) -> str | None:
+def monitor_conflict(run: RunConfig) -> str | None:
     """Return why the monitored metric would be meaningless in a job, or None if it is not."""
     if run.train.monitor is None or not method_options_of_run(run).local_patterns():
         return None
@@ -196,7 +196,7 @@ def monitor_conflict(run: Run) -> str | None:
     )
 
 
-def monitor_warnings(run: Run, steps: int) -> Iterator[str]:
+def monitor_warnings(run: RunConfig, steps: int) -> Iterator[str]:
     """Yield the doubts about the model selection of a job, before it starts."""
     options = run.train.monitor
     if options is None:

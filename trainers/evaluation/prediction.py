@@ -11,7 +11,7 @@ from torch import Tensor
 
 from gosgd.configs import Custom, load
 from gosgd.configs.user_components import signature
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.files.folder_listing import list_folder, skipped_files
 from gosgd.trainers.data.images.image_files import SUFFIXES, UnreadableImageError
 from gosgd.trainers.data.new_samples import model_inputs, read_images
@@ -162,14 +162,16 @@ class Prediction:
         ]
 
 
-def _with_overrides(trained: TrainedModel, overrides: Sequence[str]) -> Run:
+def _with_overrides(trained: TrainedModel, overrides: Sequence[str]) -> RunConfig:
     keys = [override.partition("=")[0].strip() for override in overrides]
     for key in keys:
         if key not in _OPTIONS:
             raise UserError(f"cannot override {key} for prediction, expected one of {joined(_OPTIONS)}")
     # The title lines of the training file would be rows of data in another file.
     has_title = getattr(trained.run.data, "skip_rows", None) and "data.skip_rows" not in keys
-    return load(trained.directory.resolved, [*overrides, *(["data.skip_rows=null"] if has_title else [])], Run).config
+    return load(
+        trained.directory.resolved, [*overrides, *(["data.skip_rows=null"] if has_title else [])], RunConfig
+    ).config
 
 
 def _forward_of_task(trained: TrainedModel, model: torch.nn.Module) -> Callable[[Tensor], Any]:

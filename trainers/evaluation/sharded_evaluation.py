@@ -102,7 +102,7 @@ class ShardedEvaluation:
             with self._exchange.broadcast_weights(source, weights):
                 yield
         finally:
-            self._exchange.flat.forget_gathered()
+            self._exchange.flat.reshard()
 
     def sums(
         self, shard: EvaluationShard, most: int | None, measure: Callable[[Iterator[Batch]], MetricSums | None]

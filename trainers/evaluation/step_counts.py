@@ -16,6 +16,6 @@ def steps_of_ranks(exchange: Exchange) -> list[int]:
         return [view.status(member).step if member else 0 for member in map(view.newest, ranks)]
     made = [0] * job.workers
     for member in view.all_members():
-        made[member.rank] += view.status(member).steps_made
+        made[member.rank] += view.status(member).process_steps
     history = JobHistory.read(job.directory)  # the view forgets the ended processes of other hosts
     return [max(made[rank], history.steps_of_rank(rank)) for rank in ranks]

@@ -12,7 +12,7 @@ from gosgd.trainers import models
 from gosgd.trainers.checkpoints.final_model import TENSORS, weights_file
 from gosgd.trainers.checkpoints.model_folder import has_adapter, is_of_transformers
 from gosgd.trainers.checkpoints.model_inputs import ModelInputs, inputs_of_run, stored_inputs
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.batch import targets_of
 from gosgd.trainers.evaluation.completed_run import load_completed_run, load_config, rebuilt_model
 from gosgd.trainers.hub.tokenizer import Tokenizer, load_tokenizer, longest_sequence
@@ -57,7 +57,7 @@ class ModelFolder:
             directory = RunDirectory(path.parent if path.name == directory.final.name else path.resolve().parent)
         self._directory = directory
         directory.check_version()
-        self.run: Run | None = None
+        self.run: RunConfig | None = None
         self.path = path
         if directory.resolved.is_file():
             self.run = load_config(directory)

@@ -11,12 +11,12 @@ from pathlib import Path
 import torch
 
 from gosgd.gossip.analysis.replay import Array, Replay, State, Trace, read
-from gosgd.gossip.communication.membership.member import Member
+from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.methods import METHODS
 from gosgd.gossip.weights.learning_rate_scaling import LearningRateScaling
 from gosgd.trainers import tasks
 from gosgd.trainers.checkpoints.personal_warm_start import load_initial_personal_layers
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.base import Data, split_options
 from gosgd.trainers.data.custom.custom_dataset import reload_own_shard
 from gosgd.trainers.data.sampling.partitions import OwnConfig
@@ -57,7 +57,7 @@ def replay(directory: RunDirectory) -> Replay:
     return _rerun(run, traces, directory.path)
 
 
-def _rerun(run: Run, traces: list[Trace], where: Path) -> Replay:
+def _rerun(run: RunConfig, traces: list[Trace], where: Path) -> Replay:
     if any(trace.events and trace.events[0]["step"] > 0 for trace in traces):
         raise UserError(f"{where}: got a run resumed from a checkpoint, expected one that started at step 0")
     averages_gradients = METHODS.get(run.exchange.method).Options.averages_gradients
@@ -79,8 +79,8 @@ def _rerun(run: Run, traces: list[Trace], where: Path) -> Replay:
 class _Worker:
     """Model, data and random generators of one worker."""
 
-    def __init__(self, run: Run, data: Data, trace: Trace) -> None:
-        member = Member(*trace.about["member"])
+    def __init__(self, run: RunConfig, data: Data, trace: Trace) -> None:
+        member = WorkerId(*trace.about["member"])
         if isinstance(split_options(run.data).partition, OwnConfig):
             data = reload_own_shard(run.data, member.rank, trace.about["workers"], data.encoding())
         device = torch.device("cpu")

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from gosgd.gossip.methods.balanced_sync.exchange import BalancedSync, Part
 from gosgd.gossip.methods.balanced_sync.membership import StoppedError
 from gosgd.regularizers import Regularizer
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.base import Batches
 from gosgd.trainers.data.batch import Batch, map_tensors, targets_of
 from gosgd.trainers.local_step.regularizer_setup import keeping_exchanged_tensors
@@ -44,7 +44,7 @@ class BalancedTrainer(LocalTrainer):
     def __init__(
         self,
         exchange: BalancedSync,
-        run: Run,
+        run: RunConfig,
         model: nn.Module,
         batches: Batches,
         largest_pass: int,

@@ -9,11 +9,11 @@ import torch
 from gosgd.gossip.runtime.devices.device_assignment import Accelerators, find_accelerators, own_device, require_gpu
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.weights.sharded_replicas import Shard
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.utils.usable_processors import usable_processors
 
 
-def choose_device(run: Run, job: Job) -> torch.device:
+def choose_device(run: RunConfig, job: Job) -> torch.device:
     """Choose the device of this process and limit its CPU threads and compiler processes.
 
     Raises:
@@ -43,7 +43,7 @@ def choose_device(run: Run, job: Job) -> torch.device:
     return device
 
 
-def describe_devices(run: Run, job: Job, memory: str) -> dict[str, str | list[str]]:
+def describe_devices(run: RunConfig, job: Job, memory: str) -> dict[str, str | list[str]]:
     """Entries of `env.json` about the devices of this host; `setup` summarizes them in one line.
 
     Args:

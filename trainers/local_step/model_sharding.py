@@ -12,16 +12,18 @@ from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from gosgd.gossip.runtime.job import Job
-from gosgd.gossip.runtime.kinds.base import Kind
+from gosgd.gossip.runtime.traits.base import MethodTraits
 from gosgd.gossip.weights.sharded_replicas import Shard, group_of_replica
 from gosgd.trainers import tasks
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.local_step.train_step import check_fit, initial_model, needs_check
 from gosgd.trainers.torch_settings.precision import AUTOCAST_DTYPES, Precision
 
 
-def sharded_model(run: Run, data: Data, job: Job, device: torch.device, method_kind: Kind) -> tuple[nn.Module, Job]:
+def sharded_model(
+    run: RunConfig, data: Data, job: Job, device: torch.device, method_traits: MethodTraits
+) -> tuple[nn.Module, Job]:
     """Build this process's part of the initial model.
 
     Args:
@@ -31,7 +33,7 @@ def sharded_model(run: Run, data: Data, job: Job, device: torch.device, method_k
         The model, and the job with the process group of this worker.
     """
     shard = job.shard or Shard()
-    method_kind.join_group_of_shards(job, device)
+    method_traits.join_group_of_shards(job, device)
     # init_device_mesh of torch 2.10 would replace a default group of gloo by NCCL, which refuses a shared GPU.
     mesh = DeviceMesh.from_group(group_of_replica(shard.count), device.type, mesh_dim_names=("shard",))
     shard = dataclasses.replace(shard, group=mesh.get_group())

@@ -14,14 +14,14 @@ from gosgd.regularizers import REGULARIZERS, Regularizer, Reve
 from gosgd.regularizers.base import CustomRegularizer, default_arguments
 from gosgd.regularizers.reve import ONE_CLASS
 from gosgd.trainers import tasks
-from gosgd.trainers.config import Run, method_options_of_run, options
+from gosgd.trainers.config import RunConfig, method_options_of_run, options
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.data.batch import inputs_of
 from gosgd.trainers.torch_settings.precision import Precision
 from gosgd.utils.errors import UserError
 
 
-def build(run: Run, model: nn.Module, data: Data) -> list[Regularizer]:
+def build(run: RunConfig, model: nn.Module, data: Data) -> list[Regularizer]:
     """Build the regularizers of a run and attach them to the model.
 
     Args:
@@ -61,7 +61,7 @@ def _build(model: nn.Module, config: Any, inputs: Any) -> Regularizer:
     return kind(model, example_inputs=inputs, **options(config))
 
 
-def with_earlier_values(stored: Run) -> Run:
+def with_earlier_values(stored: RunConfig) -> RunConfig:
     """The configuration of a stored run, whose regularizers behave as in the release that wrote it."""
     completed = []
     for config in stored.regularizers:
@@ -84,7 +84,7 @@ class ExchangedTensors(nn.Module):
 
 
 @contextlib.contextmanager
-def keeping_exchanged_tensors(run: Run, model: nn.Module, regularizers: Sequence[Regularizer]) -> Iterator[None]:
+def keeping_exchanged_tensors(run: RunConfig, model: nn.Module, regularizers: Sequence[Regularizer]) -> Iterator[None]:
     """Let a block load only the regularizers' local state. A peer may have sent newer values of the rest."""
     exchanged = nn.ModuleList(exchanged_modules(run, model, regularizers)[1:])
     current = copy.deepcopy(exchanged.state_dict())
@@ -92,12 +92,12 @@ def keeping_exchanged_tensors(run: Run, model: nn.Module, regularizers: Sequence
     exchanged.load_state_dict(current)
 
 
-def exchanged_vector(run: Run, model: nn.Module, regularizers: Sequence[Regularizer]) -> FlatParameters:
+def exchanged_vector(run: RunConfig, model: nn.Module, regularizers: Sequence[Regularizer]) -> FlatParameters:
     """The weights as the exchange of a worker lays them out."""
     return FlatParameters(exchanged_modules(run, model, regularizers), method_options_of_run(run).local_patterns())
 
 
-def exchanged_modules(run: Run, model: nn.Module, regularizers: Sequence[Regularizer]) -> list[nn.Module]:
+def exchanged_modules(run: RunConfig, model: nn.Module, regularizers: Sequence[Regularizer]) -> list[nn.Module]:
     """The model, and modules with the exchanged tensors of its regularizers."""
     modules = [ExchangedTensors(regularizer, run.train.exchange_regularizer_state) for regularizer in regularizers]
     return [model, *(module for module in modules if module.state_dict())]

@@ -18,7 +18,7 @@ from torch.nn.parameter import is_lazy
 
 from gosgd.configs.component_registry import Custom
 from gosgd.configs.user_components import import_object
-from gosgd.gossip.communication.membership.member import Member
+from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.methods.balanced_sync.exchange import BalancedSyncConfig
 from gosgd.gossip.runtime.devices.plain_broadcast import broadcast_plain
 from gosgd.gossip.weights.sharded_replicas import Shard
@@ -27,7 +27,7 @@ from gosgd.regularizers.layer_selection import in_evaluation
 from gosgd.regularizers.row_space import FactoredLinear
 from gosgd.trainers import models, tasks
 from gosgd.trainers.checkpoints.warm_start import WarmStart
-from gosgd.trainers.config import Run, method_options_of_run
+from gosgd.trainers.config import RunConfig, method_options_of_run
 from gosgd.trainers.data.base import Batches, Data, split_options
 from gosgd.trainers.data.batch import Batch, map_tensors, part_of, targets_of
 from gosgd.trainers.data.sampling.sample_order import Reader
@@ -69,7 +69,7 @@ class LocalTrainer:
 
     def __init__(
         self,
-        run: Run,
+        run: RunConfig,
         model: nn.Module,
         bare: nn.Module,
         batches: Batches,
@@ -315,14 +315,14 @@ class LocalTrainer:
                 _log.warning("the checkpoint has no matching state for regularizer %d, which is reinitialized", at)
 
 
-def _loading_advice(run: Run) -> str:
+def _loading_advice(run: RunConfig) -> str:
     if not hasattr(run.data, "loader_workers"):
         return "move the data to a faster disk"
     own_loader = " (or num_workers of your own DataLoader)" if isinstance(run.data, Custom) else ""
     return f"raise data.loader_workers{own_loader}, and give the job a CPU for each DataLoader worker"
 
 
-def initial_model(run: Run, data: Data, device: torch.device) -> nn.Module:
+def initial_model(run: RunConfig, data: Data, device: torch.device) -> nn.Module:
     """Build the model of a run with the initial weights that all workers share.
 
     Raises:
@@ -347,7 +347,7 @@ def initial_model(run: Run, data: Data, device: torch.device) -> nn.Module:
     return to_channels_last(model) if run.train.channels_last else model
 
 
-def build_model(run: Run, data: Data) -> nn.Module:
+def build_model(run: RunConfig, data: Data) -> nn.Module:
     """Build the model of a run with initial weights from torch's global generator.
 
     Raises:
@@ -382,13 +382,13 @@ def build_model(run: Run, data: Data) -> nn.Module:
     return model
 
 
-def needs_check(run: Run) -> bool:
+def needs_check(run: RunConfig) -> bool:
     """Whether only a forward pass can show if the model, the task and the data fit."""
     names_metric = run.train.monitor is not None and run.train.monitor.metric != "loss"
     return isinstance(run.model, Custom) or run.task is not None or run.has_pretrained_image_model or names_metric
 
 
-def check_fit(run: Run, task: Task, model: nn.Module, example: Batch, data: Data) -> None:
+def check_fit(run: RunConfig, task: Task, model: nn.Module, example: Batch, data: Data) -> None:
     """Check with a small batch that the task can train the model, and reports the metric of `train.monitor`.
 
     Raises:
@@ -428,7 +428,7 @@ def compiled(model: Callable[..., Any], how: bool | Literal["reduce-overhead"]) 
     return torch.compile(model, mode=how if isinstance(how, str) else None)
 
 
-def worker_batches(run: Run, data: Data, member: Member, workers: int, shard: int = 0) -> Batches:
+def worker_batches(run: RunConfig, data: Data, member: WorkerId, workers: int, shard: int = 0) -> Batches:
     """Training batches of one worker; also seeds the random generators of this process.
 
     Args:
@@ -439,7 +439,7 @@ def worker_batches(run: Run, data: Data, member: Member, workers: int, shard: in
     return training_batches(run, data, member, workers)
 
 
-def training_batches(run: Run, data: Data, member: Member, workers: int) -> Batches:
+def training_batches(run: RunConfig, data: Data, member: WorkerId, workers: int) -> Batches:
     """Training batches of one worker. If the method divides batches, all workers get the same whole ones."""
     method = method_options_of_run(run)
     partition = split_options(run.data).partition
@@ -459,12 +459,12 @@ def training_batches(run: Run, data: Data, member: Member, workers: int) -> Batc
     )
 
 
-def batches_per_step(run: Run) -> int:
+def batches_per_step(run: RunConfig) -> int:
     """Number of `training_batches` that one step takes."""
     return 1 if isinstance(method_options_of_run(run), BalancedSyncConfig) else run.train.grad_accum_steps
 
 
-def step_count(run: Run, batches: Batches) -> int:
+def step_count(run: RunConfig, batches: Batches) -> int:
     """Number of local steps of one worker, from `train.steps` or `train.epochs`."""
     if run.train.steps is not None:
         return run.train.steps

@@ -236,7 +236,9 @@ def _as_groups(parameters: Iterable[Tensor] | Iterable[Group]) -> list[Group]:
 
 
 def build(
-    config: OptimizerConfig | Custom, parameters: Iterable[Tensor] | Iterable[Group], model: nn.Module | None = None
+    config: OptimizerConfig | Custom,
+    parameters: Iterable[Tensor] | Iterable[Group],
+    model: nn.Module | None = None,
 ) -> Optimizer:
     """Build the optimizer of the parameters that require a gradient.
 

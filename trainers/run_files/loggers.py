@@ -21,7 +21,7 @@ import yaml
 
 from gosgd.configs.loader import flatten
 from gosgd.configs.user_components import check_call, import_callable
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.utils.atomic_files import append, open_to_append, to_json
 from gosgd.utils.errors import UserError
@@ -31,7 +31,7 @@ _MOST_WAITING = 10_000
 """Lines that wait for a slow logger; later ones are omitted."""
 
 
-class Line(NamedTuple):
+class MetricsRecord(NamedTuple):
     """Metrics of one step; `figures` has names such as `exchange/mass`."""
 
     step: int
@@ -39,7 +39,7 @@ class Line(NamedTuple):
     figures: dict[str, float]
 
 
-Logger = Callable[[Iterator[Line]], None]
+Logger = Callable[[Iterator[MetricsRecord]], None]
 """Function that runs in a thread and processes lines until there are no more."""
 
 
@@ -82,7 +82,7 @@ class Metrics:
         if not self._threads:
             self._threads = [_LoggerThread(name, logger) for name, logger in self._loggers.items()]
         for thread in self._threads:
-            thread.send(Line(step, line["time"], numbers(figures)))
+            thread.send(MetricsRecord(step, line["time"], numbers(figures)))
 
     def close(self, timeout_s: float = 60.0) -> None:
         """Close the file, and wait until the loggers have processed all lines, for `timeout_s` at most."""
@@ -101,10 +101,10 @@ class _LoggerThread(threading.Thread):
     def __init__(self, name: str, logger: Logger) -> None:
         super().__init__(name=f"logger {name}", daemon=True)
         self._receiver, self._logger, self._step = name, logger, 0
-        self._lines: queue.SimpleQueue[Line | None] = queue.SimpleQueue()
+        self._lines: queue.SimpleQueue[MetricsRecord | None] = queue.SimpleQueue()
         self.start()
 
-    def send(self, line: Line | None) -> None:
+    def send(self, line: MetricsRecord | None) -> None:
         """Add a line, or None for the end."""
         if line is None or (self.is_alive() and self._lines.qsize() < _MOST_WAITING):
             self._lines.put(line)
@@ -118,7 +118,7 @@ class _LoggerThread(threading.Thread):
                 *(self._receiver, self._step, type(error).__name__, error),
             )
 
-    def _received(self) -> Iterator[Line]:
+    def _received(self) -> Iterator[MetricsRecord]:
         while (line := self._lines.get()) is not None:
             self._step = line.step
             yield line
@@ -148,7 +148,7 @@ def check(names: list[str]) -> None:
             raise UserError(f"logger {name!r} needs a package: pip install {name}")
 
 
-def build(run: Run, directory: RunDirectory, series: str) -> dict[str, Logger]:
+def build(run: RunConfig, directory: RunDirectory, series: str) -> dict[str, Logger]:
     """Loggers of a run by name.
 
     Args:
@@ -161,13 +161,13 @@ def build(run: Run, directory: RunDirectory, series: str) -> dict[str, Logger]:
     return {name: partial(known.get(name) or partial(_call, name), directory, series) for name in names}
 
 
-def open_metrics(path: Path, run: Run, directory: RunDirectory, series: str, written: bool) -> Metrics:
+def open_metrics(path: Path, run: RunConfig, directory: RunDirectory, series: str, written: bool) -> Metrics:
     """Metrics of one series; discarded unless `written`, because one process of a worker writes for all."""
     return Metrics(path, build(run, directory, series)) if written else Metrics(Path(os.devnull))
 
 
 def tensorboard(
-    directory: RunDirectory, series: str, lines: Iterator[Line], config: dict[str, Any] | None = None
+    directory: RunDirectory, series: str, lines: Iterator[MetricsRecord], config: dict[str, Any] | None = None
 ) -> None:
     """Write scalars for TensorBoard, and the configuration as their hyperparameters."""
     # Otherwise TensorBoard imports TensorFlow, if it is installed, to create a file.
@@ -194,7 +194,7 @@ def _hyperparameters(config: dict[str, Any], trial: str) -> Any:
     return hparams_pb(values, trial_id=trial)
 
 
-def wandb(directory: RunDirectory, series: str, lines: Iterator[Line]) -> None:
+def wandb(directory: RunDirectory, series: str, lines: Iterator[MetricsRecord]) -> None:
     """One group for each run directory, and one run of Weights & Biases for each series, which a resumed job continues.
 
     The project, the mode (offline) and more come from the environment, such as WANDB_PROJECT and WANDB_MODE.
@@ -219,7 +219,7 @@ def wandb(directory: RunDirectory, series: str, lines: Iterator[Line]) -> None:
             run.log({"step": step, **figures})
 
 
-def mlflow(directory: RunDirectory, series: str, lines: Iterator[Line]) -> None:
+def mlflow(directory: RunDirectory, series: str, lines: Iterator[MetricsRecord]) -> None:
     """One run of MLflow for each series, which a resumed job continues; the tag `group` is the run directory.
 
     The server comes from MLFLOW_TRACKING_URI, the experiment from MLFLOW_EXPERIMENT_NAME.
@@ -248,14 +248,14 @@ def mlflow_name(name: str) -> str:
     return re.sub(r"[^\w/. -]", "_", name)
 
 
-def _call(path: str, directory: RunDirectory, series: str, lines: Iterator[Line]) -> None:
+def _call(path: str, directory: RunDirectory, series: str, lines: Iterator[MetricsRecord]) -> None:
     """Call the user's function for each line."""
     function = import_callable("logger", path, "a function")
     for step, _, figures in lines:
         function(series, step, figures)
 
 
-_LOGGERS: dict[str, Callable[[RunDirectory, str, Iterator[Line]], None]] = {
+_LOGGERS: dict[str, Callable[[RunDirectory, str, Iterator[MetricsRecord]], None]] = {
     "tensorboard": tensorboard,
     "wandb": wandb,
     "mlflow": mlflow,

@@ -45,9 +45,9 @@ import yaml
 
 from gosgd.configs import stored_objects
 from gosgd.configs.loader import RESOLVED as RESOLVED
-from gosgd.configs.loader import Loaded, dump
+from gosgd.configs.loader import LoadedConfig, dump
 from gosgd.gossip.communication.membership.liveness_locks import is_held
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory, in_use
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory, in_use
 from gosgd.gossip.communication.parameter_server import snapshots
 from gosgd.gossip.runtime import trace
 from gosgd.utils import format_versions
@@ -70,7 +70,7 @@ _TAIL_BYTES = 1 << 16
 class Running(NamedTuple):
     """A running job: its shared-memory directory and the working directory of its launcher."""
 
-    job: JobDirectory
+    job: ShmDirectory
     folder: Path
 
 
@@ -158,7 +158,7 @@ class RunDirectory:
         unnumbered = 1 if "packages" in entries and "id" not in entries else 2
         return RUN_DIRECTORY.check_object(self._environment, entries) or unnumbered
 
-    def prepare(self, loaded: Loaded[Any], workers: int) -> None:
+    def prepare(self, loaded: LoadedConfig[Any], workers: int) -> None:
         """Lock the directory and write the configuration and the environment.
 
         Raises:
@@ -201,7 +201,7 @@ class RunDirectory:
                 " directory with free disk space"
             ) from None
 
-    def _write_files(self, loaded: Loaded[Any], workers: int) -> None:
+    def _write_files(self, loaded: LoadedConfig[Any], workers: int) -> None:
         self.check_owner()
         self.lock_for_this_job()
         self._wait_for_earlier_job()
@@ -350,7 +350,7 @@ class RunDirectory:
             os.close(self._lock)
             self._lock = None
 
-    def write_job_file(self, job: JobDirectory) -> None:
+    def write_job_file(self, job: ShmDirectory) -> None:
         """Record the shared-memory directory of the job for `gosgd train --join` and other commands.
 
         Raises:
@@ -360,7 +360,7 @@ class RunDirectory:
         with self._disk_errors():
             write_atomically(self._job, lambda draft: draft.write_text(about + "\n"))
 
-    def remove_job_file(self, job: JobDirectory) -> None:
+    def remove_job_file(self, job: ShmDirectory) -> None:
         """Remove `job.json` if the job's shared-memory directory has been removed."""
         if read_object(self._job).get("job") == str(job.path) and not job.path.exists():
             self._job.unlink(missing_ok=True)
@@ -372,7 +372,7 @@ class RunDirectory:
             path = Path(entries["job"])
             if {self._job.stat().st_uid, path.stat().st_uid} != {os.getuid()} or not in_use(path):
                 return None
-            return Running(JobDirectory.open(path), Path(entries["folder"]))
+            return Running(ShmDirectory.open(path), Path(entries["folder"]))
         except (OSError, ValueError, KeyError, TypeError):
             return None
 

@@ -7,7 +7,7 @@ Each member has an array of words that it alone writes and all others read. Ever
     acknowledgements  [lanes, ACKNOWLEDGEMENT_SIZE]  per sender: the acknowledgement, and two running totals
 
 The weights of a large model are exchanged in blocks. Each block has its own messages, so there is one *lane* for every
-rank and block (see `Lanes`).
+rank and block (see `MailboxLayout`).
 
 The two sets of details, like the two totals, are used in turn. Each is complete before the announcement or the
 acknowledgement that selects it is stored. So a reader sees the state before or after a change, never a part of it, even
@@ -21,15 +21,15 @@ from __future__ import annotations
 from typing import NamedTuple, Protocol
 
 from gosgd.gossip.communication.membership.member import MAX_BLOCKS as MAX_BLOCKS
-from gosgd.gossip.communication.membership.member import Member as Member
 from gosgd.gossip.communication.membership.member import State as State
+from gosgd.gossip.communication.membership.member import WorkerId as WorkerId
 
 WORD = 8
 MASK = (1 << 64) - 1
 MAGIC = 0x676F736764_0001
 
 
-class Words(Protocol):
+class ControlBlock(Protocol):
     """Array of unsigned 64-bit words; each load and store is atomic. A memoryview, except in tests."""
 
     def __getitem__(self, index: int, /) -> int: ...
@@ -98,7 +98,7 @@ GIVEN_UP = 1 << 63
 """In an announcement: its receiver has ended, and it is unknown whether it had read the message."""
 
 
-class Lanes(NamedTuple):
+class MailboxLayout(NamedTuple):
     """Numbers of the queues between one member and the others: one for every rank and block of the weights."""
 
     capacity: int
@@ -114,9 +114,9 @@ class Lanes(NamedTuple):
         return rank * self.blocks + block
 
 
-def size(lanes: int) -> int:
+def size(mailboxes: int) -> int:
     """Return the number of control words of a member."""
-    return HEADER + lanes * (ANNOUNCEMENT_SIZE + ACKNOWLEDGEMENT_SIZE)
+    return HEADER + mailboxes * (ANNOUNCEMENT_SIZE + ACKNOWLEDGEMENT_SIZE)
 
 
 def blocks(words: int, capacity: int) -> int:
@@ -124,19 +124,19 @@ def blocks(words: int, capacity: int) -> int:
     return max(0, words - HEADER) // (capacity * (ANNOUNCEMENT_SIZE + ACKNOWLEDGEMENT_SIZE))
 
 
-def announcement(lane: int) -> int:
+def announcement(mailbox: int) -> int:
     """Return the index of the announcement to the receiver of a lane. Its details follow it."""
-    return HEADER + lane * ANNOUNCEMENT_SIZE
+    return HEADER + mailbox * ANNOUNCEMENT_SIZE
 
 
-def details(lane: int, sequence: int) -> int:
+def details(mailbox: int, sequence: int) -> int:
     """Return the index of the details that announcement `sequence` of a lane uses."""
-    return announcement(lane) + DETAILS + DETAILS_SIZE * (sequence & 1)
+    return announcement(mailbox) + DETAILS + DETAILS_SIZE * (sequence & 1)
 
 
-def acknowledgement(lanes: int, lane: int) -> int:
+def acknowledgement(mailboxes: int, mailbox: int) -> int:
     """Return the index of the acknowledgement to the sender of a lane. Its totals follow it."""
-    return HEADER + lanes * ANNOUNCEMENT_SIZE + lane * ACKNOWLEDGEMENT_SIZE
+    return HEADER + mailboxes * ANNOUNCEMENT_SIZE + mailbox * ACKNOWLEDGEMENT_SIZE
 
 
 def pack(sequence: int, generation: int) -> int:

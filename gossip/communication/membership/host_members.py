@@ -11,12 +11,12 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from gosgd.gossip.communication.membership import control_block, open_file_limit
-from gosgd.gossip.communication.membership.control_block import Words
+from gosgd.gossip.communication.membership.control_block import ControlBlock
 from gosgd.gossip.communication.membership.liveness_locks import LockProbe
-from gosgd.gossip.communication.membership.member import Member
+from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.communication.membership.member_table import MemberTable
 from gosgd.gossip.communication.membership.memory_fence import load as load_fence
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory, map_file
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory, map_file
 
 _log = logging.getLogger("gosgd")
 _SIDES = "sides"
@@ -32,7 +32,7 @@ def words_bytes(capacity: int, blocks: int) -> int:
     return control_block.size(capacity * blocks) * control_block.WORD
 
 
-def make_partition(directory: JobDirectory) -> memoryview:
+def make_partition(directory: ShmDirectory) -> memoryview:
     """Prepare a job for simulated network partitions, before its members start.
 
     Returns:
@@ -51,7 +51,7 @@ class JobMembers(MemberTable):
         board: per rank, the number of members so far.
     """
 
-    def __init__(self, directory: JobDirectory, blocks: int = 0) -> None:
+    def __init__(self, directory: ShmDirectory, blocks: int = 0) -> None:
         open_file_limit.raise_soft_limit()
         self.directory = directory
         self.capacity = directory.capacity
@@ -62,9 +62,9 @@ class JobMembers(MemberTable):
         self._fence = load_fence()
         self._seen = bytes(control_block.WORD * self.capacity)
         self._counts = [0] * self.capacity
-        self._of_rank: dict[int, list[Member]] = {}
-        self._words: dict[Member, memoryview] = {}
-        self._probes: dict[Member, LockProbe | None] = {}
+        self._of_rank: dict[int, list[WorkerId]] = {}
+        self._words: dict[WorkerId, memoryview] = {}
+        self._probes: dict[WorkerId, LockProbe | None] = {}
 
     @property
     def blocks(self) -> int:
@@ -90,7 +90,7 @@ class JobMembers(MemberTable):
 
     def _add(self, rank: int, count: int) -> None:
         """Add the new members of a rank. Each has created its lock file before it appeared on the board."""
-        newest = Member(rank, count - 1)
+        newest = WorkerId(rank, count - 1)
         if not self.file(newest, "lock").exists():
             if self.directory.path.is_dir():  # otherwise the job has ended
                 _log.warning(
@@ -113,31 +113,31 @@ class JobMembers(MemberTable):
         for member in self._of_rank[rank]:
             self.open(member)
 
-    def members_with_file(self, rank: int, kind: str) -> list[Member]:
+    def members_with_file(self, rank: int, kind: str) -> list[WorkerId]:
         """Return the members of a rank that have a file of this kind on this host, oldest first."""
         numbers = [path.stem.partition("-")[2] for path in self.directory.glob(f"{rank}-*.{kind}")]
-        return sorted(Member(rank, int(number)) for number in numbers if number.isdecimal())
+        return sorted(WorkerId(rank, int(number)) for number in numbers if number.isdecimal())
 
-    def members_of(self, rank: int, count: int) -> list[Member]:
+    def members_of(self, rank: int, count: int) -> list[WorkerId]:
         """Return the members of a rank that have files on this host and a generation below `count`, oldest first."""
         return [member for member in self._of_rank.get(rank, ()) if member.generation < count]
 
-    def _forget(self, member: Member) -> None:
+    def _forget(self, member: WorkerId) -> None:
         """Drop an ended member whose files have been removed."""
         self._archive(member)
         del self._probes[member]
         self._words.pop(member, None)
 
-    def all_words(self) -> list[Words]:
+    def all_words(self) -> list[ControlBlock]:
         """Return the control words of all members so far. This is faster than `open` for each of them."""
         self.generations()
         return [*self._words.values()]
 
-    def file(self, member: Member, kind: str) -> Path:
+    def file(self, member: WorkerId, kind: str) -> Path:
         """Return the path of one of a member's files."""
         return self.directory.file(member, kind)
 
-    def open(self, member: Member) -> Words:
+    def open(self, member: WorkerId) -> ControlBlock:
         """Return a member's control words. They are zeros if it died before it wrote them, or its file is invalid."""
         if member not in self._words:
             self._words[member] = self._map(member)
@@ -145,7 +145,7 @@ class JobMembers(MemberTable):
                 self._archive(member)
         return self._words[member]
 
-    def _map(self, member: Member) -> memoryview:
+    def _map(self, member: WorkerId) -> memoryview:
         size, file = self._size, self.file(member, "words")
         empty = memoryview(bytes(control_block.WORD * size)).cast("Q")
         try:
@@ -169,7 +169,7 @@ class JobMembers(MemberTable):
             return memoryview(bytes(mapped[: control_block.HEADER]).ljust(control_block.WORD * size, b"\0")).cast("Q")
         return mapped
 
-    def dead(self, member: Member) -> bool:
+    def dead(self, member: WorkerId) -> bool:
         """Return whether the member's process has ended, which releases its lock."""
         if member not in self._probes:
             try:
@@ -191,7 +191,7 @@ class JobMembers(MemberTable):
                 probe.close()
                 del self._probes[member]
 
-    def _archive(self, member: Member) -> None:
+    def _archive(self, member: WorkerId) -> None:
         """Replace the mapping of an ended member's words by a copy, because a mapping keeps its file open."""
         probe = self._probes.get(member)
         if probe is not None:

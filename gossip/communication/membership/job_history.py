@@ -14,9 +14,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from gosgd.gossip.communication.membership.member import JobPhase, Member
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
-from gosgd.gossip.communication.membership.status import MemberStatus
+from gosgd.gossip.communication.membership.member import JobPhase, WorkerId
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
+from gosgd.gossip.communication.membership.status import WorkerStatus
 from gosgd.utils.atomic_files import write_text_in_job
 
 _FILE = "history.json"
@@ -67,8 +67,8 @@ class JobHistory:
 
     Attributes:
         steps: local steps of all members together.
-        earlier_steps: see `MemberStatus.earlier_steps`.
-        lost_steps: see `MemberStatus.lost_steps`.
+        earlier_steps: see `WorkerStatus.earlier_steps`.
+        lost_steps: see `WorkerStatus.lost_steps`.
         phase: the `JobPhase` of the job.
     """
 
@@ -81,7 +81,7 @@ class JobHistory:
         self.phase = int(JobPhase.NOT_BEGUN)
 
     @classmethod
-    def read(cls, directory: JobDirectory) -> JobHistory:
+    def read(cls, directory: ShmDirectory) -> JobHistory:
         """Return what the members of this host knew a moment ago. The history is empty if they have saved none."""
         history = cls()
         history.load(directory)
@@ -92,7 +92,7 @@ class JobHistory:
         """The steps that the weights contain: with those of an earlier job, and without the lost ones."""
         return self.steps + self.earlier_steps - self.lost_steps
 
-    def steps_of(self, member: Member) -> int | None:
+    def steps_of(self, member: WorkerId) -> int | None:
         """Return the steps of one of the newest members of a rank, or None if it is not among them."""
         rank = self._ranks.get(member.rank)
         return None if rank is None else rank.steps.get(member.generation)
@@ -101,7 +101,7 @@ class JobHistory:
         """Return the steps of all members of a rank together."""
         return self._ranks[rank].total if rank in self._ranks else 0
 
-    def has_ended(self, member: Member) -> bool:
+    def has_ended(self, member: WorkerId) -> bool:
         """Return whether a member has ended, or its rank has been given to a newer one."""
         rank = self._ranks.get(member.rank)
         return rank is not None and member.generation < rank.ended
@@ -111,18 +111,18 @@ class JobHistory:
         with self._lock:
             return {number: max(rank.steps) + 1 for number, rank in self._ranks.items() if rank.steps}
 
-    def ranks_with_others_than(self, members: set[Member]) -> set[int]:
+    def ranks_with_others_than(self, members: set[WorkerId]) -> set[int]:
         """Return the ranks that have had a member which is not one of these."""
         with self._lock:
             return {
                 number
                 for number, rank in self._ranks.items()
-                if rank.first or any(Member(number, generation) not in members for generation in rank.steps)
+                if rank.first or any(WorkerId(number, generation) not in members for generation in rank.steps)
             }
 
-    def record(self, member: Member, status: MemberStatus, ended: bool = False) -> None:
+    def record(self, member: WorkerId, status: WorkerStatus, ended: bool = False) -> None:
         """Take note of the present status of a member, and of whether its process is proven to have ended."""
-        steps = status.steps_made
+        steps = status.process_steps
         with self._lock:
             self._merge_job(status.earlier_steps, status.lost_steps, status.job_phase)
             known = self.steps_of(member)
@@ -149,7 +149,7 @@ class JobHistory:
             for number, first, before_first, ended, steps in record["ranks"]:
                 self._merge_rank(number, _RankHistory(first, before_first, ended, dict(steps)))
 
-    def load(self, directory: JobDirectory) -> None:
+    def load(self, directory: ShmDirectory) -> None:
         """Add what members of this host have saved."""
         try:
             text = (directory.path / _FILE).read_text()
@@ -157,7 +157,7 @@ class JobHistory:
             return
         self.merge(json.loads(text))
 
-    def save(self, directory: JobDirectory) -> None:
+    def save(self, directory: ShmDirectory) -> None:
         """Save the history for the other processes of this host, together with what they have saved.
 
         Two members may save at once. What is overwritten then is saved again the next time.

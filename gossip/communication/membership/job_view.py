@@ -9,10 +9,10 @@ from collections.abc import Container
 
 from gosgd.gossip.communication.membership.host_members import JobMembers
 from gosgd.gossip.communication.membership.job_history import JobHistory
-from gosgd.gossip.communication.membership.member import Finish, JobPhase, Member, State
+from gosgd.gossip.communication.membership.member import JobPhase, State, StopReason, WorkerId
 from gosgd.gossip.communication.membership.member_table import MemberTable
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
-from gosgd.gossip.communication.membership.status import MemberStatus
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
+from gosgd.gossip.communication.membership.status import WorkerStatus
 
 
 class JobView:
@@ -23,35 +23,35 @@ class JobView:
         directory: of the job on this host.
     """
 
-    def __init__(self, table: MemberTable, directory: JobDirectory) -> None:
+    def __init__(self, table: MemberTable, directory: ShmDirectory) -> None:
         self._table = table
         self._directory = directory
 
     @classmethod
-    def open(cls, directory: JobDirectory) -> JobView:
+    def open(cls, directory: ShmDirectory) -> JobView:
         """Return a view of the members on this host, for a process that is not one of them."""
         return cls(JobMembers(directory), directory)
 
     # ---- members
 
-    def members(self) -> list[Member]:
+    def members(self) -> list[WorkerId]:
         """Return the newest member of every rank."""
         return self._table.members()
 
-    def all_members(self) -> list[Member]:
+    def all_members(self) -> list[WorkerId]:
         """Return all members so far, including those that have ended."""
         return self._table.all_members()
 
-    def newest(self, rank: int) -> Member | None:
+    def newest(self, rank: int) -> WorkerId | None:
         """Return the newest member of a rank, or None if no process has joined with it."""
         count = self._table.generations()[rank]
-        return Member(rank, count - 1) if count else None
+        return WorkerId(rank, count - 1) if count else None
 
-    def status(self, member: Member) -> MemberStatus:
+    def status(self, member: WorkerId) -> WorkerStatus:
         """Return the status of a member."""
         return self._table.status_of(member)
 
-    def dead(self, member: Member) -> bool:
+    def dead(self, member: WorkerId) -> bool:
         """Return whether the process of a member is proven to have ended."""
         return self._table.dead(member)
 
@@ -64,7 +64,7 @@ class JobView:
         founders = range(self._directory.founders)
         return [rank for rank in founders if not self.has_joined(rank) and not self._directory.given_up(rank)]
 
-    def trains(self, member: Member) -> bool:
+    def trains(self, member: WorkerId) -> bool:
         """Return whether a member can be reached and still takes local steps."""
         status = self.status(member)
         if status.finished or status.gone:
@@ -74,7 +74,7 @@ class JobView:
     def left_early(self, rank: int) -> bool:
         """Return whether a worker has left on a signal while others are still in the job."""
         newest = self.newest(rank)
-        if newest is None or self.status(newest).finish != Finish.WITHDRAWN:
+        if newest is None or self.status(newest).finish != StopReason.WITHDRAWN:
             return False
         return not all(self.status(member).gone for member in self.members())
 
@@ -113,19 +113,19 @@ class JobView:
 
     def is_ending(self) -> bool:
         """Return whether a worker has taken all its steps, so that a restarted worker may find no peer."""
-        return any(status.finish == Finish.ALL_STEPS_DONE for status in self._table.all_statuses())
+        return any(status.finish == StopReason.ALL_STEPS_DONE for status in self._table.all_statuses())
 
     def all_founders_completed(self) -> bool:
         """Return whether only the initial workers have joined, and all of them have finished their steps."""
         reasons = [status.finish for status in self._table.all_statuses()]
-        return reasons == [Finish.ALL_STEPS_DONE] * self._directory.founders
+        return reasons == [StopReason.ALL_STEPS_DONE] * self._directory.founders
 
     # ---- evaluation
 
-    def _evaluated(self) -> list[Member]:
+    def _evaluated(self) -> list[WorkerId]:
         return [member for member in self.members() if self._table.evaluated_here(member)]
 
-    def evaluates(self, member: Member, among: Container[int] | None = None) -> bool:
+    def evaluates(self, member: WorkerId, among: Container[int] | None = None) -> bool:
         """Return whether a member has to evaluate the consensus, because no lower member still trains.
 
         Args:
@@ -134,16 +134,16 @@ class JobView:
         lower = [other for other in self._evaluated() if other < member and (among is None or other.rank in among)]
         return not any(self.trains(other) for other in lower)
 
-    def contributors(self) -> list[Member]:
+    def contributors(self) -> list[WorkerId]:
         """Return the members whose weights belong to the consensus: those that are alive or have finished.
 
         Workers that left early on a signal are included only if all workers did.
         """
         members = [member for member in self._evaluated() if self.status(member).gone or not self.dead(member)]
-        stayed = [member for member in members if self.status(member).finish != Finish.WITHDRAWN]
+        stayed = [member for member in members if self.status(member).finish != StopReason.WITHDRAWN]
         return stayed or members
 
-    def all_published(self, job_step: int, on_host_of: Member | None = None) -> bool:
+    def all_published(self, job_step: int, on_host_of: WorkerId | None = None) -> bool:
         """Return whether all active workers that train have published their weights since this global step.
 
         Args:

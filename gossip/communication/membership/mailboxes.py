@@ -1,7 +1,7 @@
 """Announcements and acknowledgements in the control words of a member.
 
 A lane is the queue between a member and one other rank, for one block of the weights. The message protocol, the audit
-of the mass and the network thread all read lanes through `LaneReader`. Only the protocol writes them.
+of the mass and the network thread all read lanes through `MailboxReader`. Only the protocol writes them.
 """
 
 from __future__ import annotations
@@ -9,8 +9,8 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from gosgd.gossip.communication.membership import control_block
-from gosgd.gossip.communication.membership.control_block import FLAG, GIVEN_UP, MASK, Lanes, Words
-from gosgd.gossip.communication.membership.member import Member
+from gosgd.gossip.communication.membership.control_block import FLAG, GIVEN_UP, MASK, ControlBlock, MailboxLayout
+from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.communication.membership.memory_fence import load as load_fence
 
 
@@ -56,19 +56,19 @@ class Details(NamedTuple):
     location: int
 
 
-class LaneReader:
+class MailboxReader:
     """Reads the lanes of one member. In every method, `rank` is the rank at the other end of the lane.
 
     Args:
         words: control words of the member.
-        lanes: numbering of the lanes in this job.
+        mailboxes: numbering of the lanes in this job.
     """
 
-    __slots__ = ("_lanes", "_words")
+    __slots__ = ("_mailboxes", "_words")
 
-    def __init__(self, words: Words, lanes: Lanes) -> None:
+    def __init__(self, words: ControlBlock, mailboxes: MailboxLayout) -> None:
         self._words = words
-        self._lanes = lanes
+        self._mailboxes = mailboxes
 
     def announced(self) -> list[tuple[int, int]]:
         """Return the rank and the block of each lane in which the member has ever sent a message."""
@@ -76,19 +76,21 @@ class LaneReader:
 
     def acknowledged(self) -> list[tuple[int, int]]:
         """Return the rank and the block of each lane in which the member has ever received a message."""
-        return self._nonzero(control_block.acknowledgement(self._lanes.total, 0), control_block.ACKNOWLEDGEMENT_SIZE)
+        return self._nonzero(
+            control_block.acknowledgement(self._mailboxes.total, 0), control_block.ACKNOWLEDGEMENT_SIZE
+        )
 
     def _nonzero(self, first: int, stride: int) -> list[tuple[int, int]]:
-        words, indices = self._words, range(first, first + stride * self._lanes.total, stride)
-        return [divmod(indices.index(index), self._lanes.blocks) for index in indices if words[index]]
+        words, indices = self._words, range(first, first + stride * self._mailboxes.total, stride)
+        return [divmod(indices.index(index), self._mailboxes.blocks) for index in indices if words[index]]
 
     def announcement(self, rank: int, block: int) -> Announcement:
         """Return the member's newest announcement to a rank."""
-        return Announcement.decode(self._words[control_block.announcement(self._lanes.of(rank, block))])
+        return Announcement.decode(self._words[control_block.announcement(self._mailboxes.of(rank, block))])
 
     def details(self, rank: int, block: int, sequence: int) -> Details:
         """Return the details of an announced message. They stay valid until the message is acknowledged."""
-        first = control_block.details(self._lanes.of(rank, block), sequence)
+        first = control_block.details(self._mailboxes.of(rank, block), sequence)
         shares = self._words[first + control_block.MASS]
         step = self._words[first + control_block.AT_STEP]
         location = self._words[first + control_block.SLOT]
@@ -96,21 +98,23 @@ class LaneReader:
 
     def transfer_s(self, rank: int, block: int) -> float:
         """Return the time in which the announced message has crossed the network. It is 0 within a host."""
-        return self._words[control_block.announcement(self._lanes.of(rank, block)) + control_block.TRANSFER_NS] / 1e9
+        return (
+            self._words[control_block.announcement(self._mailboxes.of(rank, block)) + control_block.TRANSFER_NS] / 1e9
+        )
 
-    def has_acknowledged(self, sender: Member, block: int, sequence: int) -> bool:
+    def has_acknowledged(self, sender: WorkerId, block: int, sequence: int) -> bool:
         """Return whether the member has acknowledged a message, or a later one in the same lane."""
-        lane = self._lanes.of(sender.rank, block)
-        word = self._words[control_block.acknowledgement(self._lanes.total, lane)]
+        mailbox = self._mailboxes.of(sender.rank, block)
+        word = self._words[control_block.acknowledgement(self._mailboxes.total, mailbox)]
         return word & ~FLAG >= control_block.pack(sequence, sender.generation)
 
     def sent_shares(self, rank: int, block: int, sequence: int) -> int:
         """Return the shares of all messages to a rank, up to and including the announced one."""
-        return self._words[control_block.details(self._lanes.of(rank, block), sequence) + control_block.SENT]
+        return self._words[control_block.details(self._mailboxes.of(rank, block), sequence) + control_block.SENT]
 
     def received_shares(self, rank: int, block: int) -> int:
         """Return the shares of all messages from a rank that the member has acknowledged."""
-        index = control_block.acknowledgement(self._lanes.total, self._lanes.of(rank, block))
+        index = control_block.acknowledgement(self._mailboxes.total, self._mailboxes.of(rank, block))
         word = self._words[index]
         if not word:
             return 0
@@ -119,36 +123,36 @@ class LaneReader:
 
     def given_up_shares(self, rank: int, block: int) -> int:
         """Return the shares of all messages to a rank that the member has given up."""
-        return self._words[control_block.announcement(self._lanes.of(rank, block)) + control_block.GIVEN_UP_MASS]
+        return self._words[control_block.announcement(self._mailboxes.of(rank, block)) + control_block.GIVEN_UP_MASS]
 
 
-class LaneWriter:
+class MailboxWriter:
     """Writes the lanes of this member.
 
     The last store of each method makes the change visible. A process may die before that store without any harm.
 
     Args:
         words: control words of this member.
-        lanes: numbering of the lanes in this job.
+        mailboxes: numbering of the lanes in this job.
     """
 
-    def __init__(self, words: Words, lanes: Lanes) -> None:
+    def __init__(self, words: ControlBlock, mailboxes: MailboxLayout) -> None:
         self._words = words
-        self._lanes = lanes
+        self._mailboxes = mailboxes
         self._fence = load_fence()
 
-    def announce(self, receiver: Member, block: int, sequence: int, details: Details, sent_shares: int) -> None:
+    def announce(self, receiver: WorkerId, block: int, sequence: int, details: Details, sent_shares: int) -> None:
         """Announce a message. `sent_shares` is the running total of the lane, including this message."""
-        lane = self._lanes.of(receiver.rank, block)
-        first = control_block.details(lane, sequence)
+        mailbox = self._mailboxes.of(receiver.rank, block)
+        first = control_block.details(mailbox, sequence)
         self._words[first + control_block.SLOT] = details.location
         self._words[first + control_block.MASS] = details.shares
         self._words[first + control_block.AT_STEP] = details.step
         self._words[first + control_block.SENT] = sent_shares & MASK
         self._fence()
-        self._words[control_block.announcement(lane)] = control_block.pack(sequence, receiver.generation)
+        self._words[control_block.announcement(mailbox)] = control_block.pack(sequence, receiver.generation)
 
-    def acknowledge(self, sender: Member, block: int, sequence: int, received_shares: int, receipts: int) -> None:
+    def acknowledge(self, sender: WorkerId, block: int, sequence: int, received_shares: int, receipts: int) -> None:
         """Acknowledge a message.
 
         Args:
@@ -156,27 +160,27 @@ class LaneWriter:
             receipts: number of acknowledgements in the lane, including this one. It decides which of the two totals is
                 written, because the last acknowledgement still selects the other one.
         """
-        index = control_block.acknowledgement(self._lanes.total, self._lanes.of(sender.rank, block))
+        index = control_block.acknowledgement(self._mailboxes.total, self._mailboxes.of(sender.rank, block))
         turn = receipts % 2
         self._words[index + control_block.RECEIVED + turn] = received_shares & MASK
         self._fence()
         self._words[index] = control_block.pack(sequence, sender.generation) | (FLAG if turn else 0)
 
-    def take_back(self, receiver: Member, block: int, sequence: int) -> None:
+    def take_back(self, receiver: WorkerId, block: int, sequence: int) -> None:
         """Mark an announced message as merged by this member."""
-        index = control_block.announcement(self._lanes.of(receiver.rank, block))
+        index = control_block.announcement(self._mailboxes.of(receiver.rank, block))
         self._words[index] = control_block.pack(sequence, receiver.generation) | FLAG
 
-    def give_up(self, receiver: Member, block: int, sequence: int, shares: int) -> None:
+    def give_up(self, receiver: WorkerId, block: int, sequence: int, shares: int) -> None:
         """Mark an announced message as lost."""
-        index = control_block.announcement(self._lanes.of(receiver.rank, block))
+        index = control_block.announcement(self._mailboxes.of(receiver.rank, block))
         total = index + control_block.GIVEN_UP_MASS
         self._words[total] = (self._words[total] + shares) & MASK
         self._fence()
         self._words[index] = control_block.pack(sequence, receiver.generation) | GIVEN_UP
 
 
-def sent_messages(words: Words, capacity: int, blocks: int) -> int:
+def sent_messages(words: ControlBlock, capacity: int, blocks: int) -> int:
     """Return how many messages a member has sent: the sum of the sequence numbers of its lanes."""
-    reader = LaneReader(words, Lanes(capacity, blocks))
+    reader = MailboxReader(words, MailboxLayout(capacity, blocks))
     return sum(reader.announcement(rank, block).sequence for rank in range(capacity) for block in range(blocks))

@@ -9,7 +9,7 @@ MAX_BLOCKS = 8
 """Largest number of blocks that a member can split its weights into."""
 
 
-class Member(NamedTuple):
+class WorkerId(NamedTuple):
     """One process of a job. Members are ordered by rank.
 
     Attributes:
@@ -20,9 +20,9 @@ class Member(NamedTuple):
     rank: int
     generation: int
 
-    def predecessors(self) -> list[Member]:
+    def predecessors(self) -> list[WorkerId]:
         """Return the earlier processes with this rank, oldest first."""
-        return [Member(self.rank, generation) for generation in range(self.generation)]
+        return [WorkerId(self.rank, generation) for generation in range(self.generation)]
 
 
 class State(IntEnum):
@@ -42,7 +42,7 @@ class State(IntEnum):
     """It has left the job."""
 
 
-class Finish(IntEnum):
+class StopReason(IntEnum):
     """Reason why a member makes no more local steps."""
 
     NOT_FINISHED = 0

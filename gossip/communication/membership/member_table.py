@@ -5,9 +5,9 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 
-from gosgd.gossip.communication.membership.control_block import Words
-from gosgd.gossip.communication.membership.member import JobPhase, Member
-from gosgd.gossip.communication.membership.status import MemberStatus, contained_steps
+from gosgd.gossip.communication.membership.control_block import ControlBlock
+from gosgd.gossip.communication.membership.member import JobPhase, WorkerId
+from gosgd.gossip.communication.membership.status import WorkerStatus, contained_steps
 
 
 class MemberTable(ABC):
@@ -29,26 +29,26 @@ class MemberTable(ABC):
         """Return the number of members that each rank has had. This is cheap enough for every step."""
 
     @abstractmethod
-    def open(self, member: Member) -> Words:
+    def open(self, member: WorkerId) -> ControlBlock:
         """Return the control words of a member. Those of an ended member remain, because the audit needs them."""
 
     @abstractmethod
-    def dead(self, member: Member) -> bool:
+    def dead(self, member: WorkerId) -> bool:
         """Return whether the member's process is proven to have ended. This is never true of a stopped process."""
 
-    def reachable(self, member: Member) -> bool:
+    def reachable(self, member: WorkerId) -> bool:
         """Return whether the member's words and slots can be read now. If not, it is unknown whether it is alive."""
         return True
 
-    def same_host(self, one: Member, other: Member) -> bool:
+    def same_host(self, one: WorkerId, other: WorkerId) -> bool:
         """Return whether two members share a host, so that each can read the other's messages after its end."""
         return True
 
-    def evaluated_here(self, member: Member) -> bool:
+    def evaluated_here(self, member: WorkerId) -> bool:
         """Return whether the evaluations of this host include a member. In an elastic job each host has its own."""
         return True
 
-    def words_known(self, member: Member) -> bool:
+    def words_known(self, member: WorkerId) -> bool:
         """Return whether all control words of a member are known here. Those of a lost host are not."""
         return True
 
@@ -56,33 +56,33 @@ class MemberTable(ABC):
         """Return the ranks that have had a member whose control words are not known here, or no longer."""
         return set()
 
-    def status_of(self, member: Member) -> MemberStatus:
+    def status_of(self, member: WorkerId) -> WorkerStatus:
         """Return the status of a member."""
-        return MemberStatus(self.open(member))
+        return WorkerStatus(self.open(member))
 
-    def members(self) -> list[Member]:
+    def members(self) -> list[WorkerId]:
         """Return the newest member of every rank."""
-        return [Member(rank, count - 1) for rank, count in enumerate(self.generations()) if count]
+        return [WorkerId(rank, count - 1) for rank, count in enumerate(self.generations()) if count]
 
-    def members_of(self, rank: int, count: int) -> list[Member]:
+    def members_of(self, rank: int, count: int) -> list[WorkerId]:
         """Return the members of a rank with a generation below `count`, oldest first.
 
         In a job on several hosts these are only the newest ones: `JobHistory` has what matters of the others.
         """
-        return [Member(rank, generation) for generation in range(count)]
+        return [WorkerId(rank, generation) for generation in range(count)]
 
-    def all_members(self) -> list[Member]:
+    def all_members(self) -> list[WorkerId]:
         """Return all members so far, including those that have ended; see `members_of`."""
         counts = [*self.generations()]
         return [member for rank, count in enumerate(counts) if count for member in self.members_of(rank, count)]
 
-    def all_words(self) -> list[Words]:
+    def all_words(self) -> list[ControlBlock]:
         """Return the control words of all members so far."""
         return [self.open(member) for member in self.all_members()]
 
-    def all_statuses(self) -> list[MemberStatus]:
+    def all_statuses(self) -> list[WorkerStatus]:
         """Return the status of all members so far."""
-        return [MemberStatus(words) for words in self.all_words()]
+        return [WorkerStatus(words) for words in self.all_words()]
 
     def lost_steps(self) -> int:
         """Return the number of steps that no weights contain, because all workers died after them."""
@@ -101,4 +101,4 @@ class MemberTable(ABC):
         """
         if earlier:
             return contained_steps(self.all_words())
-        return sum(status.steps_made for status in self.all_statuses())
+        return sum(status.process_steps for status in self.all_statuses())

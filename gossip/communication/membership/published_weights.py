@@ -14,8 +14,8 @@ import torch
 from torch import Tensor
 
 from gosgd.gossip.communication.membership import control_block
-from gosgd.gossip.communication.membership.control_block import Words
-from gosgd.gossip.communication.membership.member import Member
+from gosgd.gossip.communication.membership.control_block import ControlBlock
+from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.communication.membership.memory_fence import load as load_fence
 from gosgd.gossip.weights.weight_means import mean_by_shares
 from gosgd.utils.errors import UserError
@@ -32,7 +32,7 @@ class Published(NamedTuple):
         intact: returns whether the vector has not been overwritten so far; call it after reading.
     """
 
-    member: Member
+    member: WorkerId
     vector: Tensor
     step: int
     mass: int
@@ -42,13 +42,13 @@ class Published(NamedTuple):
 class SnapshotStorage(Protocol):
     """The part of a transport that publishes and finds weights."""
 
-    me: Member
-    words: Words
+    me: WorkerId
+    words: ControlBlock
 
-    def open(self, member: Member) -> Words:
+    def open(self, member: WorkerId) -> ControlBlock:
         """A member's control words."""
 
-    def publication(self, member: Member, create: bool = False) -> Tensor:
+    def publication(self, member: WorkerId, create: bool = False) -> Tensor:
         """Memory for the blocks that a member has published last [blocks + 1, block_size]."""
 
 
@@ -64,7 +64,7 @@ class PublicationReader:
         self._transport = transport
         self._fence = load_fence()
 
-    def newest(self, member: Member, block: int = 0) -> Published | None:
+    def newest(self, member: WorkerId, block: int = 0) -> Published | None:
         """Return the newest version of a block of a member's weights without copying it, or None without one."""
         words = self._transport.open(member)
         try:
@@ -85,7 +85,7 @@ class PublicationReader:
         length = max(0, self._transport.words[control_block.DIMENSION] - block * ring.shape[1])
         return Published(member, ring[place, :length], words[about], words[about + 1], intact)
 
-    def read(self, member: Member, attempts: int = 3) -> Published | None:
+    def read(self, member: WorkerId, attempts: int = 3) -> Published | None:
         """Return a copy of a member's weights, or None if it has none or publishes faster than they are copied."""
         found = self.newest(member)
         if found is None:

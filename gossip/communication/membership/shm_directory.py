@@ -32,7 +32,7 @@ from gosgd.gossip.communication.membership.liveness_locks import (
     unlock,
     unlock_all,
 )
-from gosgd.gossip.communication.membership.member import Member
+from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.utils.atomic_files import write_text_in_job
 from gosgd.utils.errors import DISK_FULL, UserError
 
@@ -118,7 +118,7 @@ def enough_for(needed: int) -> str:
 
 
 @dataclass(frozen=True)
-class JobDirectory:
+class ShmDirectory:
     """One job's directory.
 
     Attributes:
@@ -132,7 +132,7 @@ class JobDirectory:
     founders: int
 
     @classmethod
-    def find_or_create(cls, token: str, capacity: int, founders: int) -> JobDirectory:
+    def find_or_create(cls, token: str, capacity: int, founders: int) -> ShmDirectory:
         """The directory that all workers on this host share; the first worker creates it.
 
         Args:
@@ -150,7 +150,7 @@ class JobDirectory:
         keep(path)
         return found
 
-    def of_shard(self, index: int) -> JobDirectory:
+    def of_shard(self, index: int) -> ShmDirectory:
         """The directory for one shard of all replicas, inside this one; the first process that needs it creates it."""
         path = self.path / f"{_SHARD}{index}"
         building = self.path / f".{_SHARD}{secrets.token_hex(12)}"
@@ -160,13 +160,13 @@ class JobDirectory:
                 building.rename(path)
             except OSError:  # another process has created it
                 shutil.rmtree(building)
-        return JobDirectory(path, self.capacity, self.founders)
+        return ShmDirectory(path, self.capacity, self.founders)
 
-    def of_all_shards(self) -> JobDirectory:
+    def of_all_shards(self) -> ShmDirectory:
         """The directory that contains this one if this is for one shard, else this one."""
         return replace(self, path=self.path.parent) if self.path.name.startswith(_SHARD) else self
 
-    def file(self, member: Member, kind: str) -> Path:
+    def file(self, member: WorkerId, kind: str) -> Path:
         """Return the path of one of a member's files."""
         folder = self.tensors if kind.startswith(_KINDS_WITH_TENSORS) else self.path
         return folder / f"{member.rank}-{member.generation}.{kind}"
@@ -209,7 +209,7 @@ class JobDirectory:
         return str(json.loads((self.path / "job.json").read_text())["host"])
 
     @classmethod
-    def create(cls, capacity: int, founders: int, token: str = "") -> JobDirectory:
+    def create(cls, capacity: int, founders: int, token: str = "") -> ShmDirectory:
         """Create a private directory with an unguessable name; directories of ended jobs are removed first."""
         where = existing_root()
         remove_stale()
@@ -233,7 +233,7 @@ class JobDirectory:
         return cls(path, capacity, founders)
 
     @classmethod
-    def open(cls, path: Path | str) -> JobDirectory:
+    def open(cls, path: Path | str) -> ShmDirectory:
         """Open a job directory that another process of this host has created.
 
         Raises:

@@ -1,4 +1,4 @@
-"""Status of a member: `MemberStatus` reads that of any member, and `OwnStatus` writes that of this process.
+"""Status of a member: `WorkerStatus` reads that of any member, and `OwnStatus` writes that of this process.
 
 Both are views of the header of the control words. They cache nothing that another process can change.
 """
@@ -9,8 +9,17 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from gosgd.gossip.communication.membership import control_block
-from gosgd.gossip.communication.membership.control_block import DONE, EARLIER, HELD, LOST, MASK, STATE, STEP, Words
-from gosgd.gossip.communication.membership.member import FinalModel, Finish, JobPhase, State
+from gosgd.gossip.communication.membership.control_block import (
+    DONE,
+    EARLIER,
+    HELD,
+    LOST,
+    MASK,
+    STATE,
+    STEP,
+    ControlBlock,
+)
+from gosgd.gossip.communication.membership.member import FinalModel, JobPhase, State, StopReason
 
 _NANOSECONDS = 1e9
 _JOINING = int(State.JOINING)
@@ -35,7 +44,7 @@ class ModelIdentity(NamedTuple):
     fingerprint: int
 
 
-class MemberStatus:
+class WorkerStatus:
     """Read-only status of a member, which may be another process or may have ended.
 
     Args:
@@ -44,7 +53,7 @@ class MemberStatus:
 
     __slots__ = ("_words",)
 
-    def __init__(self, words: Words) -> None:
+    def __init__(self, words: ControlBlock) -> None:
         self._words = words
 
     # ---- life cycle
@@ -66,13 +75,13 @@ class MemberStatus:
 
     @property
     def finish(self) -> int:
-        """The reason why the member makes no more local steps, as a value of `Finish`."""
+        """The reason why the member makes no more local steps, as a value of `StopReason`."""
         return self._words[control_block.FINISHED]
 
     @property
     def finished(self) -> bool:
         """Whether the member makes no more local steps."""
-        return self.finish != Finish.NOT_FINISHED
+        return self.finish != StopReason.NOT_FINISHED
 
     @property
     def job_phase(self) -> int:
@@ -85,7 +94,7 @@ class MemberStatus:
         return self._words[control_block.FINAL_MODEL]
 
     @property
-    def sponsor(self) -> int | None:
+    def bootstrap_peer(self) -> int | None:
         """The rank of the member of another host from which this joining member wants its weights, if any."""
         word = self._words[control_block.SPONSOR]
         return word - 1 if word else None
@@ -121,7 +130,7 @@ class MemberStatus:
         return self._words[STEP]
 
     @property
-    def steps_made(self) -> int:
+    def process_steps(self) -> int:
         """The number of local steps that this process has made."""
         return self._words[DONE]
 
@@ -205,8 +214,8 @@ class MemberStatus:
 # The next functions run after every step, where a call of a property for each peer would be a quarter of the time.
 
 
-def contained_steps(members: Iterable[Words]) -> int:
-    """Return the sum of `steps_made`, plus the largest `earlier_steps`, minus the largest `lost_steps`."""
+def contained_steps(members: Iterable[ControlBlock]) -> int:
+    """Return the sum of `process_steps`, plus the largest `earlier_steps`, minus the largest `lost_steps`."""
     made = earlier = lost = 0
     for words in members:
         made += words[DONE]
@@ -217,8 +226,8 @@ def contained_steps(members: Iterable[Words]) -> int:
     return made + earlier - lost
 
 
-def total_steps_and_mass(statuses: Iterable[MemberStatus]) -> tuple[int, int]:
-    """Return the sums of `steps_made` and of `held_mass`."""
+def total_steps_and_mass(statuses: Iterable[WorkerStatus]) -> tuple[int, int]:
+    """Return the sums of `process_steps` and of `held_mass`."""
     steps = 0
     mass = 0
     for status in statuses:
@@ -228,7 +237,7 @@ def total_steps_and_mass(statuses: Iterable[MemberStatus]) -> tuple[int, int]:
     return steps, mass
 
 
-def any_joining(statuses: Iterable[MemberStatus]) -> bool:
+def any_joining(statuses: Iterable[WorkerStatus]) -> bool:
     """Return whether any of the members waits for weights."""
     for status in statuses:  # noqa: SIM110 (a generator takes twice as long)
         if status._words[STATE] == _JOINING:
@@ -236,7 +245,7 @@ def any_joining(statuses: Iterable[MemberStatus]) -> bool:
     return False
 
 
-class OwnStatus(MemberStatus):
+class OwnStatus(WorkerStatus):
     """Status of this process, and the only writer of it.
 
     A method that changes the state does nothing if the member is in that state already. It raises
@@ -249,7 +258,7 @@ class OwnStatus(MemberStatus):
 
     __slots__ = ("_blocks", "_missing_blocks")
 
-    def __init__(self, words: Words, blocks: int = 1) -> None:
+    def __init__(self, words: ControlBlock, blocks: int = 1) -> None:
         super().__init__(words)
         self._blocks = blocks
         self._missing_blocks = set(range(blocks))
@@ -319,7 +328,7 @@ class OwnStatus(MemberStatus):
     # ---- other values
 
     def set_finish(self, reason: int) -> None:
-        """Report a value of `Finish`."""
+        """Report a value of `StopReason`."""
         self._words[control_block.FINISHED] = reason
 
     def set_job_phase(self, phase: JobPhase) -> None:
@@ -331,7 +340,7 @@ class OwnStatus(MemberStatus):
         self._words[control_block.FINAL_MODEL] = value
 
     def set_sponsor(self, rank: int | None) -> None:
-        """Set `sponsor`."""
+        """Set `bootstrap_peer`."""
         self._words[control_block.SPONSOR] = 0 if rank is None else rank + 1
 
     def set_reads_gpu(self, reads: bool) -> None:
@@ -347,7 +356,7 @@ class OwnStatus(MemberStatus):
         self._words[control_block.BEAT] += 1
 
     def set_steps(self, step: int, made: int) -> None:
-        """Set `step` and `steps_made`."""
+        """Set `step` and `process_steps`."""
         words = self._words
         words[STEP] = step
         words[DONE] = made

@@ -285,7 +285,7 @@ class CentralClient:
         """Return the step count of this worker, the local steps of all its processes, and those of the earlier job."""
         status = self._transport.status
         _, done, earlier = self.before
-        return status.step, status.steps_made + done, max(status.earlier_steps, earlier)
+        return status.step, status.process_steps + done, max(status.earlier_steps, earlier)
 
     # ---- requests
 
@@ -300,7 +300,7 @@ class CentralClient:
         """The answer to a request; None if the worker is interrupted while it waits, now or earlier."""
         if self._gave_up:
             return None
-        began = time.monotonic()
+        start_time = time.monotonic()
         self._request += 1
         try:
             answer = self._answer({"do": do, "request": self._request, **fields}, vector)
@@ -315,7 +315,7 @@ class CentralClient:
         if answer.get("phase") == JobPhase.STOPPING:  # this host cannot read the status of the worker that evaluates
             self._transport.status.set_job_phase(JobPhase.STOPPING)
         self.requests += 1
-        self.waited_s += time.monotonic() - began
+        self.waited_s += time.monotonic() - start_time
         return answer
 
     def _answer(self, message: dict[str, Any], vector: Tensor | None) -> dict[str, Any]:

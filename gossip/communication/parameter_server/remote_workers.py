@@ -8,7 +8,7 @@ from functools import cached_property
 from torch import Tensor
 
 from gosgd.gossip.communication.membership.published_weights import Publisher, publisher_if_room
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec, default_blocks
 
@@ -27,7 +27,7 @@ class RemoteWorker:
         UserError: a worker of this host has the same rank, or shared memory is too small.
     """
 
-    def __init__(self, directory: JobDirectory, rank: int, vector: Tensor, fingerprint: int) -> None:
+    def __init__(self, directory: ShmDirectory, rank: int, vector: Tensor, fingerprint: int) -> None:
         blocks = default_blocks(len(vector))
         spec = VectorSpec(len(vector), vector.dtype, fingerprint=fingerprint, blocks=blocks)
         self._member = SharedMemory(directory, rank, spec)
@@ -39,14 +39,14 @@ class RemoteWorker:
 
         Args:
             steps: its step count, its local steps, and the steps of the earlier job.
-            finished: a value of `Finish`.
+            finished: a value of `StopReason`.
         """
         step, made, earlier = steps
         # Earlier representatives of the worker have counted a part of these steps.
         before = [self._member.status_of(member) for member in self.me.predecessors()]
         status = self._member.status
         status.set_finish(finished)
-        status.set_steps(step, made - sum(one.steps_made for one in before))
+        status.set_steps(step, made - sum(one.process_steps for one in before))
         status.set_earlier_steps(earlier - sum(one.earlier_steps for one in before))
 
     @cached_property

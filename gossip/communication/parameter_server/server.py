@@ -21,8 +21,8 @@ import torch
 from torch import Tensor
 
 from gosgd.gossip.communication.membership.host_members import JobMembers
-from gosgd.gossip.communication.membership.member import Member
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.member import WorkerId
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.parameter_server import server_protocol as protocol
 from gosgd.gossip.communication.parameter_server import snapshots
 from gosgd.gossip.communication.parameter_server.central_variable import CentralVariable, Snapshot, map_vector
@@ -56,7 +56,7 @@ class _Client:
         remote: represents it on this host, if it runs on another.
     """
 
-    member: Member
+    member: WorkerId
     model: tuple[int, int]
     buffer: Tensor
     channel: SocketChannel
@@ -80,7 +80,7 @@ class Server:
 
     def __init__(
         self,
-        directory: JobDirectory,
+        directory: ShmDirectory,
         restarts: bool = False,
         report: Callable[[int, dict[str, Any]], None] | None = None,
         start_s: float = START_S,
@@ -225,7 +225,7 @@ class Server:
         if self._variable is not None and self._variable.left[rank] == 1:
             return True
         count = self._members.generations()[rank]
-        if rank not in self._clients and count and self._members.status_of(Member(rank, count - 1)).gone:
+        if rank not in self._clients and count and self._members.status_of(WorkerId(rank, count - 1)).gone:
             return True
         return rank in self._lost and (self._ending or not self._restarts)
 
@@ -270,7 +270,7 @@ class Server:
 
     def _register(self, channel: SocketChannel, hello: dict[str, Any]) -> _Client:
         """Register a connection, and tell the worker the number of its last request that was carried out."""
-        me, model = Member(*hello["member"]), (hello["dimension"], hello["fingerprint"])
+        me, model = WorkerId(*hello["member"]), (hello["dimension"], hello["fingerprint"])
         rank = me.rank
         with self._lock:
             self._check(me, model)
@@ -294,7 +294,7 @@ class Server:
         channel.send({"request": request, "number": number, "version": version}, client.buffer if made else None)
         return client
 
-    def _check(self, me: Member, model: tuple[int, int]) -> None:
+    def _check(self, me: WorkerId, model: tuple[int, int]) -> None:
         """Check that a worker belongs to the job.
 
         Raises:
@@ -325,14 +325,14 @@ class Server:
             client.remote.publish(client.buffer, message["step"], message["job_step"])
             return {}
         with self._lock:
-            began = time.monotonic()
+            start_time = time.monotonic()
             if do == "join":
                 self._wait_for_others(client, message)
             elif client.remote is not None:
                 client.remote.update(message["steps"], message["finished"])
             answer = self._carry_out(client, do, message)
             if do in _MEASURED:
-                self._requests.append((do, rank, began - arrived, time.monotonic() - began))
+                self._requests.append((do, rank, start_time - arrived, time.monotonic() - start_time))
                 self._simulated_seconds = message.get("simulated_seconds")
             if client.remote is not None and answer:
                 answer["others"] = self._steps(one for one in self._members.all_members() if one.rank != rank)
@@ -349,7 +349,7 @@ class Server:
                 buffer.copy_(variable.vector)
                 me = client.member if client.remote is None else client.remote.me
                 answer["job_step"] = self._job_step
-                answer["before"] = self._steps(Member(rank, age) for age in range(me.generation))
+                answer["before"] = self._steps(WorkerId(rank, age) for age in range(me.generation))
             case "elastic":
                 number = variable.elastic(buffer, message["alpha"], rank, message["request"])
             case "flush":
@@ -371,11 +371,11 @@ class Server:
                 )
         return answer | {"number": number, "version": variable.version}
 
-    def _steps(self, members: Iterable[Member]) -> list[int]:
+    def _steps(self, members: Iterable[WorkerId]) -> list[int]:
         """Return the largest step count, the local steps made in this job, and those of the job that it continues."""
         statuses = [self._members.status_of(member) for member in members]
         step = max((status.step for status in statuses), default=0)
-        made = sum(status.steps_made for status in statuses)
+        made = sum(status.process_steps for status in statuses)
         earlier = max((status.earlier_steps for status in statuses), default=0)
         return [step, made, earlier]
 

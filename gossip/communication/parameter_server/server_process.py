@@ -19,7 +19,7 @@ from typing import Any
 import torch
 
 from gosgd.gossip.communication.membership.liveness_locks import is_held, try_lock
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.parameter_server import server_protocol as protocol
 from gosgd.gossip.communication.parameter_server.server import Server
 from gosgd.gossip.communication.store.rendezvous import Hosts
@@ -58,7 +58,7 @@ def serve(
         folder: of snapshots.
         report: called with metrics.
     """
-    directory = JobDirectory.open(job)
+    directory = ShmDirectory.open(job)
     # The launcher and torchrun give each process one thread, with which a move of a large vector takes seconds.
     torch.set_num_threads(max(torch.get_num_threads(), usable_processors() // (directory.founders + 1)))
     while not try_lock(directory.path / _LOCK):  # another server still runs
@@ -104,7 +104,7 @@ class ServerProcess:
     """
 
     def __init__(
-        self, job: JobDirectory, command: Sequence[str], folder: Path | None, restarts: int, hosts: Hosts | None = None
+        self, job: ShmDirectory, command: Sequence[str], folder: Path | None, restarts: int, hosts: Hosts | None = None
     ) -> None:
         self._job, self._restarts, self._hosts = job, restarts, hosts
         self._command = [sys.executable, *command, str(job.path), *([] if folder is None else [str(folder)])]

@@ -19,8 +19,8 @@ from typing import Any, NamedTuple
 from torch import Event
 
 from gosgd.gossip.communication.membership import control_block
-from gosgd.gossip.communication.membership.mailboxes import Announcement, Details, LaneWriter
-from gosgd.gossip.communication.membership.member import Member
+from gosgd.gossip.communication.membership.mailboxes import Announcement, Details, MailboxWriter
+from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.communication.membership.memory_fence import load as load_fence
 from gosgd.gossip.communication.queue.peers import KnownPeer, Peers
 from gosgd.gossip.communication.transports.base import Slot, Transport
@@ -94,9 +94,9 @@ class Channels(Peers[Channel]):
         self._slot_bytes = slot_bytes
         self._deliver = deliver
         self._timed_bytes = timed_bytes
-        self._writer = LaneWriter(transport.words, self._lanes)
+        self._writer = MailboxWriter(transport.words, self._mailboxes)
         self._fence = load_fence()
-        own_lanes = (self._lanes.of(transport.me.rank, lane) for lane in range(transport.blocks))
+        own_lanes = (self._mailboxes.of(transport.me.rank, mailbox) for mailbox in range(transport.blocks))
         self._inboxes = [*map(control_block.announcement, own_lanes)]
         self._undiscarded = transport.ended_predecessors()
         self.sent_bytes = 0
@@ -107,8 +107,8 @@ class Channels(Peers[Channel]):
     def flush(self, peer: Channel) -> None:
         """Announce as many fragments to a peer as its lanes and the free slots allow."""
         while peer.unsent:
-            earlier, lane = divmod(peer.fragments_sent, self.transport.blocks)
-            if lane in peer.unread or not _is_ready(peer.unsent[0][1]):
+            earlier, mailbox = divmod(peer.fragments_sent, self.transport.blocks)
+            if mailbox in peer.unread or not _is_ready(peer.unsent[0][1]):
                 return
             slot = self._free_slot()
             word = None if slot is None else self.transport.slot_word(slot, True, peer.member)
@@ -118,10 +118,10 @@ class Channels(Peers[Channel]):
             length = sum(map(len, parts))
             location = with_length(word, length)
             self._write(self.transport.slot(self.transport.me, location), parts)
-            peer.unread[lane] = _Unread(peer.fragments_sent, slot)
+            peer.unread[mailbox] = _Unread(peer.fragments_sent, slot)
             peer.fragments_sent += 1
             self.sent_bytes += length
-            self._writer.announce(peer.member, lane, earlier + 1, Details(length, 0, location), 0)
+            self._writer.announce(peer.member, mailbox, earlier + 1, Details(length, 0, location), 0)
 
     def _free_slot(self) -> int | None:
         """Return a slot without an unread fragment. If there is none, one is added for a later call."""
@@ -159,17 +159,17 @@ class Channels(Peers[Channel]):
         for peer in self.peers:
             if peer.valid and self.transport.readable(peer.member):
                 self._receive(peer)
-                for lane, fragment in [*peer.unread.items()]:
+                for mailbox, fragment in [*peer.unread.items()]:
                     sequence = fragment.number // self.transport.blocks + 1
-                    if peer.lanes.has_acknowledged(self.transport.me, lane, sequence):
-                        del peer.unread[lane]
+                    if peer.mailboxes.has_acknowledged(self.transport.me, mailbox, sequence):
+                        del peer.unread[mailbox]
 
     def _receive(self, peer: Channel) -> None:
-        for lane, inbox in enumerate(self._inboxes):
+        for mailbox, inbox in enumerate(self._inboxes):
             word = peer.words[inbox]
-            if word != peer.seen[lane]:
-                peer.seen[lane] = word
-                self._receive_fragment(peer, lane, Announcement.decode(word))
+            if word != peer.seen[mailbox]:
+                peer.seen[mailbox] = word
+                self._receive_fragment(peer, mailbox, Announcement.decode(word))
         if peer.early:
             self._deliver_in_order(peer)
 
@@ -185,30 +185,30 @@ class Channels(Peers[Channel]):
             del peer.received[:end]
             self._deliver(peer, record)
 
-    def _receive_fragment(self, peer: Channel, lane: int, announcement: Announcement) -> None:
+    def _receive_fragment(self, peer: Channel, mailbox: int, announcement: Announcement) -> None:
         me = self.transport.me
         if announcement.generation != me.generation:
             return
         self._fence()
         sequence = announcement.sequence
-        details = peer.lanes.details(me.rank, lane, sequence)
+        details = peer.mailboxes.details(me.rank, mailbox, sequence)
         length = details.shares
         try:
             slot = self.transport.slot(peer.member, details.location)
         except FileNotFoundError:  # the sender has ended, and another worker has freed its slots
             return
-        peer.early[(sequence - 1) * self.transport.blocks + lane] = self._read(slot, length)
+        peer.early[(sequence - 1) * self.transport.blocks + mailbox] = self._read(slot, length)
         self.received_bytes += length
-        if length >= self._timed_bytes and (seconds := peer.lanes.transfer_s(me.rank, lane)):
+        if length >= self._timed_bytes and (seconds := peer.mailboxes.transfer_s(me.rank, mailbox)):
             peer.seconds_per_byte.append(seconds / length)
-        self._writer.acknowledge(peer.member, lane, sequence, 0, sequence)
+        self._writer.acknowledge(peer.member, mailbox, sequence, 0, sequence)
 
     def _read(self, slot: Slot, length: int) -> bytes:
         return bytes(slot.numpy().data[:length])
 
     # ---- workers that have ended
 
-    def remove_dead(self) -> list[Member]:
+    def remove_dead(self) -> list[WorkerId]:
         """Remove the peers that have left or are proven dead, after reading their last fragments, and return them."""
         gone = [peer for peer in self.peers if self._gone(peer)]
         for peer in gone:

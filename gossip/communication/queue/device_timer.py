@@ -74,12 +74,12 @@ class DeviceTimer:
             return request()
         called = time.perf_counter()
         _wait_for(self._backend.record())
-        began = time.perf_counter()
+        start_time = time.perf_counter()
         event = request()
         _wait_for(event)
-        self._times[operation].append(time.perf_counter() - began)
+        self._times[operation].append(time.perf_counter() - start_time)
         self._timed.add(operation)
-        self._waited_s += began - called
+        self._waited_s += start_time - called
         return event
 
     def end_step(self) -> StepTimes:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from gosgd.gossip.communication.membership.member import Member, State
-from gosgd.gossip.communication.membership.status import MemberStatus
+from gosgd.gossip.communication.membership.member import State, WorkerId
+from gosgd.gossip.communication.membership.status import WorkerStatus
 from gosgd.gossip.communication.queue.peers import Peers
 
 PATIENCE_S = 10.0
@@ -35,6 +35,6 @@ def must_begin(queue: Peers[Any]) -> bool:
     return all(own < _order_of_beginning(peer.member, peer.status) for peer in queue.expected())
 
 
-def _order_of_beginning(member: Member, status: MemberStatus) -> tuple[bool, Member]:
+def _order_of_beginning(member: WorkerId, status: WorkerStatus) -> tuple[bool, WorkerId]:
     without_mass = status.initial_mass == 0
     return without_mass, member

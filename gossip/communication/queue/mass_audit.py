@@ -14,12 +14,12 @@ from collections.abc import Callable, Container, Mapping
 from typing import NamedTuple
 
 from gosgd.gossip.communication.membership import control_block
-from gosgd.gossip.communication.membership.control_block import MASK, Lanes, Words
-from gosgd.gossip.communication.membership.mailboxes import LaneReader
-from gosgd.gossip.communication.membership.member import FinalModel, Member
+from gosgd.gossip.communication.membership.control_block import MASK, ControlBlock, MailboxLayout
+from gosgd.gossip.communication.membership.mailboxes import MailboxReader
+from gosgd.gossip.communication.membership.member import FinalModel, WorkerId
 from gosgd.gossip.communication.membership.member_table import MemberTable
 from gosgd.gossip.communication.membership.memory_fence import load as load_fence
-from gosgd.gossip.communication.membership.status import MemberStatus
+from gosgd.gossip.communication.membership.status import WorkerStatus
 from gosgd.gossip.communication.queue.mass import LIMIT, MINT, Ledger, share_out
 
 _MOST_MINTED_UNSEEN = 1024 * MINT
@@ -40,7 +40,7 @@ class _Sent(NamedTuple):
 
     shares: int
     unread: int
-    receiver: Member
+    receiver: WorkerId
     given_up: bool = False
 
 
@@ -49,20 +49,20 @@ class _Transfers(NamedTuple):
 
     initial: int
     minted: int
-    announcements: Words
-    acknowledgements: Words
+    announcements: ControlBlock
+    acknowledgements: ControlBlock
 
 
-def _always(one: Member, other: Member) -> bool:
+def _always(one: WorkerId, other: WorkerId) -> bool:
     return True
 
 
 def balance(
-    words: Mapping[Member, Words],
-    alive: set[Member],
+    words: Mapping[WorkerId, ControlBlock],
+    alive: set[WorkerId],
     capacity: int,
     founders: int,
-    same_host: Callable[[Member, Member], bool] = _always,
+    same_host: Callable[[WorkerId, WorkerId], bool] = _always,
     blocks: int = 1,
     unknown: Container[int] = (),
 ) -> Ledger:
@@ -80,8 +80,8 @@ def balance(
             and not got back counts as lost. The ledger does not balance if they have got more than these ranks can
             have had.
     """
-    lanes = Lanes(capacity, blocks)
-    readers = {member: LaneReader(own, lanes) for member, own in words.items()}
+    mailboxes = MailboxLayout(capacity, blocks)
+    readers = {member: MailboxReader(own, mailboxes) for member, own in words.items()}
     held: dict[tuple[int, int], int] = {}
     in_flight = 0
     minted = 0
@@ -91,7 +91,7 @@ def balance(
     # The most shares that lost messages can explain. If more are missing, the ledger must not balance.
     explained: Counter[_Route] = Counter()
     for member, reader in readers.items():
-        status = MemberStatus(words[member])
+        status = WorkerStatus(words[member])
         minted += status.minted_mass
         amount = status.initial_mass + status.minted_mass
         for rank, block in {*reader.announced(), *reader.acknowledged()}:
@@ -130,17 +130,17 @@ def balance(
     return Ledger(held, in_flight, lost, minted)
 
 
-def _unclaimed(words: Mapping[Member, Words], founders: int) -> int:
+def _unclaimed(words: Mapping[WorkerId, ControlBlock], founders: int) -> int:
     """Return the initial shares that their founders have not recorded."""
     unclaimed = 0
     for rank, shares in enumerate(share_out(founders)):
-        founder = words.get(Member(rank, 0))
-        if founder is None or not MemberStatus(founder).initial_mass:
+        founder = words.get(WorkerId(rank, 0))
+        if founder is None or not WorkerStatus(founder).initial_mass:
             unclaimed += shares
     return unclaimed
 
 
-def _sent(readers: Mapping[Member, LaneReader], member: Member, rank: int, block: int) -> _Sent:
+def _sent(readers: Mapping[WorkerId, MailboxReader], member: WorkerId, rank: int, block: int) -> _Sent:
     """Return what a member has sent to a rank."""
     own = readers[member]
     announcement = own.announcement(rank, block)
@@ -151,7 +151,7 @@ def _sent(readers: Mapping[Member, LaneReader], member: Member, rank: int, block
     last = own.details(rank, block, sequence).shares
     if announcement.taken_back:
         return _Sent(total - last, 0, member)
-    receiver = Member(rank, announcement.generation)
+    receiver = WorkerId(rank, announcement.generation)
     # A later acknowledgement counts, too: the messages of a successor are read after those of the sender.
     read = receiver in readers and readers[receiver].has_acknowledged(member, block, sequence)
     return _Sent(total, 0 if read else last, receiver, announcement.given_up)
@@ -180,34 +180,34 @@ def audit(job: MemberTable, founders: int, attempts: int = 100, timeout_s: float
         fence()
         after = _transfers(job, ended)
         if after == before:
-            alive = {member for member, own in words.items() if not MemberStatus(own).gone and not job.dead(member)}
+            alive = {member for member, own in words.items() if not WorkerStatus(own).gone and not job.dead(member)}
             words |= ended
             # The mass of the last worker is in the final model, even if that worker has ended on its host.
-            alive |= {member for member, own in words.items() if MemberStatus(own).final_model == FinalModel.HELD}
+            alive |= {member for member, own in words.items() if WorkerStatus(own).final_model == FinalModel.HELD}
             unknown = job.ranks_with_unknown_words()
             return balance(words, alive, job.capacity, founders, job.same_host, job.blocks, unknown)
         before = after
     raise TimeoutError(f"could not read a consistent snapshot of the push-sum weights in {made} attempts; try again")
 
 
-def _copy(words: Words, indices: range) -> Words:
+def _copy(words: ControlBlock, indices: range) -> ControlBlock:
     """Copy some control words. Those in memory are copied in one call, because mass keeps moving meanwhile."""
     if isinstance(words, memoryview):
         return memoryview(words[indices.start : indices.stop : indices.step].tobytes()).cast("Q")
     return [words[index] for index in indices]
 
 
-def _transfers(job: MemberTable, ended: Container[Member]) -> dict[Member, _Transfers]:
+def _transfers(job: MemberTable, ended: Container[WorkerId]) -> dict[WorkerId, _Transfers]:
     """Copy the words by which mass changes hands, for every member that is not in `ended`."""
-    lanes = job.capacity * job.blocks
-    first_acknowledgement = control_block.acknowledgement(lanes, 0)
+    mailboxes = job.capacity * job.blocks
+    first_acknowledgement = control_block.acknowledgement(mailboxes, 0)
     announcements = range(control_block.HEADER, first_acknowledgement, control_block.ANNOUNCEMENT_SIZE)
-    acknowledgements = range(first_acknowledgement, control_block.size(lanes), control_block.ACKNOWLEDGEMENT_SIZE)
+    acknowledgements = range(first_acknowledgement, control_block.size(mailboxes), control_block.ACKNOWLEDGEMENT_SIZE)
     found = {}
     for member in job.all_members():
         if member not in ended and job.words_known(member):
             own = job.open(member)
-            status = MemberStatus(own)
+            status = WorkerStatus(own)
             found[member] = _Transfers(
                 status.initial_mass, status.minted_mass, _copy(own, announcements), _copy(own, acknowledgements)
             )

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from torch import Event
 
-from gosgd.gossip.communication.membership.member import Member
+from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.communication.queue.peers import KnownPeer
 from gosgd.gossip.communication.transports.base import Slot
 
@@ -16,8 +16,8 @@ from gosgd.gossip.communication.transports.base import Slot
 class MessageId(NamedTuple):
     """Identifies a message: the `sequence`-th with this block of the weights from its sender to the receiver's rank."""
 
-    sender: Member
-    receiver: Member
+    sender: WorkerId
+    receiver: WorkerId
     sequence: int
     block: int = 0
 

@@ -7,10 +7,10 @@ from abc import ABC, abstractmethod
 from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
-from gosgd.gossip.communication.membership.control_block import Lanes, Words
-from gosgd.gossip.communication.membership.mailboxes import LaneReader
-from gosgd.gossip.communication.membership.member import Member, State
-from gosgd.gossip.communication.membership.status import MemberStatus
+from gosgd.gossip.communication.membership.control_block import ControlBlock, MailboxLayout
+from gosgd.gossip.communication.membership.mailboxes import MailboxReader
+from gosgd.gossip.communication.membership.member import State, WorkerId
+from gosgd.gossip.communication.membership.status import WorkerStatus
 from gosgd.gossip.communication.transports.base import Transport
 from gosgd.gossip.communication.transports.join_policy import JoinPolicy
 from gosgd.utils.errors import UserError
@@ -27,15 +27,15 @@ class KnownPeer:
     Attributes:
         words: its control words.
         status: its state, steps and mass.
-        lanes: its announcements and acknowledgements.
+        mailboxes: its announcements and acknowledgements.
         seen: the last announcement in every lane that was handled.
         valid: False if it has another model, or after an invalid announcement; then it is neither read nor chosen.
     """
 
-    member: Member
-    words: Words
-    status: MemberStatus
-    lanes: LaneReader
+    member: WorkerId
+    words: ControlBlock
+    status: WorkerStatus
+    mailboxes: MailboxReader
     seen: list[int]
     valid: bool = field(default=True, kw_only=True)
 
@@ -61,11 +61,11 @@ class Peers(ABC, Generic[PeerType]):
         self.transport = transport
         self.status = transport.status
         self.peers: list[PeerType] = []
-        self.peer_statuses: list[MemberStatus] = []
+        self.peer_statuses: list[WorkerStatus] = []
         self.joining = JoinPolicy()
         self.checked_at = 0.0
         self._peer_type = peer_type
-        self._lanes = Lanes(transport.capacity, transport.blocks)
+        self._mailboxes = MailboxLayout(transport.capacity, transport.blocks)
         self._known_generations = [0] * transport.capacity
 
     def discover(self) -> None:
@@ -97,10 +97,10 @@ class Peers(ABC, Generic[PeerType]):
         self.peers = peers
         self.peer_statuses = [peer.status for peer in peers]
 
-    def _peer(self, member: Member) -> PeerType:
+    def _peer(self, member: WorkerId) -> PeerType:
         words = self.transport.open(member)
         seen = [0] * self.transport.blocks
-        peer = self._peer_type(member, words, MemberStatus(words), LaneReader(words, self._lanes), seen)
+        peer = self._peer_type(member, words, WorkerStatus(words), MailboxReader(words, self._mailboxes), seen)
         try:
             self.transport.check(member)
         except UserError as error:
@@ -118,7 +118,7 @@ class Peers(ABC, Generic[PeerType]):
         reachable = self.transport.reachable
         return [peer for peer in self.peers if peer.valid and reachable(peer.member)]
 
-    def reachable_statuses(self) -> list[MemberStatus]:
+    def reachable_statuses(self) -> list[WorkerStatus]:
         """Return the status of each peer in `reachable`."""
         if self.transport.reaches_all:
             return [peer.status for peer in self.peers if peer.valid]
@@ -140,12 +140,12 @@ class Peers(ABC, Generic[PeerType]):
             self.remove_dead()
 
     @abstractmethod
-    def remove_dead(self) -> list[Member]:
+    def remove_dead(self) -> list[WorkerId]:
         """Remove the peers that have left or are proven dead, and return them."""
 
     def _gone(self, peer: PeerType) -> bool:
         replaced = self._known_generations[peer.member.rank] > peer.member.generation + 1
         return replaced or (self.transport.reachable(peer.member) and self._ended(peer.member))
 
-    def _ended(self, member: Member) -> bool:
+    def _ended(self, member: WorkerId) -> bool:
         return self.transport.status_of(member).gone or self.transport.dead(member)

@@ -18,7 +18,7 @@ from urllib.parse import quote, unquote
 from torch._C._distributed_c10d import Store
 from torch.distributed import DistStoreError
 
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.store.rendezvous import Hosts
 from gosgd.utils.atomic_files import write_text_in_job
 
@@ -34,7 +34,7 @@ class RelayedStore(Store):
     Each key must have one writer at a time. A file is replaced as a whole, so its writer may be killed at any time.
     """
 
-    def __init__(self, directory: JobDirectory) -> None:
+    def __init__(self, directory: ShmDirectory) -> None:
         super().__init__()
         self._own = directory.path / _OWN
         self._others = directory.path / _OTHERS
@@ -127,12 +127,12 @@ class HostFile:
     elastic: bool
     interface: str | None
 
-    def write(self, directory: JobDirectory) -> None:
+    def write(self, directory: ShmDirectory) -> None:
         """Write the file, before the workers start."""
         _write(directory.path, _HOST, json.dumps(asdict(self)))
 
 
-def supervised_hosts(directory: JobDirectory, rank: int, shard: int) -> Hosts | None:
+def supervised_hosts(directory: ShmDirectory, rank: int, shard: int) -> Hosts | None:
     """Return the hosts of a supervised worker's job, or None if the job runs on this host alone.
 
     Args:

@@ -20,7 +20,7 @@ from typing import Any
 
 from torch._C._distributed_c10d import Store
 
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.store.signed_records import Records
 from gosgd.utils.errors import UserError
 
@@ -99,7 +99,7 @@ class Hosts:
         return bool(self.store.check([f"{self.prefix}/{name}"]))
 
 
-def group_by_host(store: Store, key: bytes, attempt: str, rank: int, workers: int) -> tuple[JobDirectory, Hosts]:
+def group_by_host(store: Store, key: bytes, attempt: str, rank: int, workers: int) -> tuple[ShmDirectory, Hosts]:
     """Wait for all workers and group them by host.
 
     Args:
@@ -122,7 +122,7 @@ def group_by_host(store: Store, key: bytes, attempt: str, rank: int, workers: in
     except TimeoutError:
         store.set(name, "")  # an invalid record ends the wait of the other workers, too
         raise
-    directory = JobDirectory.find_or_create(token, workers, workers)
+    directory = ShmDirectory.find_or_create(token, workers, workers)
     records.put(name, directory.host())
     try:
         hosts = [records.get(f"{prefix}/host/{other}", PATIENCE_S) for other in range(workers)]

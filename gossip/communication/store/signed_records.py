@@ -142,8 +142,8 @@ class Records:
             TimeoutError: no worker of this job has written it.
         """
         name = self._path(name)
-        began = time.monotonic()
-        deadline = began + timeout_s
+        start_time = time.monotonic()
+        deadline = start_time + timeout_s
         invalid: bytes | None = None
         reason = "none was written"
         while (left := deadline - time.monotonic()) > 0:
@@ -161,11 +161,11 @@ class Records:
                 if record != invalid:
                     _log.warning("rendezvous store: record %r is ignored: %s", name, error)
                     patience = _INVALID_S if record else 0.0  # an empty one is of a worker that has given up
-                    deadline = min(began + timeout_s, time.monotonic() + patience)
+                    deadline = min(start_time + timeout_s, time.monotonic() + patience)
                 invalid = record
                 time.sleep(_POLL_S)
         raise TimeoutError(
-            f"rendezvous failed: got no record {name!r} of this job in {time.monotonic() - began:.0f} s, {reason};"
+            f"rendezvous failed: got no record {name!r} of this job in {time.monotonic() - start_time:.0f} s, {reason};"
             f" expected all workers to have the same MASTER_ADDR, MASTER_PORT and {SECRET} (or, if {SECRET} is not set,"
             f" the same file {secret_file()})"
         )

@@ -15,10 +15,10 @@ import torch
 from torch import Tensor
 
 from gosgd.gossip.communication.clock import WALL_CLOCK, Clock
-from gosgd.gossip.communication.membership.control_block import Words
-from gosgd.gossip.communication.membership.member import Member
+from gosgd.gossip.communication.membership.control_block import ControlBlock
+from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.communication.membership.member_table import MemberTable
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.membership.status import OwnStatus
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 
@@ -47,10 +47,10 @@ class Transport(MemberTable):
         clock: decides when messages arrive if time is simulated.
     """
 
-    me: Member
-    words: Words
+    me: WorkerId
+    words: ControlBlock
     spec: VectorSpec
-    directory: JobDirectory
+    directory: ShmDirectory
     reaches_all = False
     clock: Clock = WALL_CLOCK
 
@@ -65,7 +65,7 @@ class Transport(MemberTable):
     def appear(self) -> None:
         """Make this member visible to the others. Its control words must be complete."""
 
-    def ended_predecessors(self) -> list[Member]:
+    def ended_predecessors(self) -> list[WorkerId]:
         """Return the earlier members of this rank whose slots this member has to free, because no peer may be here."""
         return []
 
@@ -75,30 +75,30 @@ class Transport(MemberTable):
 
     # ---- other members
 
-    def check(self, member: Member) -> None:
+    def check(self, member: WorkerId) -> None:
         """Check that a living member runs the same model.
 
         Raises:
             UserError: the models differ.
         """
 
-    def is_local(self, member: Member) -> bool:
+    def is_local(self, member: WorkerId) -> bool:
         """Return whether a member is on this host."""
         return True
 
-    def has_ended(self, member: Member) -> bool:
+    def has_ended(self, member: WorkerId) -> bool:
         """Return whether a member has ended or has been replaced. Unlike `dead`, this is False for an unknown one."""
         return self.dead(member)
 
-    def readable(self, member: Member) -> bool:
+    def readable(self, member: WorkerId) -> bool:
         """Return whether the messages that a member has announced to this one can be read now."""
         return self.reachable(member)
 
-    def long_unreachable(self, member: Member) -> bool:
+    def long_unreachable(self, member: WorkerId) -> bool:
         """Return whether a member has been out of reach for so long that leaving members no longer wait for it."""
         return False
 
-    def acknowledgements_known(self, member: Member) -> bool:
+    def acknowledgements_known(self, member: WorkerId) -> bool:
         """Return whether all acknowledgements of an ended member are known. Only then can messages be taken back."""
         return True
 
@@ -116,7 +116,7 @@ class Transport(MemberTable):
         """Replace the note of this member."""
         raise NotImplementedError(f"{type(self).__name__} does not support membership messages")
 
-    def note_of(self, member: Member) -> str:
+    def note_of(self, member: WorkerId) -> str:
         """Return the newest known note of a member or of its successor, or an empty text."""
         raise NotImplementedError(f"{type(self).__name__} does not support membership messages")
 
@@ -149,10 +149,10 @@ class Transport(MemberTable):
     def grow(self) -> None:
         """Start to add a slot in the background, unless one is being added."""
 
-    def map_slots(self, member: Member) -> None:
+    def map_slots(self, member: WorkerId) -> None:
         """Prepare for the messages of a new member."""
 
-    def slot_word(self, slot: int, exact: bool, receiver: Member) -> int | None:
+    def slot_word(self, slot: int, exact: bool, receiver: WorkerId) -> int | None:
         """Return the SLOT word that announces a message, or None if the receiver cannot read this slot yet.
 
         Args:
@@ -161,7 +161,7 @@ class Transport(MemberTable):
         return slot
 
     @abstractmethod
-    def slot(self, member: Member, word: int) -> Slot:
+    def slot(self, member: WorkerId, word: int) -> Slot:
         """Return the slot of a member that a SLOT word describes.
 
         Raises:
@@ -169,12 +169,12 @@ class Transport(MemberTable):
         """
 
     @abstractmethod
-    def discard(self, member: Member) -> None:
+    def discard(self, member: WorkerId) -> None:
         """Free the slots of a member whose messages have all been read. A second call changes nothing."""
 
     # ---- whole weight vectors
 
-    def publication(self, member: Member, create: bool = False) -> Tensor:
+    def publication(self, member: WorkerId, create: bool = False) -> Tensor:
         """Return the memory for the blocks that a member has published last, with shape [blocks + 1, block_size].
 
         A transport that is used for messages only need not implement this.

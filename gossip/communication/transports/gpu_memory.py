@@ -15,7 +15,7 @@ from torch import Tensor
 
 from gosgd.gossip.communication.membership.host_members import JobMembers
 from gosgd.gossip.communication.membership.liveness_locks import is_held
-from gosgd.gossip.communication.membership.member import Member
+from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.communication.transports.cuda_driver import DriverError
 from gosgd.gossip.communication.transports.cuda_ipc import CudaIpc
 from gosgd.gossip.communication.transports.slot_storage import SlotStorage
@@ -42,7 +42,7 @@ class GpuSlots(SlotStorage):
 
     suffix = "ipc"
 
-    def __init__(self, members: JobMembers, me: Member, spec: VectorSpec, ipc: CudaIpc) -> None:
+    def __init__(self, members: JobMembers, me: WorkerId, spec: VectorSpec, ipc: CudaIpc) -> None:
         super().__init__(members, me, spec)
         self._ipc = ipc
         self._further: list[Tensor] = []
@@ -67,17 +67,17 @@ class GpuSlots(SlotStorage):
         """
         try:
             pattern, handle = self.allocate(_PATTERN, torch.float32)
-            expected = _pattern(self._me).to(pattern.device)
+            expected = _pattern(self._worker_id).to(pattern.device)
             pattern.copy_(expected)
             written = torch.equal(pattern, expected)  # this also waits for the GPU
-            own = self._members.file(self._me, "pattern")
+            own = self._members.file(self._worker_id, "pattern")
             self._publish(own, handle)
             return written and all(map(self._reads, sorted({*own.parent.glob("*.pattern")} - {own})))
         except DriverError as error:
             _log.warning(
                 "worker %d: cannot share GPU memory with other workers (CUDA IPC), so messages go through host"
                 " memory: %s",
-                self._me.rank,
+                self._worker_id.rank,
                 error,
             )
             return False
@@ -85,7 +85,7 @@ class GpuSlots(SlotStorage):
     def _reads(self, path: Path) -> bool:
         """Whether the pattern of another worker is read correctly; also True if that worker has ended."""
         rank, generation = path.stem.split("-")
-        member, reason = Member(int(rank), int(generation)), "the data read back differs from the data written"
+        member, reason = WorkerId(int(rank), int(generation)), "the data read back differs from the data written"
         try:
             theirs = self._ipc.map(bytes.fromhex(path.read_text()), _PATTERN, torch.float32)
             correct = torch.equal(theirs, _pattern(member).to(theirs.device))
@@ -96,7 +96,7 @@ class GpuSlots(SlotStorage):
             return True
         _log.warning(
             "worker %d: cannot read the GPU memory of worker %d, messages go through host memory: %s",
-            self._me.rank,
+            self._worker_id.rank,
             member.rank,
             reason,
         )
@@ -109,7 +109,7 @@ class GpuSlots(SlotStorage):
         except DriverError as error:
             _log.warning(
                 "worker %d: no room for message buffers in GPU memory, so messages go through host memory: %s",
-                self._me.rank,
+                self._worker_id.rank,
                 error,
             )
             return
@@ -121,7 +121,7 @@ class GpuSlots(SlotStorage):
                 count //= 2
                 _log.warning(
                     "worker %d: allocation failed, so at most %d message buffers are kept in GPU memory: %s",
-                    self._me.rank,
+                    self._worker_id.rank,
                     count,
                     error,
                 )
@@ -137,11 +137,11 @@ class GpuSlots(SlotStorage):
         self._append(*self._ipc.make(self._spec.block_size, self._spec.dtype))
 
     def _append(self, slot: Tensor, handle: bytes) -> None:
-        self._slots[self._me, self.count] = slot
-        self._publish(self._file(self._me, self.count), handle)
+        self._slots[self._worker_id, self.count] = slot
+        self._publish(self._file(self._worker_id, self.count), handle)
         self.count += 1
 
-    def map_all(self, member: Member) -> None:
+    def map_all(self, member: WorkerId) -> None:
         """Map all slots of a worker now: a mapping outlives the worker, a handle does not."""
         for path in self._members.directory.path.glob(f"{member.rank}-{member.generation}.{self.suffix}-*"):
             with contextlib.suppress(OSError):  # a worker that has just ended
@@ -176,6 +176,6 @@ def free_retired() -> None:
                 ipc.free(vector)
 
 
-def _pattern(member: Member) -> Tensor:
+def _pattern(member: WorkerId) -> Tensor:
     """Numbers that float32 represents exactly, different for every member."""
     return ((torch.arange(_PATTERN, device="cpu") * 40503 + 97 * member.rank + member.generation) % 65521).float()

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from torch import Tensor
 
-from gosgd.gossip.communication.membership.member import Member
+from gosgd.gossip.communication.membership.member import WorkerId
 
 
 class JoinPolicy:
@@ -28,7 +28,7 @@ class JoinPolicy:
         """Return whether this member may begin the job again with its own weights if nobody has any."""
         return True
 
-    def may_send_first_weights(self, member: Member) -> bool:
+    def may_send_first_weights(self, member: WorkerId) -> bool:
         """Return whether a joining member accepts this one as the source of its weights."""
         return True
 

@@ -10,11 +10,11 @@ import threading
 from torch import Tensor
 
 from gosgd.gossip.communication.membership import control_block
-from gosgd.gossip.communication.membership.control_block import ON_GPU, SLOT_INDEX, Words
+from gosgd.gossip.communication.membership.control_block import ON_GPU, SLOT_INDEX, ControlBlock
 from gosgd.gossip.communication.membership.host_members import JobMembers, map_words
 from gosgd.gossip.communication.membership.liveness_locks import lock, unlock
-from gosgd.gossip.communication.membership.member import Member, State
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.member import State, WorkerId
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.membership.status import ModelIdentity
 from gosgd.gossip.communication.transports.base import SlotLostError, Transport
 from gosgd.gossip.communication.transports.cuda_ipc import CudaIpc
@@ -42,7 +42,7 @@ class SharedMemory(JobMembers, Transport):
     """
 
     def __init__(
-        self, directory: JobDirectory, rank: int, spec: VectorSpec, generation: int = 0, ipc: CudaIpc | None = None
+        self, directory: ShmDirectory, rank: int, spec: VectorSpec, generation: int = 0, ipc: CudaIpc | None = None
     ) -> None:
         super().__init__(directory, spec.blocks)
         if not 0 <= rank < self.capacity:
@@ -61,7 +61,7 @@ class SharedMemory(JobMembers, Transport):
         self._notes: dict[int, tuple[tuple[int, int], str]] = {}
         try:
             mapped = map_words(self.file(self.me, "words"), self._size, create=True)
-            self.words: Words = mapped
+            self.words: ControlBlock = mapped
             self._words[self.me] = mapped
             self.status.set_reads_gpu(self._gpu is not None and self._gpu.verify())
             if not self.status.reads_gpu:
@@ -94,7 +94,7 @@ class SharedMemory(JobMembers, Transport):
         while self._storage.count < self.spec.slots and self._storage is self._host:
             self._host.add()
 
-    def _living(self) -> list[Member]:
+    def _living(self) -> list[WorkerId]:
         return [self.me, *(member for member in self.members() if not self.dead(member))]
 
     def appear(self) -> None:
@@ -102,9 +102,9 @@ class SharedMemory(JobMembers, Transport):
         self._fence()
         self.board[self.me.rank] = self.me.generation + 1
 
-    def _claim(self, rank: int, generation: int) -> Member:
+    def _claim(self, rank: int, generation: int) -> WorkerId:
         while True:
-            member = Member(rank, generation)
+            member = WorkerId(rank, generation)
             try:
                 lock(self.file(member, "lock"))
                 return member
@@ -116,12 +116,12 @@ class SharedMemory(JobMembers, Transport):
                     ) from None
                 generation += 1
 
-    def reachable(self, member: Member) -> bool:
+    def reachable(self, member: WorkerId) -> bool:
         """Return whether no simulated partition lies between this worker and another; see `make_partition`."""
         sides = self._sides
         return sides is None or sides[member.rank] == sides[self.me.rank]
 
-    def check(self, member: Member) -> None:
+    def check(self, member: WorkerId) -> None:
         """Check that a living member runs the same model.
 
         Raises:
@@ -141,7 +141,7 @@ class SharedMemory(JobMembers, Transport):
         write_text_in_job(self.directory.path / f"note-{self.me.rank}", text)
         self.status.add_note()
 
-    def note_of(self, member: Member) -> str:
+    def note_of(self, member: WorkerId) -> str:
         """Return the newest note of a member or of its successor, or an empty text. An unchanged one is not read."""
         edition = member.generation, self.status_of(member).notes
         known, text = self._notes.get(member.rank, (None, ""))
@@ -151,12 +151,12 @@ class SharedMemory(JobMembers, Transport):
             self._notes[member.rank] = edition, text
         return text
 
-    def map_slots(self, member: Member) -> None:
+    def map_slots(self, member: WorkerId) -> None:
         """Map a new worker's GPU memory before its first message arrives."""
         if self._gpu is not None:
             self._gpu.map_all(member)
 
-    def slot_word(self, slot: int, exact: bool, receiver: Member) -> int | None:
+    def slot_word(self, slot: int, exact: bool, receiver: WorkerId) -> int | None:
         """Return the SLOT word for a message, or None while memory that the receiver can read is being allocated."""
         word = self.spec.encode(slot, exact)
         if self._storage is self._gpu and self.status_of(receiver).reads_gpu:
@@ -166,7 +166,7 @@ class SharedMemory(JobMembers, Transport):
         self._add_slots(self._host, self.slots(), f"worker {receiver.rank} cannot read GPU memory")
         return None
 
-    def slot(self, member: Member, word: int) -> Tensor:
+    def slot(self, member: WorkerId, word: int) -> Tensor:
         """Return the message [block_size] that a SLOT word describes.
 
         Raises:
@@ -222,7 +222,7 @@ class SharedMemory(JobMembers, Transport):
         if self.clock.simulated:  # which pushes are skipped must not depend on the speed of a thread
             self._background.join()
 
-    def publication(self, member: Member, create: bool = False) -> Tensor:
+    def publication(self, member: WorkerId, create: bool = False) -> Tensor:
         """Return the memory for the blocks that a member has published last, with shape [blocks + 1, block_size].
 
         When a member creates its own, those of its predecessors are removed. The newest complete one stays if this
@@ -235,14 +235,14 @@ class SharedMemory(JobMembers, Transport):
         # An evaluation maps the file of every worker once for each block, and reads only this block.
         return map_tensor(path, math.prod(shape), self.spec.dtype, create, load=create).view(shape)
 
-    def _remove_publications(self, outdated: list[Member]) -> None:
+    def _remove_publications(self, outdated: list[WorkerId]) -> None:
         complete = [one for one in outdated if self.open(one)[control_block.PUBLISHED] >= self.spec.blocks]
         if complete and self.status.state < State.ACTIVE:
             outdated.remove(complete[-1])
         for member in outdated:
             self.file(member, "published").unlink(missing_ok=True)
 
-    def discard(self, member: Member) -> None:
+    def discard(self, member: WorkerId) -> None:
         """Remove a member's slots; mappings that are in use stay valid until they are released."""
         self._host.discard(member)
         if self._gpu is not None:

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from gosgd.gossip.communication.membership.host_members import JobMembers
-from gosgd.gossip.communication.membership.member import Member
+from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.communication.membership.shm_directory import map_file
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 
@@ -38,9 +38,9 @@ class SlotStorage(ABC):
 
     suffix: ClassVar[str]
 
-    def __init__(self, members: JobMembers, me: Member, spec: VectorSpec) -> None:
-        self._members, self._me, self._spec = members, me, spec
-        self._slots: dict[tuple[Member, int], Tensor] = {}
+    def __init__(self, members: JobMembers, me: WorkerId, spec: VectorSpec) -> None:
+        self._members, self._worker_id, self._spec = members, me, spec
+        self._slots: dict[tuple[WorkerId, int], Tensor] = {}
         self.count = 0
 
     @abstractmethod
@@ -51,7 +51,7 @@ class SlotStorage(ABC):
             OSError, UserError: there is no memory for it.
         """
 
-    def open(self, member: Member, index: int) -> Tensor:
+    def open(self, member: WorkerId, index: int) -> Tensor:
         """A worker's slot, mapped at its first use.
 
         Raises:
@@ -64,9 +64,9 @@ class SlotStorage(ABC):
 
     def own(self) -> list[Tensor]:
         """This worker's slots."""
-        return [self._slots[self._me, index] for index in range(self.count)]
+        return [self._slots[self._worker_id, index] for index in range(self.count)]
 
-    def discard(self, member: Member) -> None:
+    def discard(self, member: WorkerId) -> None:
         """Remove the slots of a worker that has ended; a second call changes nothing."""
         # Listing the directory is slow in a large job. The reverse order leaves no gap if this process is killed.
         files = (self._file(member, index) for index in itertools.count())
@@ -78,11 +78,11 @@ class SlotStorage(ABC):
     def close(self) -> None:
         """Release the slots of other workers."""
         for (member, _), slot in self._slots.items():
-            if member != self._me:
+            if member != self._worker_id:
                 self._unmap(slot)
         self._slots.clear()
 
-    def _file(self, member: Member, index: int) -> Path:
+    def _file(self, member: WorkerId, index: int) -> Path:
         return self._members.file(member, f"{self.suffix}-{index}")
 
     @abstractmethod
@@ -100,8 +100,10 @@ class HostSlots(SlotStorage):
 
     def add(self) -> None:
         """Allocate one more slot: its pages are reserved and touched."""
-        path = self._file(self._me, self.count)
-        self._slots[self._me, self.count] = map_tensor(path, self._spec.slot_size, self._spec.slot_dtype, create=True)
+        path = self._file(self._worker_id, self.count)
+        self._slots[self._worker_id, self.count] = map_tensor(
+            path, self._spec.slot_size, self._spec.slot_dtype, create=True
+        )
         self.count += 1
 
     def _map(self, path: Path) -> Tensor:

@@ -18,7 +18,7 @@ from typing import NamedTuple, Protocol
 
 from torch import Event
 
-from gosgd.gossip.communication.membership.member import Member
+from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.communication.queue.channels import Bytes, Channel, Channels, seconds_per_byte
 from gosgd.gossip.communication.transports.base import Transport
 from gosgd.gossip.methods.async_diloco import records
@@ -125,27 +125,27 @@ class Delivery:
         complete: whether this member has all blocks of the base. Only then may it make packets.
         had_base: whether it has ever been complete.
         closed: whether it makes no more packets.
-        sponsor: the member that it has asked for the base.
+        bootstrap_peer: the member that it has asked for the base.
         packets_sent: number of packets with the first block that it has sent, once for each receiver.
         packets_received: number of packets of others with the first block that it has added.
         bases_received: number of times that it has got all blocks from others.
     """
 
     def __init__(self, transport: Transport, base: Base, sizes: Sizes, channels: type[Channels] = Channels) -> None:
-        self._me = transport.me
+        self._worker_id = transport.me
         self._base = base
         self._sizes = sizes
         self.channels = channels(transport, sizes.slot_bytes, self._receive, sizes.timed_bytes)
         self.logs = [PacketLog(sizes.log_bytes) for _ in range(sizes.blocks)]
-        self._partners: dict[Member, _Partner] = {}
+        self._partners: dict[WorkerId, _Partner] = {}
         self._untrimmed: set[int] = set()
-        self._ahead: set[Member] = set()
+        self._ahead: set[WorkerId] = set()
         self._patience_s = _PATIENCE_S
         self._sponsor_progress = 0, 0.0
         self.complete = False
         self.had_base = False
         self.closed = False
-        self.sponsor: Member | None = None
+        self.bootstrap_peer: WorkerId | None = None
         self.packets_sent = 0
         self.packets_received = 0
         self.bases_received = 0
@@ -234,7 +234,7 @@ class Delivery:
             self._change(packet.block)
         return is_next
 
-    def _take_report(self, member: Member, report: BlockReport) -> None:
+    def _take_report(self, member: WorkerId, report: BlockReport) -> None:
         view = self._partner(member).views[report.block]
         new_edition = view.theirs is None or view.theirs.edition != report.edition
         if new_edition:
@@ -263,12 +263,12 @@ class Delivery:
 
     def _become_complete(self) -> None:
         self.complete = self.had_base = True
-        self.sponsor = None
+        self.bootstrap_peer = None
         self._change_all()
 
     # ---- peers
 
-    def _partner(self, member: Member) -> _Partner:
+    def _partner(self, member: WorkerId) -> _Partner:
         if member not in self._partners:
             self._partners[member] = _Partner([_View() for _ in self.logs], set(range(len(self.logs))))
         return self._partners[member]
@@ -300,7 +300,7 @@ class Delivery:
             self._change(block, report=True)
 
     def _origin(self, block: int) -> PacketOrigin:
-        return PacketOrigin(*self._me, self.logs[block].edition)
+        return PacketOrigin(*self._worker_id, self.logs[block].edition)
 
     # ---- sending
 
@@ -334,7 +334,7 @@ class Delivery:
             return True  # the peer may have to pass on the packets of a new origin
         return log.additions - view.additions >= max(_FEWEST_ADDITIONS, _REPORT_ROUNDS * (len(self._partners) + 1))
 
-    def _report(self, block: int, receiver: Member) -> BlockReport:
+    def _report(self, block: int, receiver: WorkerId) -> BlockReport:
         log = self.logs[block]
         counts = {}
         if log.present:
@@ -344,7 +344,7 @@ class Delivery:
         elif sum(not earlier.present for earlier in self.logs[:block]) >= self._sizes.requests:
             need = Need.NOTHING  # the transfer of a whole base can take longer than others could keep their packets
         else:
-            need = Need.BASE if receiver == self.sponsor else Need.KEEP
+            need = Need.BASE if receiver == self.bootstrap_peer else Need.KEEP
         return BlockReport(block, log.edition, need, self.complete, self.closed, counts)
 
     def _sends_itself(self, origin: PacketOrigin, block: int) -> bool:
@@ -403,7 +403,7 @@ class Delivery:
                 self._ask(member, now)
                 return
 
-    def _yields_to(self, member: Member, partner: _Partner) -> bool:
+    def _yields_to(self, member: WorkerId, partner: _Partner) -> bool:
         """Return whether to take the base of a peer that is ahead. After a long partition, each is ahead of the other.
 
         Then the base with clearly more packets of its own remains, and otherwise that of the lower member.
@@ -413,44 +413,45 @@ class Delivery:
             return True
         differences = [self._differences(report) for report in partner.reports() if report.block in blocks]
         ours, theirs = map(sum, zip(*differences, strict=True))
-        return theirs > _LOWER_YIELDS * ours if self._me < member else ours <= _HIGHER_STAYS * theirs
+        return theirs > _LOWER_YIELDS * ours if self._worker_id < member else ours <= _HIGHER_STAYS * theirs
 
     def _keep_sponsor(self, now: float) -> None:
         """Choose a member that has the base, and replace it if it is lost or silent. Without one, keep the old base."""
         able = {peer.member: peer for peer in self.channels.peers if self._partners[peer.member].can_sponsor()}
-        if self.sponsor is not None and self.sponsor in able:
-            sponsor = able.pop(self.sponsor)
-            activity = _activity(sponsor)
+        if self.bootstrap_peer is not None and self.bootstrap_peer in able:
+            bootstrap_peer = able.pop(self.bootstrap_peer)
+            activity = _activity(bootstrap_peer)
             if activity != self._sponsor_progress[0]:
                 self._sponsor_progress = activity, now
-            fragment_s = self._sizes.slot_bytes * seconds_per_byte([sponsor])
+            fragment_s = self._sizes.slot_bytes * seconds_per_byte([bootstrap_peer])
             if now - self._sponsor_progress[1] < self._patience_s + fragment_s:
                 return
-            self._partners[sponsor.member].silent_at = activity
+            self._partners[bootstrap_peer.member].silent_at = activity
             self._patience_s *= 2
             if not able and self.had_base:
                 self._keep_own_base()
                 return
         if able:
             same_host = self.channels.transport.same_host
-            self._ask(min(able, key=lambda member: (not same_host(self._me, member), member)), now)
+            self._ask(min(able, key=lambda member: (not same_host(self._worker_id, member), member)), now)
         elif self.had_base and now - self._sponsor_progress[1] >= self._patience_s:
             self._keep_own_base()
 
     def _keep_own_base(self) -> None:
         """Go on with the blocks that have not been replaced. Their logs are still right, so no packet is lost."""
         _log.warning(
-            "worker %d: no peer has sent the global weights; keeping the local copy until one does", self._me.rank
+            "worker %d: no peer has sent the global weights; keeping the local copy until one does",
+            self._worker_id.rank,
         )
         for log in self.logs:
             log.present = True
         self._become_complete()
 
-    def _ask(self, sponsor: Member, now: float) -> None:
-        self.sponsor = sponsor
+    def _ask(self, bootstrap_peer: WorkerId, now: float) -> None:
+        self.bootstrap_peer = bootstrap_peer
         self._sponsor_progress = 0, now
         for peer in self.channels.peers:  # all get a report, and one that does not read it must not be the next sponsor
-            self._partners[peer.member].silent_at = None if peer.member == sponsor else _activity(peer)
+            self._partners[peer.member].silent_at = None if peer.member == bootstrap_peer else _activity(peer)
         for log in self.logs:
             if not log.present:
                 log.edition += 1

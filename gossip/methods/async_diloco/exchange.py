@@ -16,7 +16,7 @@ from typing import Any
 from torch import Tensor
 from torch.optim import Optimizer
 
-from gosgd.gossip.communication.membership.member import Finish, State
+from gosgd.gossip.communication.membership.member import State, StopReason
 from gosgd.gossip.communication.queue import first_weights
 from gosgd.gossip.communication.queue.channels import Channels, seconds_per_byte
 from gosgd.gossip.communication.queue.first_weights import PATIENCE_S
@@ -34,7 +34,7 @@ from gosgd.gossip.methods.async_diloco.shared_base import SharedBase
 from gosgd.gossip.methods.async_diloco.sign_compression import ROTATIONS
 from gosgd.gossip.methods.base import METHODS, log
 from gosgd.gossip.methods.peer_exchange import PeerExchange, pause_after
-from gosgd.gossip.runtime.health.recovery import Replacement
+from gosgd.gossip.runtime.health.recovery import RecoveryResult
 from gosgd.utils.errors import UserError
 
 _FINGERPRINT = 0xD110C1
@@ -132,7 +132,8 @@ class AsyncDiLoCo(PeerExchange):
         """Return the number of workers whose updates are averaged. Those that have made all their steps still count."""
         statuses = [peer.status for peer in self.queue.expected() if peer.valid]
         return 1 + sum(
-            status.state in (State.ACTIVE, State.LEAVING) and status.finish != Finish.WITHDRAWN for status in statuses
+            status.state in (State.ACTIVE, State.LEAVING) and status.finish != StopReason.WITHDRAWN
+            for status in statuses
         )
 
     def _send(self, block: int, planes: int, final: bool = False) -> None:
@@ -173,22 +174,22 @@ class AsyncDiLoCo(PeerExchange):
 
     def _must_begin_again(self) -> bool:
         """Return whether all workers wait for a base, and this is the first of those that have had one."""
-        others = [peer for peer in self.queue.expected() if peer.status.steps_made]
+        others = [peer for peer in self.queue.expected() if peer.status.process_steps]
         return first_weights.weights_are_lost(self.queue) and all(self.me < peer.member for peer in others)
 
     def _wait_for_base(self) -> None:
         """Wait while the base arrives. If nothing does, the peers may be waiting for this worker in their script."""
         received = -1
-        began = deadline = time.monotonic()
+        start_time = deadline = time.monotonic()
         while not self.delivery.complete and not self._interrupted():
             if received != self.queue.received_bytes:
                 received = self.queue.received_bytes
                 deadline = time.monotonic() + PATIENCE_S
             elif time.monotonic() > deadline:
                 break
-            time.sleep(pause_after(time.monotonic() - began))
+            time.sleep(pause_after(time.monotonic() - start_time))
             self._maintain()
-        self.flat.forget_gathered()
+        self.flat.reshard()
 
     def answer(self) -> None:
         """Add and pass on packets in a pause, so that the others need not keep them for this worker."""
@@ -203,14 +204,14 @@ class AsyncDiLoCo(PeerExchange):
         """Make sure that the weights have not diverged, and are not being replaced; see `Exchange.check_weights`."""
         return super().check_weights() and self.status.state != State.JOINING
 
-    def _replace_weights(self) -> Replacement:
+    def _replace_weights(self) -> RecoveryResult:
         """Continue from the base, which no packet of diverged weights has reached."""
         if not self.queue.peers:  # alone, the base follows the weights unchecked
-            return Replacement.IMPOSSIBLE
+            return RecoveryResult.IMPOSSIBLE
         self._base.finish()
         self._base.reset_weights()
-        self.flat.forget_gathered()
-        return Replacement.DONE
+        self.flat.reshard()
+        return RecoveryResult.DONE
 
     # ---- consensus, metrics and checkpoints
 

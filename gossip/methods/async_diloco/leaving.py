@@ -9,7 +9,7 @@ import logging
 import time
 from collections.abc import Callable
 
-from gosgd.gossip.communication.membership.member import FinalModel, Finish, Member, State
+from gosgd.gossip.communication.membership.member import FinalModel, State, StopReason, WorkerId
 from gosgd.gossip.communication.queue.channels import Channel, seconds_per_byte
 from gosgd.gossip.methods.async_diloco.delivery import Delivery
 from gosgd.gossip.runtime.job import Job
@@ -35,8 +35,8 @@ class Leaving:
         self._timeout_s = timeout_s
         self._deadline = time.monotonic() + timeout_s
         self._progress = 0, 0
-        self._outdated: set[Member] = set()  # their bases must not be the final model
-        self._completed = self._status.finish == Finish.ALL_STEPS_DONE
+        self._outdated: set[WorkerId] = set()  # their bases must not be the final model
+        self._completed = self._status.finish == StopReason.ALL_STEPS_DONE
         self._each_host = job.elastic and self._completed  # every host of an elastic job ends with the consensus
 
     def run(self, decided: bool | None = None) -> bool:
@@ -68,7 +68,7 @@ class Leaving:
         return holds
 
     def _wait_until(self, condition: Callable[[], bool]) -> bool:
-        began = time.monotonic()
+        start_time = time.monotonic()
         while True:
             self._exchange()
             if condition():
@@ -81,7 +81,7 @@ class Leaving:
                 self._deadline = time.monotonic() + self._timeout_s + fragment_s
             elif time.monotonic() > self._deadline:
                 return False
-            time.sleep(min(_LONGEST_PAUSE_S, _SHORTEST_PAUSE_S + (time.monotonic() - began) / 50))
+            time.sleep(min(_LONGEST_PAUSE_S, _SHORTEST_PAUSE_S + (time.monotonic() - start_time) / 50))
 
     def _peers(self) -> list[Channel]:
         return [peer for peer in self._channels.expected() if peer.valid]
@@ -91,12 +91,12 @@ class Leaving:
         return all(map(self._has_delivered_to, self._peers()))
 
     def _has_delivered_to(self, peer: Channel) -> bool:
-        if not self._completed or peer.status.finish != Finish.ALL_STEPS_DONE:
+        if not self._completed or peer.status.finish != StopReason.ALL_STEPS_DONE:
             return self._delivery.has_delivered(peer)
         # A peer that holds the final model has agreed with this worker, and may read no more.
         return peer.status.final_model == FinalModel.HELD or self._delivery.agrees_with(peer)
 
-    def _competes(self, member: Member) -> bool:
+    def _competes(self, member: WorkerId) -> bool:
         return not self._each_host or self._transport.same_host(self._transport.me, member)
 
     def _rivals(self) -> list[Channel]:

@@ -12,7 +12,7 @@ from pydantic import Field
 from typing_extensions import Self
 
 from gosgd.gossip.communication.membership.member import MAX_BLOCKS
-from gosgd.gossip.communication_matrices import CENTER, Schedule, ShareUpdate, Together, all_workers
+from gosgd.gossip.communication_matrices import CENTER, Schedule, ShareUpdate, SyncMixing, all_workers
 from gosgd.gossip.methods.async_diloco.outer_step import OuterRule
 from gosgd.gossip.methods.async_diloco.packets import round_bytes, split_into_blocks
 from gosgd.gossip.methods.async_diloco.period import FIRST_PERIOD
@@ -164,7 +164,7 @@ class AsyncDiLoCoConfig(MethodConfig):
         period, rows = self.first_period, all_workers(workers)
         outer_lr = 1.0 if self.outer_lr == "auto" else self.outer_lr
         return [
-            Together(
+            SyncMixing(
                 f"a packet of worker {row}, without compression",
                 ShareUpdate(row, rows, CENTER, outer_lr / workers),
                 Fraction(1, period),

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from enum import IntEnum
 from typing import NamedTuple
 
-from gosgd.gossip.communication.membership.member import Member
+from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.communication.queue.channels import Bytes
 
 _COUNT = struct.Struct("<Q")
@@ -22,9 +22,9 @@ class PacketOrigin(NamedTuple):
     edition: int
 
     @property
-    def member(self) -> Member:
+    def member(self) -> WorkerId:
         """The member that has made the packets."""
-        return Member(self.rank, self.generation)
+        return WorkerId(self.rank, self.generation)
 
 
 class Need(IntEnum):

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 from torch.utils.hooks import RemovableHandle
 
-from gosgd.gossip.methods.balanced_sync.group import Group
+from gosgd.gossip.methods.balanced_sync.group import QuorumGroup
 from gosgd.gossip.weights.bucket_assignment import assign_buckets
 from gosgd.utils.errors import UserError
 
@@ -43,14 +43,14 @@ class Buckets:
             for index, bucket in enumerate(self._buckets)
             for parameter in bucket
         ]
-        self._group: Group | None = None
+        self._group: QuorumGroup | None = None
         self._ready: list[set[int]] = []
         self._sums: list[Tensor] = []
         self._waits: list[Callable[[], None]] = []
         self._delivered: dict[int, Tensor] = {}
         self.changed_late = False
 
-    def send_when_ready(self, group: Group | None) -> None:
+    def send_when_ready(self, group: QuorumGroup | None) -> None:
         """Send each bucket as soon as the next backward pass has completed it. With None, send none."""
         self._group = group
         self._ready = [set() for _ in self._buckets]
@@ -66,7 +66,7 @@ class Buckets:
             self._send_next(self._group)
 
     @torch.no_grad()
-    def _send_next(self, group: Group) -> None:
+    def _send_next(self, group: QuorumGroup) -> None:
         bucket = self._buckets[len(self._sums)]
         whole = self._delivered.pop(len(self._sums), None)
         if whole is None or _is_in_use(whole):
@@ -87,7 +87,7 @@ class Buckets:
         self._sums.append(whole)
         self._waits.append(group.begin_sum(whole))
 
-    def send_rest(self, group: Group) -> None:
+    def send_rest(self, group: QuorumGroup) -> None:
         """Send the buckets that no backward pass has completed. A missing gradient counts as zero."""
         self._group = None
         while len(self._sums) < len(self._buckets):

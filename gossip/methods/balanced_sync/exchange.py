@@ -16,13 +16,13 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from gosgd.gossip.communication.membership.member import Finish, JobPhase, State
+from gosgd.gossip.communication.membership.member import JobPhase, State, StopReason
 from gosgd.gossip.communication.transports.base import Transport
 from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
-from gosgd.gossip.communication_matrices import CENTER, Average, Schedule, Together, all_workers
+from gosgd.gossip.communication_matrices import CENTER, Average, Schedule, SyncMixing, all_workers
 from gosgd.gossip.methods.balanced_sync.gradient_sum import GradientSum, Report
-from gosgd.gossip.methods.balanced_sync.group import Group, GroupBrokenError
+from gosgd.gossip.methods.balanced_sync.group import GroupBrokenError, QuorumGroup
 from gosgd.gossip.methods.balanced_sync.membership import Membership, StoppedError
 from gosgd.gossip.methods.balanced_sync.split import Split, gaps, passes
 from gosgd.gossip.methods.balanced_sync.training_state import Stateful, TrainingState
@@ -30,7 +30,7 @@ from gosgd.gossip.methods.balanced_sync.work_timer import WorkTimer
 from gosgd.gossip.methods.base import METHODS, Exchange, log
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.runtime.devices.out_of_memory import is_out_of_memory
-from gosgd.gossip.runtime.kinds.balanced import Balanced
+from gosgd.gossip.runtime.traits.balanced import BalancedTraits
 from gosgd.gossip.weights.added_tensors import CHANGED, KEPT, OUTSIDE, UNFROZEN
 from gosgd.gossip.weights.consensus_error import Consensus
 from gosgd.gossip.weights.tensor_pieces import checksum, pieces
@@ -67,7 +67,7 @@ class BalancedSyncConfig(MethodConfig):
     def exchanges(self, workers: int) -> Schedule:
         """All workers and w~ take the mean of the workers after every step, weighted by their parts."""
         ratio = None if isinstance(self.split, str) or len(self.split) != workers else tuple(self.split)
-        return [Together("every step", Average(all_workers(workers), CENTER, ratio), always=True)]
+        return [SyncMixing("every step", Average(all_workers(workers), CENTER, ratio), always=True)]
 
     def assumption(self) -> str:
         """Return that the speeds are unknown before the training."""
@@ -120,7 +120,7 @@ class BalancedSync(Exchange):
 
     Options = BalancedSyncConfig
     options: BalancedSyncConfig
-    kind = Balanced(averages_published=False)
+    kind = BalancedTraits(averages_published=False)
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
@@ -264,7 +264,7 @@ class BalancedSync(Exchange):
         self._timer.reset()
         batch = 0
 
-        def compute(group: Group) -> None:
+        def compute(group: QuorumGroup) -> None:
             nonlocal batch
             batch = samples(self.steps) if callable(samples) else samples
             if not total.held:
@@ -295,7 +295,7 @@ class BalancedSync(Exchange):
         """Keep the time of the present step from counting for this worker's speed. Call it in `backward`."""
         self._is_timed = False
 
-    def _own_parts(self, missing: Sequence[range], group: Group, smallest: int) -> list[range]:
+    def _own_parts(self, missing: Sequence[range], group: QuorumGroup, smallest: int) -> list[range]:
         ranks = [member.rank for member in self._membership.members]
         own = []
         for gap in missing:
@@ -523,7 +523,7 @@ class BalancedSync(Exchange):
         return super().leave(timeout_s, stay)
 
     def _leave(self, timeout_s: float) -> bool:
-        return self._membership.leave(self.steps, self.status.finish == Finish.ALL_STEPS_DONE, timeout_s)
+        return self._membership.leave(self.steps, self.status.finish == StopReason.ALL_STEPS_DONE, timeout_s)
 
     def _close_transport(self) -> None:
         self._sum.buckets.close()

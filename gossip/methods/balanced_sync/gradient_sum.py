@@ -22,7 +22,7 @@ from torch import Tensor
 
 from gosgd.gossip.methods.balanced_sync.buckets import Buckets
 from gosgd.gossip.methods.balanced_sync.commits import Action, Commits, Standing, reconcile
-from gosgd.gossip.methods.balanced_sync.group import Group, GroupBrokenError
+from gosgd.gossip.methods.balanced_sync.group import GroupBrokenError, QuorumGroup
 from gosgd.gossip.methods.balanced_sync.membership import Membership
 from gosgd.gossip.methods.balanced_sync.split import Split, SplitState
 from gosgd.gossip.methods.balanced_sync.state_transfer import transfer_state
@@ -124,7 +124,7 @@ class GradientSum:
             except GroupBrokenError as error:
                 self._membership.give_up_group(str(error))
 
-    def run(self, compute: Callable[[Group], None], report: Callable[[], Report]) -> None:
+    def run(self, compute: Callable[[QuorumGroup], None], report: Callable[[], Report]) -> None:
         """Replace the gradient of every parameter by that of all workers.
 
         Args:
@@ -138,7 +138,7 @@ class GradientSum:
             except GroupBrokenError as error:
                 self._membership.give_up_group(str(error))
 
-    def _attempt(self, compute: Callable[[Group], None], report: Callable[[], Report]) -> bool:
+    def _attempt(self, compute: Callable[[QuorumGroup], None], report: Callable[[], Report]) -> bool:
         if self._admits_now and self._membership.group is not None:
             raise GroupBrokenError("a worker joins")
         if self._membership.group is None and self._form_group() is Action.COMMIT:
@@ -147,12 +147,12 @@ class GradientSum:
         assert group is not None
         self._membership.check()
         compute(group)
-        began = time.perf_counter()
+        start_time = time.perf_counter()
         try:
             self._send(group)
             return self._commit(group, report())
         finally:
-            self.waited_s += time.perf_counter() - began
+            self.waited_s += time.perf_counter() - start_time
 
     @property
     def _admits_now(self) -> bool:
@@ -183,7 +183,7 @@ class GradientSum:
 
     # ---- send and commit
 
-    def _send(self, group: Group) -> None:
+    def _send(self, group: QuorumGroup) -> None:
         self.buckets.send_rest(group)
         change = self._state.change_of_buffers().mul_(self.samples)
         self._further_sums = [change, *(total.clone() for total in self.totals)]
@@ -194,7 +194,7 @@ class GradientSum:
         self.sent_bytes += all_reduce_bytes(self.buckets.nbytes + change.nbytes, group.size)
         self.commits.sum_arrived()
 
-    def _commit(self, group: Group, own: Report) -> bool:
+    def _commit(self, group: QuorumGroup, own: Report) -> bool:
         """Exchange the reports. Commit the sum and return True, unless they show that it has to be formed again."""
         own = own._replace(
             samples=self.samples,

@@ -72,7 +72,7 @@ class Peers(Protocol):
         """Publish this member's records for the connection, and return those of the others that have arrived."""
 
 
-class Group:
+class QuorumGroup:
     """The process group of one quorum. It is independent of torch.distributed's default group.
 
     Every wait looks at the other members meanwhile, and raises a `GroupBrokenError` if one of them is lost. Then the

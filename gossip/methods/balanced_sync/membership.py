@@ -24,14 +24,14 @@ import torch
 
 from gosgd.gossip.communication.membership.failure_detector import FailureDetector, Liveness
 from gosgd.gossip.communication.membership.job_view import JobView
-from gosgd.gossip.communication.membership.member import JobPhase, Member
+from gosgd.gossip.communication.membership.member import JobPhase, WorkerId
 from gosgd.gossip.communication.queue.first_weights import JobOverError
 from gosgd.gossip.communication.store.rendezvous import PATIENCE_S, listening_address
 from gosgd.gossip.communication.transports.base import Transport
 from gosgd.gossip.communication.transports.join_policy import JoinPolicy
 from gosgd.gossip.communication.transports.remote.host_joining import HostJoining
 from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
-from gosgd.gossip.methods.balanced_sync.group import ConnectError, Group, GroupBrokenError
+from gosgd.gossip.methods.balanced_sync.group import ConnectError, GroupBrokenError, QuorumGroup
 from gosgd.gossip.methods.balanced_sync.quorum import Agreement, Departure, Note, Quorum, Seat
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.runtime.lifecycle.startup import check_models
@@ -64,20 +64,20 @@ class _SignsByTransport:
     def add_beat(self) -> None:
         self._transport.status.add_beat()
 
-    def beat_of(self, member: Member) -> int:
+    def beat_of(self, member: WorkerId) -> int:
         return self._transport.status_of(member).beat
 
-    def has_ended(self, member: Member) -> bool:
+    def has_ended(self, member: WorkerId) -> bool:
         return self._transport.has_ended(member)
 
-    def is_local(self, member: Member) -> bool:
+    def is_local(self, member: WorkerId) -> bool:
         return self._transport.is_local(member)
 
 
 class _OthersByTransport:
     """The notes and the liveness of the other members; see `quorum.Others`."""
 
-    def __init__(self, transport: Transport, detector: FailureDetector[Member]) -> None:
+    def __init__(self, transport: Transport, detector: FailureDetector[WorkerId]) -> None:
         self._transport = transport
         self._parsed: dict[int, tuple[str, Note]] = {}
         self._detector = detector
@@ -92,7 +92,7 @@ class _OthersByTransport:
     def post(self, note: Note) -> None:
         self._transport.post_note(note.model_dump_json())
 
-    def notes(self) -> dict[Member, Note]:
+    def notes(self) -> dict[WorkerId, Note]:
         for member in self._transport.members():
             text = "" if member == self._transport.me else self._transport.note_of(member)
             if text and (member.rank not in self._parsed or self._parsed[member.rank][0] != text):
@@ -127,9 +127,9 @@ class Membership:
         self._detector.start_heartbeat(_BEAT_S, host)
         self._others = _OthersByTransport(transport, self._detector)
         self._waiting_since: float | None = None
-        self._failed_connections: Counter[tuple[Member, ...]] = Counter()
+        self._failed_connections: Counter[tuple[WorkerId, ...]] = Counter()
         self._was_confirmed = False
-        self.group: Group | None = None
+        self.group: QuorumGroup | None = None
 
     def appear(self, has_state: bool) -> None:
         """Show this member to the others. `has_state` says whether the training may continue from its state."""
@@ -144,14 +144,14 @@ class Membership:
         return quorum
 
     @property
-    def members(self) -> list[Member]:
+    def members(self) -> list[WorkerId]:
         """The members of the newest group that has trained, as far as this member knows."""
         confirmed = self._agreement.note.confirmed
         return confirmed.members if confirmed else [self._transport.me]
 
     # ---- forming a group
 
-    def form_group(self, interrupted: Callable[[], bool], steps: int = 0) -> Group:
+    def form_group(self, interrupted: Callable[[], bool], steps: int = 0) -> QuorumGroup:
         """Wait for a quorum, and connect to its members.
 
         Args:
@@ -164,13 +164,15 @@ class Membership:
             UserError: the members have different models, or cannot connect.
         """
         quorum = self._wait_for_quorum(interrupted, steps)
-        self.group = group = Group(quorum.members.index(self._transport.me), len(quorum.seats), self, self._timeout_s)
-        began = time.monotonic()
+        self.group = group = QuorumGroup(
+            quorum.members.index(self._transport.me), len(quorum.seats), self, self._timeout_s
+        )
+        start_time = time.monotonic()
         try:
             group.connect(self._host, self._device)
         except GroupBrokenError as error:
             # A member that can never connect would keep the others from training for good.
-            has_waited = not self._was_confirmed and time.monotonic() - began > _WARN_S
+            has_waited = not self._was_confirmed and time.monotonic() - start_time > _WARN_S
             if has_waited or isinstance(error, ConnectError):
                 self._count_failed_connection(quorum, str(error))
             raise
@@ -194,15 +196,15 @@ class Membership:
 
     def _wait_for_quorum(self, interrupted: Callable[[], bool], steps: int) -> Quorum:
         agreement, me = self._agreement, self._transport.me
-        began = warned = wished = time.monotonic()
-        waiting_since = self._waiting_since or began
+        start_time = warned = wished = time.monotonic()
+        waiting_since = self._waiting_since or start_time
         self._waiting_since = None
         while True:
             now = time.monotonic()
             self.joining.check_membership()
             if not self._was_confirmed:  # the newcomer is refused, not the job
                 check_models(self._transport)
-            obstacle = self._founders_missing(now - began) or self._job_is_ending(steps)
+            obstacle = self._founders_missing(now - start_time) or self._job_is_ending(steps)
             if not obstacle:
                 wish = agreement.note.wish
                 if quorum := agreement.poll(patient=now - waiting_since < self._timeout_s):
@@ -213,21 +215,24 @@ class Membership:
                 elif now - wished > self._detector.silence_s:
                     agreement.pass_over_dissenter()
                     wished = now
-            if interrupted() and (now - began > _STOP_S or not self._was_confirmed):
+            if interrupted() and (now - start_time > _STOP_S or not self._was_confirmed):
                 raise StoppedError(
                     f"worker {me.rank} was stopped while it waited for {obstacle or 'a process group to form'}"
                 )
-            if now - began > _NO_WEIGHTS_S and not self._anybody_has_state():
+            if now - start_time > _NO_WEIGHTS_S and not self._anybody_has_state():
                 raise UserError(
                     "cannot join the job: there is no reachable worker to copy the weights from; if all hosts have"
                     " failed, resume the job from the run directory of any one host"
                 )
-            if now - warned > max(_WARN_S, (warned - began) / 2):
+            if now - warned > max(_WARN_S, (warned - start_time) / 2):
                 warned = now
                 _log.warning(
-                    "worker %d: has waited %.0f s for %s", me.rank, now - began, obstacle or "a process group to form"
+                    "worker %d: has waited %.0f s for %s",
+                    me.rank,
+                    now - start_time,
+                    obstacle or "a process group to form",
                 )
-            time.sleep(_POLL_S if now - began < 1 else _IDLE_POLL_S)
+            time.sleep(_POLL_S if now - start_time < 1 else _IDLE_POLL_S)
 
     def _founders_missing(self, waited_s: float) -> str:
         """Keep the first founder from training alone while the others start."""

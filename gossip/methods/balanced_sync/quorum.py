@@ -18,7 +18,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 from pydantic import BaseModel, ConfigDict
 
 from gosgd.gossip.communication.membership.failure_detector import Liveness
-from gosgd.gossip.communication.membership.member import Member
+from gosgd.gossip.communication.membership.member import WorkerId
 
 Voter = TypeVar("Voter")
 
@@ -31,7 +31,7 @@ class Seat(NamedTuple):
         address: at which other hosts test whether it lives; None in a job on one host.
     """
 
-    member: Member
+    member: WorkerId
     attempt: int
     address: tuple[str, int] | None = None
 
@@ -43,7 +43,7 @@ class Quorum(NamedTuple):
     seats: tuple[Seat, ...]
 
     @property
-    def members(self) -> list[Member]:
+    def members(self) -> list[WorkerId]:
         return [seat.member for seat in self.seats]
 
 
@@ -77,7 +77,7 @@ class Note(BaseModel):
     has_state: bool = False
     wish: Quorum | None = None
     entered: bool = False
-    awaits: tuple[Member, ...] = ()
+    awaits: tuple[WorkerId, ...] = ()
     confirmed: Quorum | None = None
     unconfirmed: tuple[Quorum, ...] = ()
     records: tuple[tuple[str, str], ...] = ()
@@ -95,7 +95,7 @@ class Others(Protocol):
     def post(self, note: Note) -> None:
         """Replace the note of this member."""
 
-    def notes(self) -> Mapping[Member, Note]:
+    def notes(self) -> Mapping[WorkerId, Note]:
         """Return the newest known note of each other member, also of those that have ended."""
 
     def liveness(self, seat: Seat) -> Liveness:
@@ -112,8 +112,8 @@ class Agreement:
 
     def __init__(self, others: Others, seat: Seat, has_state: bool) -> None:
         self._others = others
-        self._me = seat.member
-        self._passed_over: set[Member] = set()
+        self._worker_id = seat.member
+        self._passed_over: set[WorkerId] = set()
         self.obstacle = ""
         self.note = Note(seat=seat, has_state=has_state)
         # A restarted member must not forget that other hosts may be training.
@@ -141,7 +141,7 @@ class Agreement:
             self._passed_over.clear()
             self.change(entered=True, unconfirmed=(*self.note.unconfirmed, wish))
             return wish
-        self._wish({**notes, self._me: self.note}, patient)
+        self._wish({**notes, self._worker_id: self.note}, patient)
         return None
 
     def pass_over_dissenter(self) -> None:
@@ -154,11 +154,11 @@ class Agreement:
         earlier = self.note.confirmed.members if self.note.confirmed else []
         self._passed_over.add(max(dissenters, key=lambda member: (member not in earlier, member)))
 
-    def _dissenters(self, wish: Quorum, notes: Mapping[Member, Note]) -> list[Member]:
-        others = [member for member in wish.members if member != self._me]
+    def _dissenters(self, wish: Quorum, notes: Mapping[WorkerId, Note]) -> list[WorkerId]:
+        others = [member for member in wish.members if member != self._worker_id]
         return [member for member in others if member not in notes or notes[member].wish != wish]
 
-    def _wish(self, notes: Mapping[Member, Note], patient: bool) -> None:
+    def _wish(self, notes: Mapping[WorkerId, Note], patient: bool) -> None:
         confirmed, unconfirmed = self._known_quorums(notes)
         earlier = [confirmed, *unconfirmed] if confirmed else [*unconfirmed]
         voters = {seat.member: seat for quorum in earlier for seat in quorum.seats}
@@ -188,7 +188,7 @@ class Agreement:
         return note.seeks or (note.wish is not None and note.wish == self.note.wish)
 
     def _liveness(self, seat: Seat, note: Note | None) -> Liveness:
-        if seat.member == self._me:
+        if seat.member == self._worker_id:
             return Liveness.RESPONDS
         if note is not None and note.departure is not None:
             return Liveness.ENDED
@@ -196,7 +196,7 @@ class Agreement:
         passed_over = liveness is Liveness.RESPONDS and seat.member in self._passed_over
         return Liveness.UNREACHABLE if passed_over else liveness
 
-    def _known_quorums(self, notes: Mapping[Member, Note]) -> tuple[Quorum | None, tuple[Quorum, ...]]:
+    def _known_quorums(self, notes: Mapping[WorkerId, Note]) -> tuple[Quorum | None, tuple[Quorum, ...]]:
         """Return the newest confirmed quorum, and those that were entered later, except for the present wish."""
         every = [self.note, *notes.values()]
         confirmed = max((note.confirmed for note in every if note.confirmed), default=None)
@@ -215,7 +215,7 @@ class Agreement:
         assert quorum is not None and self.note.entered
         notes = self._others.notes()
         for seat in quorum.seats:
-            if seat.member == self._me:
+            if seat.member == self._worker_id:
                 continue
             note = notes.get(seat.member)
             liveness = self._liveness(seat, note)
@@ -267,6 +267,6 @@ def may_succeed(
     return 2 * votes > len(voters) or (2 * votes == len(voters) and voters[0] in candidates)
 
 
-def _describe(members: Collection[Member]) -> str:
+def _describe(members: Collection[WorkerId]) -> str:
     ranks = ", ".join(str(member.rank) for member in members)
     return f"workers {ranks}" if len(members) > 1 else f"worker {ranks}"

@@ -7,13 +7,13 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from gosgd.gossip.methods.balanced_sync.group import Group
+from gosgd.gossip.methods.balanced_sync.group import QuorumGroup
 from gosgd.gossip.weights.state_tree import from_tree, to_tree
 
 _PIECE_BYTES = 32 << 20
 
 
-def transfer_state(group: Group, source: int, state: Any, receives: bool) -> Any:
+def transfer_state(group: QuorumGroup, source: int, state: Any, receives: bool) -> Any:
     """Broadcast nested state. All members call this.
 
     A receiver collects the tensors in host memory, so that its own state stays whole if the source dies meanwhile.

@@ -17,7 +17,7 @@ from typing import Generic, Protocol, TypeVar
 import torch
 from torch import Tensor, nn
 
-from gosgd.gossip.communication.membership.member import Member, State
+from gosgd.gossip.communication.membership.member import State, WorkerId
 from gosgd.gossip.communication.membership.status import OwnStatus
 from gosgd.gossip.runtime.added_tensor_search import AddedTensorSearch
 from gosgd.gossip.runtime.job import Job
@@ -45,7 +45,7 @@ OpenGroup = Callable[[nn.Module, Job, bool], E]
 """Opens the exchange of a module in a job. The flag is true for the worker that has announced the group."""
 
 
-class Group(Generic[E]):
+class TensorGroup(Generic[E]):
     """Added tensors that are exchanged together. The tensors of the script share the memory of its placeholders.
 
     Args:
@@ -118,7 +118,7 @@ class AddedTensorGroups(AddedTensorSearch, Generic[E]):
     def __init__(
         self,
         job: Job,
-        me: Member,
+        me: WorkerId,
         tensors: AddedTensors,
         device: torch.device,
         open_group: OpenGroup[E],
@@ -126,10 +126,10 @@ class AddedTensorGroups(AddedTensorSearch, Generic[E]):
     ) -> None:
         super().__init__(job, tensors)
         self._show = show
-        self._me = me
+        self._worker_id = me
         self._device = device
         self._open_group = open_group
-        self.groups: list[Group[E]] = []
+        self.groups: list[TensorGroup[E]] = []
 
     @property
     def exchanges(self) -> list[E]:
@@ -140,9 +140,9 @@ class AddedTensorGroups(AddedTensorSearch, Generic[E]):
         """Return the tensors of all groups, for a checkpoint."""
         return {name: tensor.data for group in self.groups for name, tensor in group.placeholders.items()}
 
-    def after_step(self, steps_made: int) -> None:
+    def after_step(self, process_steps: int) -> None:
         """Search for added tensors if it is due, and make a step in the exchange of each group."""
-        super().after_step(steps_made)
+        super().after_step(process_steps)
         for group in self.groups:
             group.restore_views()
             group.exchange.step()
@@ -178,7 +178,7 @@ class AddedTensorGroups(AddedTensorSearch, Generic[E]):
             else:
                 self._warn(added)
         if layout:
-            proposal = json.dumps({"announcer": self._me, "layout": layout})
+            proposal = json.dumps({"announcer": self._worker_id, "layout": layout})
             write_text_in_job(self._announcement(), proposal, replace=False)
         return bool(layout)
 
@@ -188,14 +188,14 @@ class AddedTensorGroups(AddedTensorSearch, Generic[E]):
     def _join(self, present: dict[str, AddedTensor]) -> None:
         announcement = json.loads(self._announcement().read_text())
         directory = self._job.directory.of_shard(_FIRST_DIRECTORY + len(self.groups))
-        group: Group[E] = Group(announcement["layout"], present, self._device)
+        group: TensorGroup[E] = TensorGroup(announcement["layout"], present, self._device)
         # The exchange of the vector removes the directory.
         job = replace(self._job, directory=directory, supervised=True)
-        announced = Member(*announcement["announcer"]) == self._me
+        announced = WorkerId(*announcement["announcer"]) == self._worker_id
         group.open(self._open_group, job, announced)
         self.groups.append(group)
         first, *others = group.placeholders
-        _log.info("worker %d: also exchanges %r and %d more tensors", self._me.rank, first, len(others))
+        _log.info("worker %d: also exchanges %r and %d more tensors", self._worker_id.rank, first, len(others))
         if announced:
             self._report([present[name] for name in group.placeholders])
 
@@ -217,7 +217,7 @@ class AddedTensorGroups(AddedTensorSearch, Generic[E]):
             _log.warning(
                 "worker %d: this worker lacks %r and %d more tensors that other workers have trained; create these"
                 " tensors on every worker",
-                self._me.rank,
+                self._worker_id.rank,
                 names[0],
                 len(names) - 1,
             )

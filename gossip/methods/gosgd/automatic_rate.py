@@ -144,7 +144,7 @@ class AutomaticRate:
 
     def _count(self) -> _Counts:
         counters = self._queue.counters
-        return _Counts(self._queue.status.steps_made, counters.sent, counters.skipped)
+        return _Counts(self._queue.status.process_steps, counters.sent, counters.skipped)
 
     def _possible_on_device(self) -> float:
         """Return the recent rate if a GPU has skipped many pushes because earlier ones were still on their way."""

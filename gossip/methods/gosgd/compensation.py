@@ -21,7 +21,7 @@ import zlib
 from dataclasses import dataclass
 
 from gosgd.gossip.communication.membership.control_block import MASK
-from gosgd.gossip.communication.membership.member import Member, State
+from gosgd.gossip.communication.membership.member import State, WorkerId
 from gosgd.gossip.communication.queue.message import Peer
 from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 
@@ -68,8 +68,8 @@ class Compensation:
         self._equal_share: float | None = None
         self._own_weight = 0.0
         self._updates = 0
-        self._readings: dict[Member, _Reading] = {}
-        self._counted: list[Member] = []
+        self._readings: dict[WorkerId, _Reading] = {}
+        self._counted: list[WorkerId] = []
         self._checksum = 0  # of `_counted`
         self._job_step = 0.0
         self._recent_steps = 0.0
@@ -103,7 +103,7 @@ class Compensation:
         self._recent_weight *= _MEMORY
         readings = {}
         for member, status in statuses.items():
-            steps, weight = status.steps_made, status.update_weight
+            steps, weight = status.process_steps, status.update_weight
             last = readings[member] = self._readings.get(member) or _Reading(steps, weight, self._job_step, now)
             if steps != last.steps or weight != last.weight:
                 last.changed_at_step, last.changed_at = self._job_step, now

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from gosgd.gossip.analysis.simulator import Settings, Simulation, Turn
+from gosgd.gossip.analysis.simulator import ConsensusSimConfig, Simulation, Turn
 from gosgd.gossip.communication.queue.mass import TOTAL, merge_weight, share_out, split
 from gosgd.gossip.communication_matrices import Merge
 from gosgd.gossip.methods.gosgd.adaptive_peers import AdaptiveRule, PeerState
@@ -58,7 +58,9 @@ class GossipSimulation(Simulation):
         inbox: messages that are not merged yet, by repeat and receiver, oldest first.
     """
 
-    def __init__(self, rho: float, settings: Settings, choose: Chooser = uniform, proportional: bool = False) -> None:
+    def __init__(
+        self, rho: float, settings: ConsensusSimConfig, choose: Chooser = uniform, proportional: bool = False
+    ) -> None:
         super().__init__([], settings)
         self._rho, self._choose, self._most = rho, choose, most_pushes(rho, choose, settings.workers - 1)
         every = settings.repeats, settings.workers
@@ -145,7 +147,7 @@ class GossipSimulation(Simulation):
 class AdaptiveGossipSimulation(GossipSimulation):
     """Each worker chooses times and receivers of its messages by comparing all others, O(M) per step."""
 
-    def __init__(self, rho: float, settings: Settings) -> None:
+    def __init__(self, rho: float, settings: ConsensusSimConfig) -> None:
         super().__init__(rho, settings)
         workers = range(settings.workers)
         self._schedules = [[AdaptiveRule(rho, self.peers) for _ in workers] for _ in range(settings.repeats)]

@@ -11,7 +11,7 @@ from typing import Any
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from gosgd.gossip.communication.membership.member import Finish, State
+from gosgd.gossip.communication.membership.member import State, StopReason
 from gosgd.gossip.communication.transports.base import Transport
 from gosgd.gossip.communication.transports.cuda_ipc import ipc_of
 from gosgd.gossip.communication.transports.remote.final_model_sharing import FinalModelSharing
@@ -106,10 +106,10 @@ class GoSGD(RuleGossip):
             self.flat.check()
             if closure_in(args, kwargs) is None:  # otherwise the GPU has no further work yet
                 self._copier.backend.wait_for_last_step()
-            began = time.perf_counter()
+            start_time = time.perf_counter()
             self._pushes.merge_before_update()
             if self._automatic is not None:
-                self._automatic.meter.add_exchange(time.perf_counter() - began)
+                self._automatic.meter.add_exchange(time.perf_counter() - start_time)
 
     def step(self) -> None:
         """Push if it is time for it, then merge the received messages."""
@@ -207,7 +207,7 @@ class GoSGD(RuleGossip):
 
     def _leave(self, timeout_s: float) -> bool:
         self._follow_groups()
-        if self._final_model is not None and self.status.finish == Finish.ALL_STEPS_DONE:
+        if self._final_model is not None and self.status.finish == StopReason.ALL_STEPS_DONE:
             self._final_model.request()
         last = super()._leave(timeout_s)
         if self._final_model is not None:  # every host of an elastic job ends with the consensus

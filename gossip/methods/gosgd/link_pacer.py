@@ -14,7 +14,7 @@ from __future__ import annotations
 import math
 import random
 
-from gosgd.gossip.communication.membership.member import Member
+from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.communication.queue.message import Peer
 from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 
@@ -42,8 +42,8 @@ class LinkPacer:
         self._message_bytes = message_bytes
         self._processes = processes
         self._generator = generator
-        self._sent_at: dict[Member, float] = {}  # without the wait for the end of a step
-        self._left_at: dict[Member, float] = {}
+        self._sent_at: dict[WorkerId, float] = {}  # without the wait for the end of a step
+        self._left_at: dict[WorkerId, float] = {}
 
     def is_remote(self, peer: Peer) -> bool:
         """Return whether a peer is on another host."""

@@ -8,10 +8,10 @@ from typing import Annotated, Any, ClassVar, Literal
 import torch
 from pydantic import AfterValidator, Field
 
-from gosgd.gossip.analysis.simulator import Settings, Simulation
+from gosgd.gossip.analysis.simulator import ConsensusSimConfig, Simulation
 from gosgd.gossip.communication.membership.member import MAX_BLOCKS
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
-from gosgd.gossip.communication_matrices import Merge, Schedule, WithPeer
+from gosgd.gossip.communication_matrices import Merge, PeerMixing, Schedule
 from gosgd.gossip.methods.gosgd.automatic_rate import AUTO, FIRST_RHO
 from gosgd.gossip.methods.gosgd.consensus_simulation import AdaptiveGossipSimulation, GossipSimulation
 from gosgd.gossip.methods.gosgd.peer_selection import ADAPTIVE, UNIFORM, Chooser, check_peers, chooser
@@ -190,10 +190,10 @@ class GoSGDConfig(MethodConfig):
         rate = min(self.first_rho, workers - 1)
         parts = max(1, math.ceil(rate)) + 2
         event = f"a message from worker 1 to worker 2 at equal masses, a = 1/{parts}"
-        rule = WithPeer(event, lambda sender, receiver: Merge(receiver, sender, 1 / parts), rate, exact=False)
+        rule = PeerMixing(event, lambda sender, receiver: Merge(receiver, sender, 1 / parts), rate, exact=False)
         return [rule] if workers > 1 else []
 
-    def simulation(self, settings: Settings) -> Simulation:
+    def simulation(self, settings: ConsensusSimConfig) -> Simulation:
         """Return a simulation that includes the masses of workers and messages."""
         if self.peers == ADAPTIVE:
             return AdaptiveGossipSimulation(self.first_rho, settings)

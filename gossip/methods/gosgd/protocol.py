@@ -19,8 +19,8 @@ from functools import partial
 from typing import NamedTuple
 
 from gosgd.gossip.communication.membership import control_block
-from gosgd.gossip.communication.membership.mailboxes import Announcement, Details, LaneReader, LaneWriter
-from gosgd.gossip.communication.membership.member import Member, State
+from gosgd.gossip.communication.membership.mailboxes import Announcement, Details, MailboxReader, MailboxWriter
+from gosgd.gossip.communication.membership.member import State, WorkerId
 from gosgd.gossip.communication.membership.memory_fence import load as load_fence
 from gosgd.gossip.communication.membership.open_file_limit import limit_reached
 from gosgd.gossip.communication.queue.completion_queue import CompletionQueue
@@ -36,7 +36,7 @@ _MAX_STEP = 1 << 48
 _ACTIVE = int(State.ACTIVE)  # a look-up in an Enum takes longer than reading a peer's state
 
 
-class _Place(NamedTuple):
+class _SlotRef(NamedTuple):
     """Where a new message lies.
 
     Attributes:
@@ -91,19 +91,19 @@ class MessageQueue(Peers[Peer]):
         self.approve = approve
         self.counters = Counters()
         blocks = transport.blocks
-        self._writer = LaneWriter(transport.words, self._lanes)
+        self._writer = MailboxWriter(transport.words, self._mailboxes)
         self._fence = load_fence()
         self._completions = CompletionQueue(blocking=transport.clock.simulated)
         # For each block, the index of the word in which a peer announces a message to this worker.
         self._inboxes = [
-            (block, control_block.announcement(self._lanes.of(transport.me.rank, block))) for block in range(blocks)
+            (block, control_block.announcement(self._mailboxes.of(transport.me.rank, block))) for block in range(blocks)
         ]
         self._undiscarded = transport.ended_predecessors()
         # Running totals, by lane.
-        self._sequence = [0] * self._lanes.total
-        self._sent = [0] * self._lanes.total
-        self._received = [0] * self._lanes.total
-        self._receipts = [0] * self._lanes.total
+        self._sequence = [0] * self._mailboxes.total
+        self._sent = [0] * self._mailboxes.total
+        self._received = [0] * self._mailboxes.total
+        self._receipts = [0] * self._mailboxes.total
         each, rest = divmod(self.mass, blocks)
         self.masses = [each + 1 if block < rest else each for block in range(blocks)]
         self.status.set_held_mass(self.masses[0])
@@ -113,8 +113,8 @@ class MessageQueue(Peers[Peer]):
         self.mass += shares
         self.status.set_held_mass(self.masses[0])
 
-    def _lanes_of(self, member: Member) -> LaneReader:
-        return LaneReader(self.transport.open(member), self._lanes)
+    def _lanes_of(self, member: WorkerId) -> MailboxReader:
+        return MailboxReader(self.transport.open(member), self._mailboxes)
 
     # ---- peers
 
@@ -142,11 +142,11 @@ class MessageQueue(Peers[Peer]):
             announcement = self._lanes_of(sender).announcement(peer.member.rank, block)
             if not announcement.outstanding or announcement.generation != peer.member.generation:
                 continue
-            if peer.state() == State.JOINING and not peer.status.steps_made:
+            if peer.state() == State.JOINING and not peer.status.process_steps:
                 return True
             # Acknowledgements between workers of different hosts are unknown here.
             known = self.transport.same_host(sender, peer.member)
-            if known and not peer.lanes.has_acknowledged(sender, block, announcement.sequence):
+            if known and not peer.mailboxes.has_acknowledged(sender, block, announcement.sequence):
                 return True
         return block in peer.pending
 
@@ -181,9 +181,9 @@ class MessageQueue(Peers[Peer]):
             self.counters.skipped_no_slot += counted
             return False
         assert shares <= self.masses[block]
-        lane = self._lanes.of(peer.member.rank, block)
-        self._sequence[lane] += 1
-        message_id = MessageId(self.transport.me, peer.member, self._sequence[lane], block)
+        mailbox = self._mailboxes.of(peer.member.rank, block)
+        self._sequence[mailbox] += 1
+        message_id = MessageId(self.transport.me, peer.member, self._sequence[mailbox], block)
         slot = None if place.filled else self.transport.slot(self.transport.me, place.location)
         event = self.write(slot, message_id)
         message = PendingSend(message_id, place.slot, place.location, shares, step)
@@ -195,12 +195,12 @@ class MessageQueue(Peers[Peer]):
         self._completions.add(event, partial(self._announce, peer, message))
         return block in peer.pending
 
-    def _place(self, peer: Peer, step: int, block: int, copies: Copies, exact: bool) -> _Place | None:
+    def _place(self, peer: Peer, step: int, block: int, copies: Copies, exact: bool) -> _SlotRef | None:
         """Find the slot for a message. If all are occupied, the message is skipped, and a slot may be added."""
         exact = peer.state() == State.JOINING or exact
         copy = copies.get(block)
         if copy is not None and self._location(copy.slot, exact, peer, block) == copy.location:
-            return _Place(copy.slot, copy.location, filled=True)
+            return _SlotRef(copy.slot, copy.location, filled=True)
         unread = [message for other in self.peers if other.pending for message in other.pending.values()]
         occupied = {message.slot for message in [*unread, *copies.values()]}
         slot = next((slot for slot in range(self.transport.slots()) if slot not in occupied), None)
@@ -209,7 +209,7 @@ class MessageQueue(Peers[Peer]):
                 self.transport.grow()
             return None
         location = self._location(slot, exact, peer, block)
-        return None if location is None else _Place(slot, location, filled=False)
+        return None if location is None else _SlotRef(slot, location, filled=False)
 
     def _may_add_slot(self, unread: list[PendingSend], step: int) -> bool:
         if self.status.state == State.LEAVING:  # a leaving worker makes no steps to wait for
@@ -228,32 +228,32 @@ class MessageQueue(Peers[Peer]):
 
     def _announce(self, peer: Peer, message: PendingSend) -> None:
         _, receiver, sequence, block = message.id
-        lane = self._lanes.of(receiver.rank, block)
+        mailbox = self._mailboxes.of(receiver.rank, block)
         if self.approve is not None and not self.approve(message.id):
             # No control word knows of the message yet, and no later one is in its lane.
             del peer.pending[block]
-            self._sequence[lane] -= 1
+            self._sequence[mailbox] -= 1
             self._add_mass(block, message.shares)
             peer.net_sent -= message.shares
             if block == 0:
                 self.counters.sent -= 1
             return
-        self._sent[lane] += message.shares
+        self._sent[mailbox] += message.shares
         details = Details(message.shares, message.step, message.location)
-        self._writer.announce(receiver, block, sequence, details, self._sent[lane])
+        self._writer.announce(receiver, block, sequence, details, self._sent[mailbox])
         transport = self.transport
         if transport.clock.simulated:
             nbytes = transport.slot(transport.me, message.location).nbytes
             transport.clock.send(self._lane_name(transport.me, receiver, block), receiver.rank, nbytes)
 
-    def _lane_name(self, sender: Member, receiver: Member, block: int) -> str:
+    def _lane_name(self, sender: WorkerId, receiver: WorkerId, block: int) -> str:
         """Identify a message for the clock. Groups of added tensors have their own directories and the same clock."""
         return f"{self.transport.directory.path.name} {sender.rank} {receiver.rank} {block}"
 
     def _release(self, peer: Peer) -> None:
         """Free the slots of the messages that a peer has acknowledged."""
         for block, message in [*peer.pending.items()]:
-            if peer.lanes.has_acknowledged(self.transport.me, block, message.id.sequence):
+            if peer.mailboxes.has_acknowledged(self.transport.me, block, message.id.sequence):
                 del peer.pending[block]
 
     # ---- receiving
@@ -300,7 +300,7 @@ class MessageQueue(Peers[Peer]):
         if announcement.taken_back or announcement.generation != me.generation:
             return 0
         self._fence()
-        details = peer.lanes.details(me.rank, block, announcement.sequence)
+        details = peer.mailboxes.details(me.rank, block, announcement.sequence)
         slot = None
         try:
             self._check(details)
@@ -360,10 +360,10 @@ class MessageQueue(Peers[Peer]):
 
     def _acknowledge(self, message_id: MessageId, shares: int) -> None:
         sender, _, sequence, block = message_id
-        lane = self._lanes.of(sender.rank, block)
-        self._received[lane] += shares
-        self._receipts[lane] += 1
-        self._writer.acknowledge(sender, block, sequence, self._received[lane], self._receipts[lane])
+        mailbox = self._mailboxes.of(sender.rank, block)
+        self._received[mailbox] += shares
+        self._receipts[mailbox] += 1
+        self._writer.acknowledge(sender, block, sequence, self._received[mailbox], self._receipts[mailbox])
 
     def finish(self) -> None:
         """Wait until the GPU has completed all copies and merges, and update the control words."""
@@ -379,7 +379,7 @@ class MessageQueue(Peers[Peer]):
 
     # ---- workers that have ended
 
-    def remove_dead(self) -> list[Member]:
+    def remove_dead(self) -> list[WorkerId]:
         """Remove peers that left or are proven dead, after reading their last message and taking back an unread one.
 
         A returned message is merged like any other, because its mass belongs to the weights in it. If a peer is gone,
@@ -423,7 +423,7 @@ class MessageQueue(Peers[Peer]):
 
     def _withdraw(self, message: PendingSend) -> None:
         _, receiver, sequence, block = message.id
-        self._sent[self._lanes.of(receiver.rank, block)] -= message.shares
+        self._sent[self._mailboxes.of(receiver.rank, block)] -= message.shares
         self._writer.take_back(receiver, block, sequence)
 
     def _give_up(self, message: PendingSend) -> None:
@@ -433,12 +433,12 @@ class MessageQueue(Peers[Peer]):
         if block == 0:
             self.counters.given_up += 1
 
-    def _discard(self, member: Member) -> bool:
+    def _discard(self, member: WorkerId) -> bool:
         """Free the slots of an ended worker, unless they hold an unread message to a living one. Return if they are."""
-        lanes = self._lanes_of(member)
-        for rank, block in lanes.announced():
-            announcement = lanes.announcement(rank, block)
-            receiver = Member(rank, announcement.generation)
+        mailboxes = self._lanes_of(member)
+        for rank, block in mailboxes.announced():
+            announcement = mailboxes.announcement(rank, block)
+            receiver = WorkerId(rank, announcement.generation)
             if not announcement.outstanding or not self.transport.same_host(member, receiver):
                 continue
             if receiver != self.transport.me and self._ended(receiver):

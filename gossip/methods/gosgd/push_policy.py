@@ -9,8 +9,8 @@ from abc import ABC, abstractmethod
 from operator import itemgetter
 
 from gosgd.gossip.communication.clock import WALL_CLOCK, Clock
-from gosgd.gossip.communication.membership.member import Member
-from gosgd.gossip.communication.membership.status import MemberStatus, total_steps_and_mass
+from gosgd.gossip.communication.membership.member import WorkerId
+from gosgd.gossip.communication.membership.status import WorkerStatus, total_steps_and_mass
 from gosgd.gossip.communication.queue.mass import split
 from gosgd.gossip.communication.queue.message import Copies, Peer
 from gosgd.gossip.methods.gosgd.adaptive_peers import AdaptiveRule, PeerState
@@ -96,7 +96,7 @@ class PushPolicy(ABC):
         """Merge the messages that have arrived since the last step."""
         self._queue.poll()
 
-    def merged(self, weight: float, sender: Member) -> None:  # noqa: B027 (most policies do not depend on it)
+    def merged(self, weight: float, sender: WorkerId) -> None:  # noqa: B027 (most policies do not depend on it)
         """Take note that a message was merged with `weight`."""
 
     def push(self, peer: Peer, step: int, parts: int = 2, copies: Copies | None = None) -> bool:
@@ -223,7 +223,7 @@ class ProportionalPushes(RandomPushes):
         peers = queue.reachable_statuses()
         steps, mass = total_steps_and_mass(peers)
         own = queue.masses[0]
-        steps += queue.status.steps_made + coming
+        steps += queue.status.process_steps + coming
         mass += own
         # The sum of steps falls when a peer is removed or out of reach, and jumps when one with steps is added.
         made = max(0, steps - self._counted) if self._counted else len(peers) + 1
@@ -257,7 +257,7 @@ class AdaptivePushes(PushPolicy):
                     rule.sent(gain)
                 return
 
-    def merged(self, weight: float, sender: Member) -> None:
+    def merged(self, weight: float, sender: WorkerId) -> None:
         """Update this worker's distance from the mean."""
         self._rule.merged(weight, self._queue.transport.status_of(sender).drift)
         self._publish()
@@ -266,5 +266,5 @@ class AdaptivePushes(PushPolicy):
         self._queue.status.set_drift(self._rule.drift)
 
 
-def _state_of(status: MemberStatus) -> PeerState:
+def _state_of(status: WorkerStatus) -> PeerState:
     return PeerState(status.held_mass, status.drift)

@@ -10,7 +10,7 @@ from typing import Any, Literal
 
 from torch import Event, Tensor
 
-from gosgd.gossip.communication.membership.member import Finish, Member, State
+from gosgd.gossip.communication.membership.member import State, StopReason, WorkerId
 from gosgd.gossip.communication.queue import first_weights
 from gosgd.gossip.communication.queue.copy_backends import TRANSIT_STEPS
 from gosgd.gossip.communication.queue.copying import WeightCopier
@@ -34,9 +34,9 @@ from gosgd.gossip.methods.gosgd.push_policy import (
     RandomPushes,
 )
 from gosgd.gossip.methods.peer_exchange import PeerExchange
-from gosgd.gossip.runtime.health.recovery import Replacement
-from gosgd.gossip.runtime.kinds.peers import Pushing
+from gosgd.gossip.runtime.health.recovery import RecoveryResult
 from gosgd.gossip.runtime.trace import message
+from gosgd.gossip.runtime.traits.peers import GossipTraits
 from gosgd.gossip.weights.divergence import Magnitude
 from gosgd.gossip.weights.sharded_replicas import Shard
 
@@ -47,7 +47,7 @@ class VectorGossip(PeerExchange):
     Options = GoSGDConfig
     options: GoSGDConfig
     queue: MessageQueue
-    kind = Pushing(has_mass=True, shards=True)
+    kind = GossipTraits(has_mass=True, shards=True)
 
     def _message_spec(self, slots: int) -> VectorSpec:
         spec = self._vector_spec(slots, WIRES[self.options.wire_dtype])
@@ -92,7 +92,7 @@ class VectorGossip(PeerExchange):
 
     def _on_this_host(self, rank: int) -> bool:
         """Return whether the worker with this rank runs on this host, or on this node of a simulated cluster."""
-        member = Member(rank, self.transport.generations()[rank] - 1)
+        member = WorkerId(rank, self.transport.generations()[rank] - 1)
         return self.transport.same_host(self.me, member) and self.job.clock.same_node(self.me.rank, rank)
 
     @property
@@ -149,7 +149,7 @@ class VectorGossip(PeerExchange):
         if self._runtime.guard.recovery.pending:
             return
         self._copier.backend.wait_for_last_step()
-        began = time.perf_counter()
+        start_time = time.perf_counter()
         self._compensation.count_update()
         self._pushes.mass_factor = self._compensation.mass_factor
         self._pushes.push_next(self.steps)
@@ -157,16 +157,16 @@ class VectorGossip(PeerExchange):
         receiving.poll(self.queue, self.steps)
         self._copier.backend.end_step()
         if self._automatic is not None:
-            self._adapt_rate(self._automatic, began)
+            self._adapt_rate(self._automatic, start_time)
 
-    def _replace_weights(self) -> Replacement:
+    def _replace_weights(self) -> RecoveryResult:
         """Wait for the weights of a peer, like a worker that joins."""
         # The processes of a sharded worker cannot make a step while some of them have bad weights.
         patience_s = first_weights.PATIENCE_S if self.job.shard is None else math.inf
         result = self._request.wait(self.steps, patience_s, self._interrupted)
-        if result is Replacement.IMPOSSIBLE and self.flat.nonfinite() is None:
+        if result is RecoveryResult.IMPOSSIBLE and self.flat.nonfinite() is None:
             self.status.begin_again()
-        self.flat.forget_gathered()
+        self.flat.reshard()
         return result
 
     def _adapt_rate(self, automatic: AutomaticRate, exchange_began: float) -> None:
@@ -243,7 +243,7 @@ class VectorGossip(PeerExchange):
         if message_id.block == 0:
             self._pushes.merged(weight, message_id.sender)
         self._record_message("merge", message_id, weight=weight)
-        if self.status.state == State.JOINING and not self._done:
+        if self.status.state == State.JOINING and not self._process_steps:
             self.steps = step
         self._copier.record_staleness(staleness)
         return event
@@ -314,7 +314,7 @@ class VectorGossip(PeerExchange):
         progress = None
         while (is_last := leaving.leave(self.queue, self.steps)) is None:
             present = self.queue.mass, sum(len(peer.pending) for peer in self.queue.peers)
-            if present != progress and self.status.finish == Finish.ALL_STEPS_DONE:
+            if present != progress and self.status.finish == StopReason.ALL_STEPS_DONE:
                 progress = present  # a slow link may need longer than `timeout_s` for all blocks
                 deadline = time.monotonic() + timeout_s
             if time.monotonic() > deadline:

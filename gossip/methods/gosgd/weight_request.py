@@ -10,7 +10,7 @@ from gosgd.gossip.communication.membership.member import State
 from gosgd.gossip.communication.queue import first_weights
 from gosgd.gossip.methods.gosgd import receiving
 from gosgd.gossip.methods.gosgd.protocol import MessageQueue
-from gosgd.gossip.runtime.health.recovery import Replacement
+from gosgd.gossip.runtime.health.recovery import RecoveryResult
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 
 _ALL_LOST_S = 1.0
@@ -25,11 +25,11 @@ class WeightRequest:
         self._flat = flat
         self._received: Tensor | None = None
 
-    def wait(self, step: int, patience_s: float, interrupted: Callable[[], bool]) -> Replacement:
+    def wait(self, step: int, patience_s: float, interrupted: Callable[[], bool]) -> RecoveryResult:
         """Wait until all blocks of the weights have arrived, or no peer has any. A later call continues the wait."""
         queue = self._queue
-        if not queue.status.steps_made:  # the peers would take it for a new worker, which has had its message
-            return Replacement.IMPOSSIBLE
+        if not queue.status.process_steps:  # the peers would take it for a new worker, which has had its message
+            return RecoveryResult.IMPOSSIBLE
         if queue.status.state == State.ACTIVE:
             queue.finish()
             queue.status.join_again()
@@ -37,18 +37,18 @@ class WeightRequest:
             self._flat.load(self._received)
             self._received = None
         clock = queue.transport.clock
-        began = clock.polling_time()
-        others_had_weights = began
+        start_time = clock.polling_time()
+        others_had_weights = start_time
         while True:
             receiving.poll(queue, step)
             if queue.status.state == State.ACTIVE:
-                return Replacement.DONE
+                return RecoveryResult.DONE
             now = clock.polling_time()
             if not first_weights.weights_are_lost(queue):
                 others_had_weights = now
             elif not queue.peers or now - others_had_weights > _ALL_LOST_S:
-                return Replacement.IMPOSSIBLE
-            if interrupted() or others_had_weights - began > patience_s:
+                return RecoveryResult.IMPOSSIBLE
+            if interrupted() or others_had_weights - start_time > patience_s:
                 self._received = self._flat.vector.to("cpu", copy=True)
-                return Replacement.PENDING
+                return RecoveryResult.PENDING
             clock.idle(0.001)

@@ -31,7 +31,7 @@ from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.methods.overlapping import Overlapping
 from gosgd.gossip.rules.execution.loading import NO_TRACE_OF_RULES
 from gosgd.gossip.rules.execution.runner import RuleRunner
-from gosgd.gossip.runtime.kinds.lockstep import Lockstep
+from gosgd.gossip.runtime.traits.lockstep import LockstepTraits
 from gosgd.gossip.schedules import mixing
 from gosgd.gossip.schedules.agreement import Agreement
 from gosgd.gossip.schedules.delayed_mixing import PendingTransfer
@@ -52,7 +52,7 @@ class MatrixExchange(Overlapping):
     """
 
     Options: ClassVar[type[MethodConfig]] = MatrixConfig
-    kind = Lockstep(replicates=True)
+    kind = LockstepTraits(replicates=True)
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)

@@ -22,7 +22,7 @@ from pydantic import (
 )
 from typing_extensions import Self
 
-from gosgd.gossip.communication_matrices import Matrix, Mix, Schedule, Together, matrix_at
+from gosgd.gossip.communication_matrices import Matrix, Mix, Schedule, SyncMixing, matrix_at
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.methods.overlapping import check_overlap
 from gosgd.gossip.periods import MOST_MOVES, ScheduleEndedError
@@ -255,12 +255,12 @@ class MatrixConfig(MethodConfig):
         later = {key: getattr(self, key) for key in _LATER_OPTIONS if self._goes_to_function(key)}
         return sources.load(self.schedule, (self.model_extra or {}) | later, workers, self._seed)
 
-    def _rule(self, source: FixedMatrices | MatrixFunction) -> Together:
+    def _rule(self, source: FixedMatrices | MatrixFunction) -> SyncMixing:
         tau = Fraction(self.tau).limit_denominator(1000)
         period = int(tau * math.lcm(len(source.moves), tau.denominator)) if isinstance(source, FixedMatrices) else None
         event = "the first exchange of the schedule"
         delay = self.exchange_delay()
-        return Together(event, lambda step: source((step + 1) // tau - 1), 1 / tau, period=period, delay=delay)
+        return SyncMixing(event, lambda step: source((step + 1) // tau - 1), 1 / tau, period=period, delay=delay)
 
 
 def _is_repeatable(source: FixedMatrices | MatrixFunction) -> bool:

@@ -16,8 +16,8 @@ from gosgd.gossip.runtime.consensus.publishing import Publishing
 from gosgd.gossip.runtime.consensus.recent_consensus import PublicationSchedule, RecentConsensus
 from gosgd.gossip.runtime.health.weight_guard import WeightGuard
 from gosgd.gossip.runtime.job import Job
-from gosgd.gossip.runtime.kinds.base import Kind
 from gosgd.gossip.runtime.lifecycle.listener import Listener
+from gosgd.gossip.runtime.traits.base import MethodTraits
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.utils.errors import UserError
 
@@ -25,7 +25,7 @@ from gosgd.utils.errors import UserError
 class ConsensusSource(Protocol):
     """The part of `Exchange` that a reader uses."""
 
-    kind: ClassVar[Kind]
+    kind: ClassVar[MethodTraits]
     job: Job
     flat: FlatParameters
     status: OwnStatus

@@ -77,8 +77,8 @@ class PublicationSchedule:
         """Call `publish` if a publication is due."""
         if not self._on and (self._chosen or not self._requested()):
             return
-        began = time.monotonic()
-        affordable = self._job.hosts is None and began >= self._due_at
+        start_time = time.monotonic()
+        affordable = self._job.hosts is None and start_time >= self._due_at
         self._steps_to_skip -= 1
         if not affordable and self._steps_to_skip > 0:
             return
@@ -88,7 +88,7 @@ class PublicationSchedule:
             self._steps_to_skip = (self._due_step - step) // 8
             return
         publish()
-        self._due_at = began + _PAUSE * (time.monotonic() - began)
+        self._due_at = start_time + _PAUSE * (time.monotonic() - start_time)
         self._due_step = step + (step - oldest_usable(step)) // 2
 
     def _requested(self) -> bool:

@@ -12,7 +12,7 @@ from weakref import WeakSet
 import torch
 from torch.optim import SGD, Optimizer
 
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.weights.divergence import Divergence, DivergenceWatch
 from gosgd.utils.atomic_files import write_atomically
@@ -30,7 +30,7 @@ class DivergedError(ArithmeticError):
     """Training has diverged: a worker's weights are not finite, and it cannot recover from a peer."""
 
 
-class Replacement(Enum):
+class RecoveryResult(Enum):
     """Result of an attempt to replace diverged weights by good ones."""
 
     DONE = auto()
@@ -39,7 +39,7 @@ class Replacement(Enum):
     IMPOSSIBLE = auto()
 
 
-def reported_divergence(directory: JobDirectory) -> str | None:
+def reported_divergence(directory: ShmDirectory) -> str | None:
     """Return the text of the `DivergedError` of a worker on this host, or None if there was none."""
     try:
         return (directory.path / _REPORT).read_text()
@@ -58,7 +58,7 @@ class Recovery:
         count: recoveries so far.
     """
 
-    def __init__(self, job: Job, watch: DivergenceWatch, replace: Callable[[], Replacement] | None) -> None:
+    def __init__(self, job: Job, watch: DivergenceWatch, replace: Callable[[], RecoveryResult] | None) -> None:
         self._job = job
         self._watch = watch
         self._replace = replace
@@ -84,12 +84,12 @@ class Recovery:
             if self._divergence is None:
                 return True
             self._report(self._divergence, step)
-        result = Replacement.IMPOSSIBLE if self._replace is None else self._replace()
-        if result is Replacement.PENDING:
+        result = RecoveryResult.IMPOSSIBLE if self._replace is None else self._replace()
+        if result is RecoveryResult.PENDING:
             return False
         finite = self._divergence.finite
         self._divergence = None
-        if result is Replacement.DONE:
+        if result is RecoveryResult.DONE:
             self._resume(step)
         elif self._replace is None and not finite:
             raise self._error("this exchange method cannot replace the weights of a worker")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from gosgd.gossip.runtime.health.recovery import DivergedError, Recovery, Replacement
+from gosgd.gossip.runtime.health.recovery import DivergedError, Recovery, RecoveryResult
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.weights.divergence import DivergenceWatch
 from gosgd.gossip.weights.flat_parameters import FlatParameters
@@ -24,7 +24,7 @@ class WeightGuard:
         self,
         job: Job,
         flat: FlatParameters,
-        replace: Callable[[], Replacement] | None,
+        replace: Callable[[], RecoveryResult] | None,
         trains: Callable[[], bool],
         give_up: Callable[[], None],
     ) -> None:
@@ -34,9 +34,9 @@ class WeightGuard:
         self.watch = DivergenceWatch(flat, job.shard or Shard())
         self.recovery = Recovery(job, self.watch, replace)
 
-    def after_step(self, step: int, steps_made: int) -> None:
+    def after_step(self, step: int, process_steps: int) -> None:
         """Check the weights if the cheap look after a local step gives a reason to."""
-        if self.watch.after_step(steps_made) or self.recovery.pending:
+        if self.watch.after_step(process_steps) or self.recovery.pending:
             self.check(step)
 
     def check(self, step: int) -> bool:

@@ -15,7 +15,7 @@ from gosgd.gossip.communication.membership.host_members import words_bytes
 from gosgd.gossip.communication.membership.shm_directory import (
     SECOND_PREFIX,
     SHM_DIR,
-    JobDirectory,
+    ShmDirectory,
     enough_for,
     existing_root,
     no_room,
@@ -55,7 +55,7 @@ def _pages(size: int) -> int:
     return -(-size // _PAGE) * _PAGE
 
 
-def check_room(needed: int, job: JobDirectory | None) -> str | None:
+def check_room(needed: int, job: ShmDirectory | None) -> str | None:
     """Check that a new job, or further workers of `job`, will find `needed` bytes. Nothing is written.
 
     Returns:
@@ -72,7 +72,7 @@ def check_room(needed: int, job: JobDirectory | None) -> str | None:
     return _warning(where, _find_room(where, needed), needed)
 
 
-def make_room(needed: int, job: JobDirectory, required: bool = True) -> str | None:
+def make_room(needed: int, job: ShmDirectory, required: bool = True) -> str | None:
     """Choose the place for the tensors of a job, unless another process has chosen it.
 
     Args:

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from torch import Tensor
 
 from gosgd.gossip.communication.membership.job_view import JobView
-from gosgd.gossip.communication.membership.member import Member, State
+from gosgd.gossip.communication.membership.member import State, WorkerId
 from gosgd.gossip.communication.transports.base import Transport
 from gosgd.gossip.communication.transports.join_policy import JoinPolicy
 from gosgd.gossip.communication.transports.slot_storage import map_tensor
@@ -85,7 +85,7 @@ def _is_lowest_founder(transport: Transport, wait: bool) -> bool:
     view = JobView(transport, transport.directory)
     awaited = view.awaited_founders() if wait else []
     for rank in range(transport.me.rank):
-        founder = Member(rank, 0)
+        founder = WorkerId(rank, 0)
         if rank in awaited or (view.newest(rank) == founder and not view.dead(founder)):
             return False
     return True

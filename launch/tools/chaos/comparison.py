@@ -15,9 +15,9 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from gosgd.configs import Loaded
+from gosgd.configs import LoadedConfig
 from gosgd.gossip.methods import METHODS
-from gosgd.launch.errors import DONE, FAILED, RunFailedError, say
+from gosgd.launch.errors import DONE, FAILED, RunFailedError, print_message
 from gosgd.launch.jobs.load_config import method_kind_of, read
 from gosgd.launch.jobs.yaml_plan import YamlPlan, make_plan
 from gosgd.launch.output import complete_or_removed
@@ -27,7 +27,7 @@ from gosgd.launch.supervisor.supervisor import Supervisor
 from gosgd.launch.tools.chaos.fault_injector import FaultInjector
 from gosgd.launch.tools.chaos.fault_schedule import FaultRates
 from gosgd.launch.tools.chaos.results import JobRecord, figures, report
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.utils.errors import UserError
 
 _DISTURBED_SHARE = 0.9
@@ -41,24 +41,24 @@ def run(given: argparse.Namespace) -> int:
         return _run(given, fork_server)
 
 
-def _run(given: argparse.Namespace, fork_server: ForkServer) -> int:
-    loaded = read(given.config, given.overrides, given.workers)
-    _check(given, loaded)
-    folder = Path(given.out).expanduser() if given.out else Path("runs") / f"{loaded.config.name}-chaos"
+def _run(args: argparse.Namespace, fork_server: ForkServer) -> int:
+    loaded = read(args.config, args.overrides, args.workers)
+    _check(args, loaded)
+    folder = Path(args.out).expanduser() if args.out else Path("runs") / f"{loaded.config.name}-chaos"
     if folder.exists() and any(folder.iterdir()):
         raise UserError(f"--out: got {folder}, which is not empty; expected a new directory")
-    steps = _steps(loaded, given.duration, fork_server) if given.steps is None else given.steps
-    say(
+    steps = _steps(loaded, args.duration, fork_server) if args.steps is None else args.steps
+    print_message(
         f"running the job twice, first without faults and then with them; each run takes {steps:,} steps per worker"
-        f" (about {given.duration:.0f} s)"
+        f" (about {args.duration:.0f} s)"
     )
     names = {field.name for field in dataclasses.fields(FaultRates)}
-    rates = FaultRates(**{name: value for name, value in vars(given).items() if name in names})
-    schedule = rates.schedule(loaded.config.run.workers, _DISTURBED_SHARE * given.duration)
+    rates = FaultRates(**{name: value for name, value in vars(args).items() if name in names})
+    schedule = rates.schedule(loaded.config.run.workers, _DISTURBED_SHARE * args.duration)
     records = {}
     for name, faults in (("undisturbed", []), ("disturbed", schedule)):
         plan = make_plan(changed(loaded, steps, folder / name), "never")
-        injector = FaultInjector(faults, last=bool(faults), seed=given.seed)
+        injector = FaultInjector(faults, last=bool(faults), seed=args.seed)
         supervisor = Supervisor(plan, fork_server, injector)
         code = supervisor.run()
         if supervisor.interrupted:  # also by SIGTERM, which ends a job in good order, but not the comparison
@@ -76,7 +76,7 @@ def _run(given: argparse.Namespace, fork_server: ForkServer) -> int:
                 "the job ended before every worker had taken a step, so there is nothing to compare; raise --steps"
             )
         records[name] = JobRecord.of(plan.directory, injector, plan.workers)
-        say(f"{name}: done, {len(injector.recoveries)} processes killed")
+        print_message(f"{name}: done, {len(injector.recoveries)} processes killed")
     if min(record.window() for record in records.values()) < 1:
         raise RunFailedError("a run trained for less than a second, which is too short for a comparison; raise --steps")
     found = figures(records["undisturbed"], records["disturbed"]) | {"rates": dataclasses.asdict(rates)}
@@ -91,15 +91,15 @@ def _run(given: argparse.Namespace, fork_server: ForkServer) -> int:
     return DONE if found["ledger_balanced"] is not False else FAILED
 
 
-def _check(given: argparse.Namespace, loaded: Loaded[Run]) -> None:
-    if given.duration < 1:
-        raise UserError(f"--duration: got {given.duration:g} s, expected at least 1 s")
-    if not any((given.kill_every, given.stop_every, given.several_every, given.partition_every)):
+def _check(args: argparse.Namespace, loaded: LoadedConfig[RunConfig]) -> None:
+    if args.duration < 1:
+        raise UserError(f"--duration: got {args.duration:g} s, expected at least 1 s")
+    if not any((args.kill_every, args.stop_every, args.several_every, args.partition_every)):
         raise UserError(
             "got no faults, expected at least one of --kill-every, --stop-every, --several-every, --partition-every"
         )
     for name in ("steps", "several"):
-        if (count := getattr(given, name)) is not None and count < 1:
+        if (count := getattr(args, name)) is not None and count < 1:
             raise UserError(f"--{name}: got {count}, expected at least 1")
     workers = loaded.config.run.workers
     if workers < 2:
@@ -107,9 +107,9 @@ def _check(given: argparse.Namespace, loaded: Loaded[Run]) -> None:
             f"got {workers} worker, expected at least 2, so that a worker survives each fault; pass --workers 4, for"
             " example"
         )
-    if given.several_every and given.several >= workers:
-        raise UserError(f"--several: got {given.several}, expected fewer than the {workers} workers")
-    if given.partition_every and not method_kind_of(loaded).survives_any_loss:
+    if args.several_every and args.several >= workers:
+        raise UserError(f"--several: got {args.several}, expected fewer than the {workers} workers")
+    if args.partition_every and not method_kind_of(loaded).survives_any_loss:
         raise UserError(
             f"--partition-every: got exchange.method {loaded.config.exchange.method}, expected"
             f" {METHODS.listed(lambda kind: kind.survives_any_loss)}: no other method supports simulated"
@@ -117,7 +117,9 @@ def _check(given: argparse.Namespace, loaded: Loaded[Run]) -> None:
         )
 
 
-def changed(loaded: Loaded[Run], steps: int, folder: Path, restarts: int = _MANY) -> Loaded[Run]:
+def changed(
+    loaded: LoadedConfig[RunConfig], steps: int, folder: Path, restarts: int = _MANY
+) -> LoadedConfig[RunConfig]:
     """The job with another number of steps, its own directory and, by default, unlimited restarts."""
     run = loaded.config
     train = run.train.model_copy(update={"steps": steps, "epochs": None})
@@ -141,10 +143,10 @@ class _Pace(FaultInjector):
             os.kill(os.getpid(), signal.SIGTERM)  # the supervisor handles it and ends the job
 
 
-def _steps(loaded: Loaded[Run], duration_s: float, fork_server: ForkServer) -> int:
+def _steps(loaded: LoadedConfig[RunConfig], duration_s: float, fork_server: ForkServer) -> int:
     """The number of steps that a worker makes in this time without faults."""
     for_s = min(10.0, max(2.0, 0.1 * duration_s))
-    say(f"measuring the speed of the job for {for_s:.0f} s")
+    print_message(f"measuring the speed of the job for {for_s:.0f} s")
     with tempfile.TemporaryDirectory(prefix="gosgd-pace-") as folder:
         job = changed(loaded, _MANY * 1000, Path(folder) / "run", loaded.config.run.restarts)
         plan: YamlPlan = make_plan(job, "never")
@@ -158,6 +160,6 @@ def _steps(loaded: Loaded[Run], duration_s: float, fork_server: ForkServer) -> i
             sys.stderr.write(hidden.getvalue())  # with the end of the worker's log, which is removed with the folder
             raise
     if not pace.rate:
-        say("interrupted")
+        print_message("interrupted")
         sys.exit(128 + supervisor.interrupted)
     return max(1, round(pace.rate * duration_s))

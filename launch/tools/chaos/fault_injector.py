@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from gosgd.gossip.communication.membership.host_members import make_partition
 from gosgd.gossip.communication.membership.job_view import JobView
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.launch.supervisor.supervised_process import WorkerProcess
 from gosgd.launch.supervisor.supervisor import SupervisorCallback
 from gosgd.launch.tools.chaos.fault_schedule import Fault
@@ -94,7 +94,7 @@ class FaultInjector(SupervisorCallback):
         self._partition_ends: float | None = None
         self._view: JobView | None = None
 
-    def prepare(self, job: JobDirectory) -> None:
+    def prepare(self, job: ShmDirectory) -> None:
         """Observe a job; called before its workers start, and before all of them restart."""
         self._sides = make_partition(job)
         self._view = JobView.open(job)
@@ -108,7 +108,7 @@ class FaultInjector(SupervisorCallback):
         now = time.time()
         self._record(view, workers, now)
         if self.began is None:
-            steps = [view.status(member).steps_made for member in view.members()]
+            steps = [view.status(member).process_steps for member in view.members()]
             ready = bool(steps) if self._prompt else len(steps) == len(workers) and all(steps)
             if not ready:
                 return
@@ -207,7 +207,7 @@ class FaultInjector(SupervisorCallback):
         if worker.began <= one.killed or member is None or member.generation < one.generation:
             return
         one.joined = one.joined or now
-        if view.status(member).steps_made:
+        if view.status(member).process_steps:
             one.first_step = now
             if one.killed == self._killed(one.rank):
                 self._end_downtime(one.rank, now)

@@ -44,17 +44,17 @@ class JobRecord:
     @classmethod
     def of(cls, directory: RunDirectory, injector: FaultInjector, workers: int) -> JobRecord:
         """The records of a job that has ended."""
-        summary, began = directory.read_summary(), injector.began
-        assert summary is not None and began is not None
+        summary, start_time = directory.read_summary(), injector.began
+        assert summary is not None and start_time is not None
         waits = []
         for worker in range(workers):
-            before = began
+            before = start_time
             for line in read_lines(directory.path / "workers" / str(worker) / "metrics.jsonl"):
                 waits.append((worker, before, line["time"], line["exchange"]["longest_ms"]))
                 before = line["time"]
         ledgers = [line["ledger"]["balanced"] for line in read_lines(directory.metrics) if line.get("ledger")]
         observed = (injector.snapshots, injector.events, injector.recoveries, injector.down)
-        return cls(workers, began, *observed, waits, ledgers, summary)
+        return cls(workers, start_time, *observed, waits, ledgers, summary)
 
     def window(self) -> float:
         """Seconds from the start until the first worker had made all its steps."""

@@ -13,7 +13,7 @@ import torch
 from torch import nn
 
 from gosgd import gossip
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.queue.mass import TOTAL
 from gosgd.gossip.communication.queue.mass_audit import audit
 from gosgd.gossip.communication.transports.remote.nixl import Agent, check_installed
@@ -45,7 +45,7 @@ def run(timeout_s: float) -> Iterator[tuple[str, str, bool]]:
         directories = []
         for _ in range(3):  # one for each exchange: a worker can use its rank once
             try:
-                directories.append(JobDirectory.create(WORKERS, WORKERS))
+                directories.append(ShmDirectory.create(WORKERS, WORKERS))
             except UserError as error:
                 yield "gossip", str(error), True
                 return
@@ -69,7 +69,7 @@ class ExchangeTester:
         directories: one for each part that builds an exchange.
     """
 
-    def __init__(self, rank: int, directories: Sequence[JobDirectory]) -> None:
+    def __init__(self, rank: int, directories: Sequence[ShmDirectory]) -> None:
         for stream in (1, 2):  # libraries print to these streams
             os.dup2(os.open(os.devnull, os.O_WRONLY), stream)
         self.jobs = [Job(rank, WORKERS, rank, directory, supervised=True) for directory in directories]

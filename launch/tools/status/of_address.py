@@ -27,14 +27,14 @@ def status_of_address(address: Address, over_s: float, secret: str | None = None
         StoreLostError: the store does not answer.
     """
     place = JobAddress(StoreClient(address), secret)
-    job, roster, before = place.read_hosts()
+    job, host_table, before = place.read_hosts()
     after = before
     start = time.monotonic()
     pause = over_s
-    while roster.hosts and not roster.finished:
+    while host_table.hosts and not host_table.finished:
         time.sleep(pause)
-        job, roster, after = place.read_hosts()
-        if all(_is_new(before.get(host), after.get(host)) for host in roster.hosts):
+        job, host_table, after = place.read_hosts()
+        if all(_is_new(before.get(host), after.get(host)) for host in host_table.hosts):
             break
         if time.monotonic() - start > _SILENT_S:
             break
@@ -44,17 +44,17 @@ def status_of_address(address: Address, over_s: float, secret: str | None = None
     status = JobStatus(
         job=str(address), state="running", total_steps=job.workers * length or None, founders=job.workers
     )
-    if roster.finished:
+    if host_table.finished:
         status.state = "finished"
         status.steps = status.total_steps
         status.detail = "Every host that was there at the end has the final model in its run directory."
         return status
-    if not roster.hosts:
+    if not host_table.hosts:
         status.state = "stopped"
         status.detail = "All hosts have left before the end. Continue from one of them with --resume auto."
         return status
-    for host in sorted(roster.hosts, key=roster.ranks_of):
-        name = roster.hosts[host]
+    for host in sorted(host_table.hosts, key=host_table.ranks_of):
+        name = host_table.hosts[host]
         if _is_new(before.get(host), after.get(host)):
             status.hosts.append(running_host(name, before.get(host), after[host]))
             status.states += after[host].diagnosis.states

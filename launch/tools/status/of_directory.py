@@ -8,7 +8,7 @@ import time
 
 from gosgd.gossip.communication.membership.host_members import JobMembers
 from gosgd.gossip.communication.membership.job_view import JobView
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.launch.diagnosis.rank_state import DiagnosisFiles
 from gosgd.launch.output import figure_format
 from gosgd.launch.rendezvous.address import Address
@@ -63,7 +63,7 @@ def _stored_secret(directory: RunDirectory) -> str | None:
         return None
 
 
-def _on_this_host(directory: RunDirectory, job: JobDirectory, over_s: float) -> JobStatus:
+def _on_this_host(directory: RunDirectory, job: ShmDirectory, over_s: float) -> JobStatus:
     members = JobMembers(job)
     view = JobView(members, job)
     watch = WorkerWatch(members, view)

@@ -187,7 +187,7 @@ def simulated_host():
         patch.setattr(ranks, "Board", lambda *arguments: current().job.board)
         for name in ("try_lock", "unlock", "RunningRanks"):
             patch.setattr(ranks, name, lambda path: None)
-        patch.setattr(roll_call, "Group", SimulatedGloo)
+        patch.setattr(roll_call, "QuorumGroup", SimulatedGloo)
         patch.setattr(roll_call.Team, "connect", lambda team, *arguments: setattr(team, "_process_group", team.group))
         for name in ("record", "warn"):
             patch.setattr(deviations, name, lambda reason: current().job.disk.deviations.append(reason))

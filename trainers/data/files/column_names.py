@@ -7,6 +7,6 @@ import unicodedata
 TARGET_NAMES = ("label", "labels", "class", "target")
 
 
-def folded(name: str) -> str:
+def normalize_name(name: str) -> str:
     """Return a name without the differences of letter case, of Unicode forms and of spaces."""
     return " ".join(unicodedata.normalize("NFKC", name).casefold().split())

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from itertools import islice, pairwise
 from typing import NamedTuple
 
-from gosgd.trainers.data.files.column_names import TARGET_NAMES, folded
+from gosgd.trainers.data.files.column_names import TARGET_NAMES, normalize_name
 from gosgd.trainers.data.files.csv_rows import Cells, CsvRow
 from gosgd.trainers.data.files.numbers import is_missing, is_number, is_whole
 from gosgd.trainers.data.files.text_file import TextFile
@@ -199,7 +199,7 @@ def _is_header(first: Cells, others: list[Cells], target: str | int, expected: S
         return not _recurs(first, others), False
     others = [row for row in others if len(row) == len(first)]
     if isinstance(target, str):
-        return folded(target) in map(folded, first), False
+        return normalize_name(target) in map(normalize_name, first), False
     while len(first) > 1 and not first[-1] and not any(row[len(first) - 1] for row in others):
         first = first[:-1]
     if not others or not -len(first) <= target < len(first):
@@ -209,7 +209,7 @@ def _is_header(first: Cells, others: list[Cells], target: str | int, expected: S
     is_text = bool(label) and not is_number(label)
     if is_text and label in labels:
         return False, False
-    if is_text and (all(map(is_number, labels)) or folded(label) in TARGET_NAMES):
+    if is_text and (all(map(is_number, labels)) or normalize_name(label) in TARGET_NAMES):
         return True, False
     if sorted(first) == sorted(expected) or first == ["", *map(str, range(len(first) - 1))]:
         return True, False

@@ -21,11 +21,11 @@ from gosgd.trainers.data.images.image_splits import (
     entered,
     find_splits,
     find_validation,
-    folded,
     has_several_classes,
     labelled_splits,
     look_like_splits,
     named_held_out,
+    normalize_name,
     subfolders,
 )
 from gosgd.trainers.data.images.label_file import list_by_labels
@@ -365,7 +365,7 @@ def _doubts(train_folder: Path, splits: list[Split]) -> list[str]:
         )
     first_spelling: dict[str, str] = {}
     for name in classes:
-        if (other := first_spelling.setdefault(folded(name), name)) != name:
+        if (other := first_spelling.setdefault(normalize_name(name), name)) != name:
             doubts.append(
                 f"the classes {other!r} and {name!r} differ only in case; if they are the same class, merge the folders"
             )

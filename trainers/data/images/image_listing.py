@@ -10,7 +10,7 @@ from pathlib import Path
 
 from gosgd.trainers.data.files.folder_listing import is_hidden, list_folder
 from gosgd.trainers.data.images.image_files import SUFFIXES
-from gosgd.trainers.data.images.image_splits import folded, subfolders
+from gosgd.trainers.data.images.image_splits import normalize_name, subfolders
 from gosgd.utils.errors import UserError, suggestion
 
 
@@ -112,9 +112,9 @@ def list_by_folders(folder: Path, classes: list[str] | None = None) -> Split:
 def _class_number(folder: Path, classes: list[str]) -> int:
     if folder.name in classes:
         return classes.index(folder.name)
-    names = [folded(name) for name in classes]
-    if names.count(folded(folder.name)) != 1:
+    names = [normalize_name(name) for name in classes]
+    if names.count(normalize_name(folder.name)) != 1:
         raise UserError(
             f"{folder}: class {folder.name!r} is not among the training classes{suggestion(folder.name, classes)}"
         )
-    return names.index(folded(folder.name))
+    return names.index(normalize_name(folder.name))

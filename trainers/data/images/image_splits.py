@@ -90,9 +90,11 @@ def entered(folder: Path, classes: Sequence[str] = ()) -> Path:
     Args:
         classes: the folders of these names are not entered, because a held-out folder may have only one class.
     """
-    known = {folded(name) for name in classes}
+    known = {normalize_name(name) for name in classes}
     while len(inner := subfolders(folder)) == 1 and _holds_only_folders(inner[0]):
-        if folded(inner[0].name) in known or folder.resolve().is_relative_to(inner[0].resolve()):  # a link upwards
+        if normalize_name(inner[0].name) in known or folder.resolve().is_relative_to(
+            inner[0].resolve()
+        ):  # a link upwards
             break
         folder = inner[0]
     return folder
@@ -103,7 +105,7 @@ def has_several_classes(folder: Path) -> bool:
     return len(subfolders(entered(folder))) > 1
 
 
-def folded(name: str) -> str:
+def normalize_name(name: str) -> str:
     """Return a name in lower case, and with composed accents, because macOS stores them as separate characters."""
     return unicodedata.normalize("NFC", name).casefold()
 
@@ -113,7 +115,9 @@ def _has_classes(folder: Path, classes: Sequence[str]) -> bool:
     inner = subfolders(folder)
     if len(inner) != 1:
         return bool(inner)
-    return bool(suggestion(folded(inner[0].name), map(folded, classes)))  # a misspelt class must cause an error
+    return bool(
+        suggestion(normalize_name(inner[0].name), map(normalize_name, classes))
+    )  # a misspelt class must cause an error
 
 
 def _has_only_images_to_predict_beside(training: Path, folders: Sequence[Path]) -> bool:

@@ -11,7 +11,7 @@ from pathlib import Path, PurePosixPath
 
 import numpy as np
 
-from gosgd.trainers.data.files.column_names import TARGET_NAMES, folded
+from gosgd.trainers.data.files.column_names import TARGET_NAMES, normalize_name
 from gosgd.trainers.data.files.csv_rows import Cells, CsvRow, csv_rows
 from gosgd.trainers.data.files.data_file import DataFile
 from gosgd.trainers.data.files.folder_listing import list_folder
@@ -158,7 +158,7 @@ def _table(text: TextFile, images: _Images, folder: Path) -> tuple[Cells, list[C
 def _class_column(file: Path, header: Cells, rows: list[CsvRow], image_column: int, is_checked: bool) -> int:
     """Return the column of the classes. It may be guessed if its values are checked against known classes."""
     filled = [column for column, cell in enumerate(header or rows[0].cells) if cell and column != image_column]
-    named = [column for column in filled if header and folded(header[column]) in TARGET_NAMES]
+    named = [column for column in filled if header and normalize_name(header[column]) in TARGET_NAMES]
     candidates = named or filled
     if len(candidates) == 1 or (candidates and is_checked):
         return candidates[0]

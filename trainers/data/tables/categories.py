@@ -13,7 +13,7 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from gosgd.trainers.data.files.column_names import folded
+from gosgd.trainers.data.files.column_names import normalize_name
 from gosgd.trainers.data.files.numbers import MISSING, TRUTH_VALUES, is_amount, is_number, number
 from gosgd.trainers.data.summary_line import listed
 from gosgd.trainers.data.tables.base import TableFile
@@ -76,13 +76,13 @@ class Categories:
         if value in self._positions:
             return self._positions[value]
         spellings = self._spellings.get(_parsed(value), [])
-        may_be_a_name = folded(value) in ("na", "none")  # North America, for example
+        may_be_a_name = normalize_name(value) in ("na", "none")  # North America, for example
         return self._positions[spellings[0]] if len(spellings) == 1 and not may_be_a_name else -1
 
 
 def _parsed(value: str) -> Decimal | str:
     """Return what all spellings of a number, a truth value, a missing value or an accent have in common."""
-    if folded(value) in _MISSING_FOR_PANDAS:
+    if normalize_name(value) in _MISSING_FOR_PANDAS:
         return ""
     try:
         exact = Decimal(value)  # floats would merge long codes
@@ -150,7 +150,7 @@ def _holds_text(file: TableFile, column: int) -> bool:
         return False
     if any(map(is_amount, cells)):  # `are_prices` decides, which needs the whole column
         return True
-    return any(cell and folded(cell) not in (*TRUTH_VALUES, *MISSING) and not is_number(cell) for cell in cells)
+    return any(cell and normalize_name(cell) not in (*TRUTH_VALUES, *MISSING) and not is_number(cell) for cell in cells)
 
 
 def _is_finite_number(cell: str) -> bool:

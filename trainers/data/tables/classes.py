@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import numpy as np
 import numpy.typing as npt
 
-from gosgd.trainers.data.files.column_names import folded
+from gosgd.trainers.data.files.column_names import normalize_name
 from gosgd.trainers.data.files.numbers import MISSING, Decimal, number
 from gosgd.utils.errors import UserError
 
@@ -54,7 +54,7 @@ def alike_spellings(names: Sequence[str]) -> str | None:
     """Return the end of a warning about the first two names that are probably one; None if there are none."""
     first_spelling: dict[str, str] = {}
     for name in names:
-        other = first_spelling.setdefault(folded(name).rstrip("."), name)
+        other = first_spelling.setdefault(normalize_name(name).rstrip("."), name)
         if other != name:
             difference = "case" if other.casefold() == name.casefold() else "how they are typed"
             return f"{other!r} and {name!r} differ only in {difference}; if they are the same, use one spelling"
@@ -74,7 +74,7 @@ def doubts_about_classes(
     if pair := alike_spellings(names):
         doubts["spelling"] = f"the classes {pair}"
     for name in names:
-        if folded(name) in MISSING:
+        if normalize_name(name) in MISSING:
             doubts.setdefault(
                 "missing", f"{name!r} is treated as a class; if it marks a missing label, remove its rows"
             )

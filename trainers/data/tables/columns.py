@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
-from gosgd.trainers.data.files.column_names import TARGET_NAMES, folded
+from gosgd.trainers.data.files.column_names import TARGET_NAMES, normalize_name
 from gosgd.trainers.data.files.numbers import TRUTH_VALUES, counts_rows, is_number, is_whole, whole_value
 from gosgd.trainers.data.files.split_names import words
 from gosgd.trainers.data.preprocessing import TableLayout
@@ -195,7 +195,7 @@ def _named(file: TableFile, name: str) -> list[int]:
     names = file.names or []
     if name in names:
         return [column for column, other in enumerate(names) if other == name]
-    return [column for column, other in enumerate(names) if folded(other) == folded(name)]
+    return [column for column, other in enumerate(names) if normalize_name(other) == normalize_name(name)]
 
 
 def _find(file: TableFile, key: str, wanted: str | int, visible: list[int]) -> int:
@@ -229,7 +229,7 @@ def _index_columns(file: TableFile, index: bool | None) -> list[int]:
     for column, name in enumerate(file.names or []):
         cells = file.cells(column)
         if _are_identifiers(cells):
-            is_index = _is_unnamed(name) or folded(name) in _INDEX_NAMES
+            is_index = _is_unnamed(name) or normalize_name(name) in _INDEX_NAMES
         else:  # the index of joined tables has repeated values
             is_index = _is_unnamed(name) and all(is_whole(cell) or not is_number(cell) for cell in cells)
         if not is_index:
@@ -252,16 +252,18 @@ def _note_skipped(file: TableFile, columns: list[int], reason: str) -> None:
 
 def likely_target(file: TableFile, columns: Columns) -> str | None:
     """Return the name of a feature that is called like a target, unless the target itself is."""
-    if file.names is None or folded(file.names[columns.target]) in TARGET_NAMES:
+    if file.names is None or normalize_name(file.names[columns.target]) in TARGET_NAMES:
         return None
-    return next((file.names[column] for column in columns.features if folded(file.names[column]) in TARGET_NAMES), None)
+    return next(
+        (file.names[column] for column in columns.features if normalize_name(file.names[column]) in TARGET_NAMES), None
+    )
 
 
 def _begins_with_classes(file: TableFile, columns: Columns) -> bool:
     """Return whether the first feature is the only column with text, and the target is not called like one."""
     first, *others = (file.preview[0][column] for column in (*columns.features, columns.target))
     is_text = not is_number(first) and first.lower() not in TRUTH_VALUES
-    return is_text and all(map(is_number, others)) and folded(file.title(columns.target)) not in TARGET_NAMES
+    return is_text and all(map(is_number, others)) and normalize_name(file.title(columns.target)) not in TARGET_NAMES
 
 
 def _add_doubts(file: TableFile, columns: Columns, config: TableConfig) -> None:

@@ -21,7 +21,7 @@ from gosgd.trainers.data.text.corpus import cache, local_files
 from gosgd.trainers.data.text.corpus.beginning import beginning_of
 from gosgd.trainers.data.text.corpus.chats.chat_tokens import INSTRUCTION_TEMPLATE, NO_TEMPLATE, OWN_TEMPLATE
 from gosgd.trainers.data.text.corpus.corpus_file import CorpusFile
-from gosgd.trainers.data.text.corpus.document_types import Account, ReadOptions, describe_unused
+from gosgd.trainers.data.text.corpus.document_types import ReadOptions, ReadStats, describe_unused
 from gosgd.trainers.data.text.corpus.hub_dataset import HubSplit
 from gosgd.trainers.data.text.corpus.local_files import HELD_OUT_SPLITS, LocalFiles
 from gosgd.trainers.data.text.corpus.tokenizing import arrays_of
@@ -93,7 +93,7 @@ class TextConfig(NextTokenConfig):
 class _Corpus(NamedTuple):
     name: str
     arrays: cache.Arrays
-    account: Account
+    account: ReadStats
 
     @property
     def is_chat(self) -> bool:
@@ -235,14 +235,14 @@ def _load_tokenizer(config: TextConfig) -> Tokenizer | None:
 
 def _read(source: Source, config: TextConfig, options: ReadOptions, tokenizer: Tokenizer | None) -> _Corpus:
     if tokenizer is None and isinstance(source, LocalFiles) and source.kind == "file":
-        account = Account(files=1, documents=1)
+        account = ReadStats(files=1, documents=1)
         file = CorpusFile(source.paths[0], options, account)
         if file.is_plain and file.head:  # its bytes are the tokens, so it needs no copy in the cache
             file.check_document()
             return _Corpus(source.name, {"tokens": map_file(file.path, np.uint8)}, account)
     has_template = config.chat_template is not None
 
-    def tokenize(account: Account) -> Iterator[cache.Arrays]:
+    def tokenize(account: ReadStats) -> Iterator[cache.Arrays]:
         documents = source.documents(options, account)
         if options.is_partial:
             documents = beginning_of(documents, account)

@@ -21,7 +21,7 @@ from torch._C._distributed_c10d import HashStore
 from gosgd.extras.run.collectives.call import CPU
 from gosgd.extras.run.ranks.ranks import Ranks
 from gosgd.extras.run.ranks.status import END, Status
-from gosgd.gossip.methods.balanced_sync.group import Group, GroupBrokenError
+from gosgd.gossip.methods.balanced_sync.group import GroupBrokenError, QuorumGroup
 
 _GRACE_S = 1.0
 """The wait for an operation after a rank's death, because that rank may have sent its part before."""
@@ -68,7 +68,7 @@ class Team:
         self.ranks = list(entries)
         self.operations = 0
         self.is_closed = False
-        self.group = Group(self.ranks.index(ranks.rank), len(entries), self, timeout_s, ranks.while_waiting)
+        self.group = QuorumGroup(self.ranks.index(ranks.rank), len(entries), self, timeout_s, ranks.while_waiting)
         self._lost_at = math.inf
         self._published: Mapping[str, bytes] = {}
         self._process_group: dist.ProcessGroup | None = None

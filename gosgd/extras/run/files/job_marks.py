@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.trainers.run_files.run_directory import RunDirectory, read_object
 from gosgd.trainers.run_files.run_summary import RunSummary
 from gosgd.utils.atomic_files import to_json, write_atomically, write_text_in_job
@@ -25,7 +25,7 @@ class JobMarks:
         spill: folder in the run directory for records that do not fit into the shared memory.
     """
 
-    def __init__(self, job: JobDirectory, directory: RunDirectory) -> None:
+    def __init__(self, job: ShmDirectory, directory: RunDirectory) -> None:
         self._job = job
         self._summary = job.path / "summary.json"
         self._unwritten_summary = job.path / "unwritten-summary.json"

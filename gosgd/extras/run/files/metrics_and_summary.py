@@ -63,11 +63,11 @@ class ScriptRecords:
     def write_metrics(self) -> None:
         """Write a line about the steps since the last one."""
         if (exchange := self._exchange) is not None:
-            self.write_line(exchange.steps, exchange.status.steps_made, exchange.job_step, exchange.stats)
+            self.write_line(exchange.steps, exchange.status.process_steps, exchange.job_step, exchange.stats)
 
-    def write_line(self, step: int, steps_made: int, job_step: int, stats: Callable[[], Mapping[str, Any]]) -> None:
+    def write_line(self, step: int, process_steps: int, job_step: int, stats: Callable[[], Mapping[str, Any]]) -> None:
         """Write a line of metrics, unless this process has made no step since the last one."""
-        if not (steps := steps_made - self._written_steps):
+        if not (steps := process_steps - self._written_steps):
             return
         now = time.monotonic()
         figures: dict[str, Any] = {name: float(value) for name, value in self._noted.items()}

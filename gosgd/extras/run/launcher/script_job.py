@@ -90,7 +90,7 @@ def check_script_job(
     at_start = with_method(at_start, script, elastic, stored_method(RunDirectory(checked.dir)))
     return ScriptJob(
         run=ScriptRun(name=script.name, script=script, run=checked),
-        method_kind=method_kind_of(at_start),
+        method_traits=method_kind_of(at_start),
         limits=limits_of(checked, threads=1),  # as under torchrun
         nodes=nodes,
         workers_per_node=workers_per_node,

@@ -36,7 +36,7 @@ from gosgd.gossip.communication.queue.first_weights import JobOverError
 from gosgd.gossip.communication.transports.cuda_ipc import use_host_memory
 from gosgd.gossip.runtime.job import Job
 from gosgd.launch.diagnosis.tracebacks import format_for_user, format_lines_of_user
-from gosgd.launch.errors import DONE, FAILED, INVALID_INPUT, exit_code, say
+from gosgd.launch.errors import DONE, FAILED, INVALID_INPUT, exit_code, print_message
 from gosgd.launch.process_setup import exit_on_signals
 from gosgd.launch.supervisor.job_spec import Command
 from gosgd.launch.supervisor.supervised_process import ATTEMPT
@@ -168,12 +168,12 @@ def _run_script(script: Script, worker: ScriptWorker, reporter: ScriptReporter) 
         return exit_code(end)
     except UserError as error:
         _print_failure(format_lines_of_user(error))
-        say(f"{error}{_place_in(script, error)}")
+        print_message(f"{error}{_place_in(script, error)}")
         return INVALID_INPUT
     except LostRankError as error:
         saved = worker.end_without_rank()
         _print_failure(format_lines_of_user(error))
-        say(f"{error}{_place_in(script, error)}; {saved}")
+        print_message(f"{error}{_place_in(script, error)}; {saved}")
         return FAILED
     except Exception as error:
         if not worker.start_all_again(error):

@@ -9,7 +9,7 @@ from gosgd.extras.run.config import BALANCED, Script, ScriptOptions
 from gosgd.gossip.methods import METHODS
 from gosgd.gossip.methods.balanced_sync.exchange import BalancedSyncConfig
 from gosgd.gossip.methods.method_config import MethodConfig
-from gosgd.gossip.runtime.kinds.base import Kind
+from gosgd.gossip.runtime.traits.base import MethodTraits
 from gosgd.launch.jobs.imported_modules import uses_gosgd
 from gosgd.utils.errors import UserError
 
@@ -42,7 +42,7 @@ def with_method(options: ScriptOptions, script: Script, listens: bool, of_run: s
     return options.model_copy(update={"exchange": {"method": method, **given}})
 
 
-def method_kind_of(options: ScriptOptions) -> Kind:
+def method_kind_of(options: ScriptOptions) -> MethodTraits:
     """Check the exchange of a script, and return how its workers are supervised.
 
     Raises:

@@ -12,14 +12,14 @@ from typing import Any
 
 import torch
 
-from gosgd.configs import Loaded, dump, load
+from gosgd.configs import LoadedConfig, dump, load
 from gosgd.configs.yaml_document import parse
 from gosgd.extras.run.config import HOST_MEMORY, Script, ScriptRun, SharedSettings
 from gosgd.extras.run.launcher.script_method import GOSSIP, method_kind_of, method_of
 from gosgd.extras.run.ranks.running_ranks import RunningRanks
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
+from gosgd.launch.jobs.job_definition import JobPlan, fallback_to_host_memory
 from gosgd.launch.jobs.local_files import LocalFiles
-from gosgd.launch.jobs.program import ProgramPlan, fallback_to_host_memory
 from gosgd.launch.supervisor.job_spec import Command, Fallback, limits_of
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.utils.errors import UserError
@@ -40,7 +40,7 @@ OPTIONS = {
 """The option of `gosgd run` and `gosgd launch` for each field of `ScriptOptions`."""
 
 
-class ScriptPlan(ProgramPlan):
+class ScriptPlan(JobPlan):
     """The job of a script. Its workers continue from the checkpoint whenever the run directory has one."""
 
     @classmethod
@@ -48,10 +48,10 @@ class ScriptPlan(ProgramPlan):
         """Return the plan of a configuration. As under torchrun, each of several workers has one thread."""
         workers = run.run.workers
         return cls(
-            loaded=Loaded(run, directory.resolved, dump(run), {}, {}),
+            loaded=LoadedConfig(run, directory.resolved, dump(run), {}, {}),
             description=SharedSettings.of_run(run).model_dump_json(),
             directory=directory,
-            method_kind=method_kind_of(run.run),
+            method_traits=method_kind_of(run.run),
             limits=limits_of(run.run, threads=usable_processors() if workers * run.run.group_size == 1 else 1),
             workers=workers,
             accelerators=torch.accelerator.device_count() > 0,
@@ -65,7 +65,7 @@ class ScriptPlan(ProgramPlan):
         """Read the script, the modules beside it, and the files that it names."""
         return LocalFiles.of_script(self.loaded.config.script)
 
-    def liveness_reports(self, directory: JobDirectory) -> RunningRanks:
+    def liveness_reports(self, directory: ShmDirectory) -> RunningRanks:
         return RunningRanks(directory)
 
     def worker_command(self, further_arguments: Sequence[str]) -> Command:

@@ -14,12 +14,12 @@ from gosgd.extras.run.config import Script, ScriptOptions, ScriptRun, SharedSett
 from gosgd.extras.run.launcher.script_method import method_of, with_method
 from gosgd.extras.run.launcher.script_plan import ScriptPlan, check_script, stored_method, stored_run
 from gosgd.extras.run.launcher.script_supervisor import ScriptSupervisor
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.runtime.devices.device_assignment import find_accelerators
 from gosgd.gossip.runtime.job import Job
 from gosgd.launch.argument_parser import NOT_RESUMED
+from gosgd.launch.jobs.job_definition import JobDefinition
 from gosgd.launch.jobs.join_handshake import JobDescription, Proposal
-from gosgd.launch.jobs.program import Program
 from gosgd.launch.supervisor.fork_server import ForkServer
 from gosgd.launch.supervisor.job_membership import JobMembership
 from gosgd.launch.supervisor.job_spec import JobSpec
@@ -28,7 +28,7 @@ from gosgd.utils.errors import UserError
 
 
 @dataclass(frozen=True, kw_only=True)
-class ScriptProgram(Program):
+class ScriptProgram(JobDefinition):
     """The command line of `gosgd run`.
 
     Attributes:
@@ -90,7 +90,7 @@ class ScriptProgram(Program):
             stored_run(directory)
         return directory
 
-    def plan_to_add(self, directory: RunDirectory, job: JobDirectory, workers: int) -> ScriptPlan:
+    def plan_to_add(self, directory: RunDirectory, job: ShmDirectory, workers: int) -> ScriptPlan:
         return ScriptPlan.of(stored_run(directory), directory)
 
     def plan_to_join(self, job: JobDescription) -> tuple[ScriptPlan, int]:
@@ -144,7 +144,7 @@ class ScriptProgram(Program):
         else:
             plan = replace(self, method_of_job=method).plan_new()
         check_script(plan.loaded.config.script)
-        plan.method_kind.check_network()
+        plan.method_traits.check_network()
         plan.local_files().warn_of_differences(proposal.files)
         if not is_shared:
             plan.prepare_directory()

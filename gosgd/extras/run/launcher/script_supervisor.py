@@ -117,7 +117,7 @@ class ScriptSupervisor(Supervisor):
 
     def _trains_again(self, worker: WorkerProcess) -> bool:
         member = None if worker.rank is None else self._view.newest(worker.rank)
-        return member is not None and self._view.trains(member) and self._view.status(member).steps_made > 0
+        return member is not None and self._view.trains(member) and self._view.status(member).process_steps > 0
 
     def _handle_failures(self, failures: list[Exit]) -> None:
         """Do not restart a script whose error comes after an epoch or a training: that would only repeat it."""

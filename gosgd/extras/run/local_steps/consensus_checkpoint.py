@@ -59,7 +59,7 @@ class ConsensusCheckpoint:
             OSError: the file cannot be written.
         """
         exchange.flat.check()
-        about = file_format.About(
+        about = file_format.CheckpointMetadata(
             step=exchange.steps,
             worker=exchange.me.rank,
             workers=exchange.job.workers,

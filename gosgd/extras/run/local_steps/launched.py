@@ -27,7 +27,7 @@ from gosgd.extras.run.ranks.status import END, Position
 from gosgd.extras.run.signal_handlers import SignalHandlers, end_script
 from gosgd.gossip.communication.membership.job_view import JobView
 from gosgd.gossip.communication.membership.member import JobPhase
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.store.relayed_store import supervised_hosts
 from gosgd.gossip.methods import METHODS, Exchange
 from gosgd.gossip.runtime.job import Job
@@ -95,7 +95,7 @@ class LaunchedTrainings(Trainings, Listener):
         self._serve = serve
         self._checkpoint = ConsensusCheckpoint(files.directory, files.checkpoint)
         self.exchange: Exchange | None = None
-        self._private_jobs: list[JobDirectory] = []
+        self._private_jobs: list[ShmDirectory] = []
         self._handlers = SignalHandlers(files.marks, self._options.grace_s)
         self._interrupted = False
         self._started_at: float | None = None
@@ -108,7 +108,7 @@ class LaunchedTrainings(Trainings, Listener):
         job, number = self._job, self.next_number - isinstance(self.active, AttachedTraining)
         if not self._is_building and self.ranks.board.has(met_record(Position(number, END, 0))):
             # The script was restarted after this training. It runs through it alone, and gets the final model.
-            self._private_jobs.append(JobDirectory.create(capacity=job.workers, founders=1))
+            self._private_jobs.append(ShmDirectory.create(capacity=job.workers, founders=1))
             return dataclasses.replace(job, rank=0, directory=self._private_jobs[-1], hosts=None)
         if number == 1:
             return job
@@ -209,7 +209,7 @@ class LaunchedTrainings(Trainings, Listener):
     def _step(self, exchange: Exchange, exchange_step: Any) -> None:
         """Exchange for the script. Then write the metrics and the checkpoint if due, and stop after a signal."""
         exchange_step()
-        if exchange.status.steps_made == 1:
+        if exchange.status.process_steps == 1:
             # Until now a signal has ended the process at once. Trainers have installed their handlers, too.
             self._handlers.install(self._interrupt)
             exchange.job.started_at()
@@ -217,7 +217,7 @@ class LaunchedTrainings(Trainings, Listener):
             self._stop(exchange)
         if isinstance(self.newest, AttachedTraining):
             self._serve()
-        if exchange.status.steps_made % self._options.log_every == 0:
+        if exchange.status.process_steps % self._options.log_every == 0:
             self._records.write_metrics()
         if self._options.checkpoint_every_s and time.monotonic() >= self._checkpoint_due:
             if exchange.evaluates() and exchange.check_weights():
@@ -265,7 +265,7 @@ class LaunchedTrainings(Trainings, Listener):
         assert self._started_at is not None
         assert self.newest is not None
         self._interrupted = False
-        step_s = (time.monotonic() - self._started_at) / max(1, exchange.status.steps_made)
+        step_s = (time.monotonic() - self._started_at) / max(1, exchange.status.process_steps)
         left_s = self._options.grace_s / 2 if self._handlers.were_called else self._options.grace_s
         patience_s = min(left_s / 2, max(_PATIENCE_S, _PATIENCE_STEPS * step_s))
         self._records.write_metrics()
@@ -309,7 +309,7 @@ class LaunchedTrainings(Trainings, Listener):
             job.remove()
 
 
-def _host_ends_without_consensus(directory: JobDirectory) -> bool:
+def _host_ends_without_consensus(directory: ShmDirectory) -> bool:
     """Return whether all workers of this host have left, and have given their mass to other hosts."""
     view = JobView.open(directory)
     have_ended = all(view.status(member).gone or view.dead(member) for member in view.members())

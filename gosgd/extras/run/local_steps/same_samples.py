@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
 
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 
 _log = logging.getLogger("gosgd")
 
@@ -22,7 +22,7 @@ class SameSamplesCheck:
         directory: of the job on this host.
     """
 
-    def __init__(self, directory: JobDirectory) -> None:
+    def __init__(self, directory: ShmDirectory) -> None:
         self._directory = directory
         self._done = False
 

@@ -86,8 +86,8 @@ class BoardLink:
         ip = listening_address(hosts)
         family = socket.AF_INET6 if ":" in ip else socket.AF_INET
         self._listener = socket.create_server((ip, 0), family=family, backlog=128)
-        self._me = _Address(rank, host, ip, self._listener.getsockname()[1])
-        hosts.put(f"board/{rank}", self._me)
+        self._worker_id = _Address(rank, host, ip, self._listener.getsockname()[1])
+        hosts.put(f"board/{rank}", self._worker_id)
         board.on_change, board.fetch = self._changed, self._fetch
         self._start(self._accept)
         self._finder = self._start(self._find)
@@ -136,7 +136,7 @@ class BoardLink:
     def _record_senders(self) -> list[_Sender]:
         """Return the sender of records to each other host, in the order of a ring that begins after this host."""
         with self._lock:
-            hosts = sorted({host for host, _ in self._senders}, key=lambda host: (host < self._me.host, host))
+            hosts = sorted({host for host, _ in self._senders}, key=lambda host: (host < self._worker_id.host, host))
             return [self._senders[host, False] for host in hosts]
 
     def _choose_backup(self) -> None:
@@ -192,7 +192,7 @@ class BoardLink:
     def _meet(self, address: _Address) -> None:
         with self._lock:
             self._addresses[address.rank] = address
-            for heartbeats in (False, True) if address.host != self._me.host else ():
+            for heartbeats in (False, True) if address.host != self._worker_id.host else ():
                 if (address.host, heartbeats) not in self._senders:
                     self._senders[address.host, heartbeats] = _Sender(self, address.host, heartbeats)
                 self._senders[address.host, heartbeats].is_silent = False
@@ -213,14 +213,14 @@ class BoardLink:
         try:
             with self._channel(connected) as channel:
                 try:
-                    channel.admit(self._key(self._me.host))
+                    channel.admit(self._key(self._worker_id.host))
                 finally:
                     self._handshakes.release()
                 _Receiver(self, channel).run()
         except _LOST:
             pass
         except (OSError, *_REFUSED) as error:
-            _log.warning("worker %d: closed a control connection to another rank: %s", self._me.rank, error)
+            _log.warning("worker %d: closed a control connection to another rank: %s", self._worker_id.rank, error)
 
     def _key(self, host: str) -> bytes:
         """Return the key of connections to a host. An outdated address may lead to the board of another one."""
@@ -293,7 +293,9 @@ class _Sender:
                     _Receiver(self._link, channel).run()
                 return
             except (EOFError, OSError, *_REFUSED) as error:
-                _log.debug("worker %d: cannot fetch from worker %d: %r", self._link._me.rank, address.rank, error)
+                _log.debug(
+                    "worker %d: cannot fetch from worker %d: %r", self._link._worker_id.rank, address.rank, error
+                )
                 if not isinstance(error, _ENDED):  # its other processes would time out too; its backup host remains
                     return
 
@@ -323,7 +325,10 @@ class _Sender:
                     host_has_ended &= isinstance(error, ConnectionRefusedError)
                     self.is_silent = not isinstance(error, _ENDED)
                     _log.debug(
-                        "worker %d: cannot send control messages to worker %d: %r", link._me.rank, address.rank, error
+                        "worker %d: cannot send control messages to worker %d: %r",
+                        link._worker_id.rank,
+                        address.rank,
+                        error,
                     )
                 with link._lock:
                     self._queue, self.is_connected = None, False
@@ -349,7 +354,7 @@ class _Sender:
 
     def _send_until_closing(self, writer: RecordWriter) -> None:
         link = self._link
-        writer.ask({"do": "hello", "address": link._me})
+        writer.ask({"do": "hello", "address": link._worker_id})
         with link._lock:
             self.is_connected, self.is_silent = True, False
             link._choose_backup()

@@ -14,7 +14,7 @@ from collections.abc import Mapping
 
 from gosgd.extras.run.ranks.board import BOARD_FOLDER, Board
 from gosgd.extras.run.ranks.signs_of_life import RankProcess, SignsOnBoard, is_stopped
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.utils.atomic_files import write_text_in_job
 
 _VALID_S = 8.0
@@ -24,7 +24,7 @@ _VALID_S = 8.0
 class RunningRanks:
     """Lists the running ranks of this host, and stores those that other supervisors have reported."""
 
-    def __init__(self, directory: JobDirectory) -> None:
+    def __init__(self, directory: ShmDirectory) -> None:
         self._folder = directory.path / BOARD_FOLDER
         self._file = directory.path / "running-elsewhere.json"
         self._host = directory.host()

@@ -20,7 +20,7 @@ from gosgd.extras.run.ranks.ranks import Ranks
 from gosgd.extras.run.signal_handlers import end_script
 from gosgd.extras.run.synchronous.balancing.account import JobStatistics
 from gosgd.extras.run.terminal import NOTE
-from gosgd.gossip.communication.membership.member import Finish, JobPhase
+from gosgd.gossip.communication.membership.member import JobPhase, StopReason
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 from gosgd.gossip.runtime.job import Job
@@ -89,7 +89,7 @@ class RunRecords:
 
     def _write_metrics(self) -> None:
         if self._transport is not None:
-            self._records.write_line(self._steps, self._transport.status.steps_made, self._steps, self._figures)
+            self._records.write_line(self._steps, self._transport.status.process_steps, self._steps, self._figures)
 
     def _summary(self, interrupted: bool) -> RunSummary:
         summary = empty_summary(self._run.name, BALANCED, self._job.workers, self._directory)
@@ -125,7 +125,7 @@ class RunRecords:
         self._ranks.board.put("stopped")
         self._write_metrics()
         self._records.write_summary(self._summary(interrupted=True))
-        self.leave(Finish.WITHDRAWN)
+        self.leave(StopReason.WITHDRAWN)
         end_script(self._marks, 0 if has_saved else 1)
 
     @property
@@ -159,9 +159,9 @@ class RunRecords:
         self._marks.keep_summary(self._summary(interrupted))
         for line in lines:
             self.log(line)
-        self.leave(Finish.ALL_STEPS_DONE)
+        self.leave(StopReason.ALL_STEPS_DONE)
 
-    def leave(self, finish: Finish) -> None:
+    def leave(self, finish: StopReason) -> None:
         """Tell the launcher that this worker makes no more steps."""
         if self._transport is not None:
             self._transport.status.set_finish(finish)

@@ -14,8 +14,8 @@ from collections.abc import Callable
 
 from torch import Tensor
 
-from gosgd.gossip.communication.membership.member import FinalModel, JobPhase, Member
-from gosgd.gossip.communication.membership.status import MemberStatus
+from gosgd.gossip.communication.membership.member import FinalModel, JobPhase, WorkerId
+from gosgd.gossip.communication.membership.status import WorkerStatus
 from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
 from gosgd.gossip.communication.transports.remote.nixl import whole_pages
 
@@ -77,7 +77,7 @@ class FinalModelSharing:
             others = self._present()
             offered = any(status.final_model == FinalModel.HELD for status in others.values())
             waiting = {member: status for member, status in others.items() if status.final_model == FinalModel.WANTED}
-            busy = [(one.state, one.steps_made, one.held_mass) for one in others.values() if not one.gone]
+            busy = [(one.state, one.process_steps, one.held_mass) for one in others.values() if not one.gone]
             if (busy, offered) != progress:
                 progress = busy, offered
                 deadline = time.monotonic() + 2 * timeout_s  # the last worker may itself wait for `timeout_s`
@@ -96,7 +96,7 @@ class FinalModelSharing:
             time.sleep(_PAUSE_S)
         return False
 
-    def _present(self) -> dict[Member, MemberStatus]:
+    def _present(self) -> dict[WorkerId, WorkerStatus]:
         """Return the other workers that are neither dead nor out of reach for long."""
         transport = self._transport
         others = [member for member in transport.members() if member != transport.me]
@@ -106,7 +106,7 @@ class FinalModelSharing:
         directory = self._transport.directory.path
         return (directory / _CLAIM).exists() or not directory.exists()
 
-    def _comes_before(self, waiting: dict[Member, MemberStatus]) -> bool:
+    def _comes_before(self, waiting: dict[WorkerId, WorkerStatus]) -> bool:
         own = -self._status.held_mass, self._transport.me
         return all(own < (-status.held_mass, member) for member, status in waiting.items())
 

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from torch import Tensor
 
-from gosgd.gossip.communication.membership.member import Member, State
+from gosgd.gossip.communication.membership.member import State, WorkerId
 from gosgd.gossip.communication.transports.base import ReplacedError
 from gosgd.gossip.communication.transports.join_policy import JoinPolicy
 from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
@@ -75,10 +75,12 @@ class HostJoining(JoinPolicy):
         """Return False on a host that has joined later: the others may be out of its reach, and still train."""
         return not self._transport.hosts.elastic or (self._transport.directory.path / _FOUNDED).exists()
 
-    def may_send_first_weights(self, member: Member) -> bool:
+    def may_send_first_weights(self, member: WorkerId) -> bool:
         """Return whether a joining member is on this host, or has named this member as its sponsor."""
         transport = self._transport
-        return transport.same_host(transport.me, member) or transport.status_of(member).sponsor == transport.me.rank
+        return (
+            transport.same_host(transport.me, member) or transport.status_of(member).bootstrap_peer == transport.me.rank
+        )
 
     def offer_initial(self, weights: Tensor) -> None:
         transport = self._transport
@@ -102,10 +104,12 @@ class HostJoining(JoinPolicy):
         remotes = transport.remotes()
         self._sponsor.update(remotes, now)
         steps, stepped_at = self._last_step
-        if steps != self._status.steps_made:
-            self._last_step = self._status.steps_made, now
+        if steps != self._status.process_steps:
+            self._last_step = self._status.process_steps, now
         elif now - stepped_at > _SLOW_STEP_S and transport.blocks > 1:
             needed = transport.blocks + 2  # two slots remain for the messages to other peers
-            named = (one.status.sponsor == transport.me.rank for one in remotes if one.reachable and not one.ended)
+            named = (
+                one.status.bootstrap_peer == transport.me.rank for one in remotes if one.reachable and not one.ended
+            )
             if transport.slots() < needed and any(named):
                 transport.grow_to(needed, "a worker joins on another host")

@@ -5,12 +5,12 @@ from __future__ import annotations
 import contextlib
 import json
 
-from gosgd.gossip.communication.membership.control_block import Words
+from gosgd.gossip.communication.membership.control_block import ControlBlock
 from gosgd.gossip.communication.membership.host_members import JobMembers
 from gosgd.gossip.communication.membership.job_history import JobHistory
-from gosgd.gossip.communication.membership.member import Member
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
-from gosgd.gossip.communication.membership.status import MemberStatus
+from gosgd.gossip.communication.membership.member import WorkerId
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
+from gosgd.gossip.communication.membership.status import WorkerStatus
 from gosgd.gossip.communication.transports.remote.state_updates import MemberAddress
 from gosgd.utils.atomic_files import write_text_in_job
 
@@ -27,21 +27,21 @@ class LocalHost:
         blocks: number of blocks that the weights are split into.
     """
 
-    def __init__(self, directory: JobDirectory, me: Member, blocks: int) -> None:
+    def __init__(self, directory: ShmDirectory, me: WorkerId, blocks: int) -> None:
         self._directory = directory
-        self._me = me
+        self._worker_id = me
         self._members = JobMembers(directory, blocks)
         self.history = JobHistory.read(directory)
 
-    def living(self) -> dict[Member, MemberStatus]:
+    def living(self) -> dict[WorkerId, WorkerStatus]:
         """Return the other members of this host that are alive."""
         members = self._members
-        others = [member for member in members.members() if member != self._me and not members.dead(member)]
+        others = [member for member in members.members() if member != self._worker_id and not members.dead(member)]
         return {member: members.status_of(member) for member in others}
 
-    def ended(self) -> dict[Member, Words]:
+    def ended(self) -> dict[WorkerId, ControlBlock]:
         """Return the members of this host that have ended, if this member is the lowest one that can report them."""
-        if any(member < self._me for member in self.living()):
+        if any(member < self._worker_id for member in self.living()):
             return {}
         members = self._members
         return {member: members.open(member) for member in members.all_members() if members.dead(member)}

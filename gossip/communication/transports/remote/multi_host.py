@@ -13,10 +13,10 @@ import torch
 from torch import Tensor
 
 from gosgd.gossip.communication.membership import control_block
-from gosgd.gossip.communication.membership.control_block import ON_GPU, SLOT_INDEX, Lanes, Words
+from gosgd.gossip.communication.membership.control_block import ON_GPU, SLOT_INDEX, ControlBlock, MailboxLayout
 from gosgd.gossip.communication.membership.job_history import JobHistory
-from gosgd.gossip.communication.membership.member import FinalModel, Member
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.member import FinalModel, WorkerId
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.store.rendezvous import Hosts
 from gosgd.gossip.communication.transports.cuda_driver import DriverError
 from gosgd.gossip.communication.transports.cuda_ipc import CudaIpc
@@ -57,7 +57,7 @@ class MultiHost(SharedMemory):
 
     def __init__(
         self,
-        directory: JobDirectory,
+        directory: ShmDirectory,
         rank: int,
         spec: VectorSpec,
         hosts: Hosts,
@@ -89,8 +89,8 @@ class MultiHost(SharedMemory):
             self._history = self._local_host.history
             self._agent = Agent(f"{codec.tag.hex()}/{self.me.rank}.{self.me.generation}", ipc.device if ipc else None)
             self._buffers = self._allocate_buffers(self._agent, max(1, buffers or spec.slots))
-            lanes = Lanes(self.capacity, spec.blocks)
-            self._fetcher = WeightFetcher(self.me, self._agent, words, lanes, spec, self._buffers)
+            mailboxes = MailboxLayout(self.capacity, spec.blocks)
+            self._fetcher = WeightFetcher(self.me, self._agent, words, mailboxes, spec, self._buffers)
             self._network = NetworkThread(codec, self._fetcher, self.address, self._local_host, self._run_regular_tasks)
             for address in self._local_host.saved_addresses():
                 self.add_member(address)
@@ -197,11 +197,11 @@ class MultiHost(SharedMemory):
         """Add slots in the background until there are this many. Any thread may call this."""
         self._add_slots(self._storage, slots, reason, planned=True)
 
-    def is_local(self, member: Member) -> bool:
+    def is_local(self, member: WorkerId) -> bool:
         """Return whether a member is on this host."""
         return member == self.me or self.file(member, "lock").exists()
 
-    def _remote(self, member: Member) -> RemoteMember | None:
+    def _remote(self, member: WorkerId) -> RemoteMember | None:
         return None if self._network is None else self._network.members.get(member)
 
     @property
@@ -216,7 +216,7 @@ class MultiHost(SharedMemory):
 
     # ---- this member
 
-    def ended_predecessors(self) -> list[Member]:
+    def ended_predecessors(self) -> list[WorkerId]:
         """Return the earlier members of this rank on this host. No other member may be here to free their slots."""
         return [member for member in self.members_with_file(self.me.rank, "lock") if member < self.me]
 
@@ -227,12 +227,12 @@ class MultiHost(SharedMemory):
         here = super().generations()
         return here if self._network is None else list(map(max, here, self._network.generations))
 
-    def members_of(self, rank: int, count: int) -> list[Member]:
+    def members_of(self, rank: int, count: int) -> list[WorkerId]:
         """Return the newest members of a rank with a generation below `count`, on any host, oldest first."""
         remote = [one.member for one in self.remotes() if one.member.rank == rank and one.serial and not one.forgotten]
         return sorted(member for member in {*super().members_of(rank, count), *remote} if member.generation < count)
 
-    def all_words(self) -> list[Words]:
+    def all_words(self) -> list[ControlBlock]:
         """Return the control words of the newest members, those of other hosts as of their last update."""
         return [*super().all_words(), *(one.words for one in self.remotes())]
 
@@ -259,14 +259,14 @@ class MultiHost(SharedMemory):
         """Return the `JobPhase` of the job."""
         return self._update_history().phase
 
-    def open(self, member: Member) -> Words:
+    def open(self, member: WorkerId) -> ControlBlock:
         """Return a member's control words, as far as they are known here."""
         remote = self._remote(member)
         if remote is not None:
             return remote.words
         return super().open(member) if member in self._words or self.is_local(member) else RemoteWords()
 
-    def slot_word(self, slot: int, exact: bool, receiver: Member) -> int | None:
+    def slot_word(self, slot: int, exact: bool, receiver: WorkerId) -> int | None:
         """Return the SLOT word for a message, or None if the host of the receiver cannot read this slot yet."""
         word = super().slot_word(slot, exact, receiver)
         if word is None or self._remote(receiver) is None:
@@ -274,20 +274,20 @@ class MultiHost(SharedMemory):
         name = f"GPU slot {slot}" if word & ON_GPU else f"slot {slot}"
         return word if self._registered.get(name) else None
 
-    def slot(self, member: Member, word: int) -> Tensor:
+    def slot(self, member: WorkerId, word: int) -> Tensor:
         """Return the message that a SLOT word describes. One from another host lies in the buffer it was read to."""
         if self._remote(member) is None:
             return super().slot(member, word)
         return self.spec.decode(self._buffers[word & SLOT_INDEX], word)
 
-    def dead(self, member: Member) -> bool:
+    def dead(self, member: WorkerId) -> bool:
         """Return whether the member's process has ended. For another host, a member there must have reported it."""
         remote = self._remote(member)
         if remote is not None:
             return remote.ended
         return super().dead(member) if member in self._probes or self.is_local(member) else True
 
-    def has_ended(self, member: Member) -> bool:
+    def has_ended(self, member: WorkerId) -> bool:
         """Return whether a member has ended or has been replaced. Unlike `dead`, this is False for an unknown one."""
         if self._history.has_ended(member) or self.generations()[member.rank] > member.generation + 1:
             return True
@@ -299,12 +299,12 @@ class MultiHost(SharedMemory):
         self._network.note = NoteUpdate(self.me, self._network.note.edition + 1, text)
         super().post_note(text)
 
-    def note_of(self, member: Member) -> str:
+    def note_of(self, member: WorkerId) -> str:
         """Return the newest note of a member that has arrived here, or an empty text."""
         remote = self._remote(member)
         return super().note_of(member) if remote is None else remote.note
 
-    def reachable(self, member: Member) -> bool:
+    def reachable(self, member: WorkerId) -> bool:
         """Return whether the member has sent messages lately, or has ended and its final state is known."""
         remote = self._remote(member)
         if remote is None:
@@ -312,33 +312,33 @@ class MultiHost(SharedMemory):
         gone = remote.acknowledgements_known and remote.status.gone
         return remote.reachable or remote.ended or gone
 
-    def readable(self, member: Member) -> bool:
+    def readable(self, member: WorkerId) -> bool:
         """Return True: a message from another host is announced here only after it has arrived.
 
         If it waited for the return of a lost host, it would occupy its buffer for good.
         """
         return self._remote(member) is not None or super().readable(member)
 
-    def is_present(self, member: Member) -> bool:
+    def is_present(self, member: WorkerId) -> bool:
         """Return whether a member is neither dead nor out of reach for long, even if it has left the queue."""
         remote = self._remote(member)
         if remote is None:
             return not self.dead(member)
         return not remote.ended and (remote.reachable or time.monotonic() - remote.heard_at <= ABSENCE_S)
 
-    def evaluated_here(self, member: Member) -> bool:
+    def evaluated_here(self, member: WorkerId) -> bool:
         """Return whether the evaluations of this host include a member.
 
         In an elastic job they include this host only. Otherwise all weights would cross the network to every host.
         """
         return not self.hosts.elastic or self._remote(member) is None
 
-    def long_unreachable(self, member: Member) -> bool:
+    def long_unreachable(self, member: WorkerId) -> bool:
         """Return whether a member has been out of reach for so long that leaving members no longer wait for it."""
         remote = self._remote(member)
         return remote is not None and not self.reachable(member) and time.monotonic() - remote.heard_at > ABSENCE_S
 
-    def acknowledgements_known(self, member: Member) -> bool:
+    def acknowledgements_known(self, member: WorkerId) -> bool:
         """Return whether all acknowledgements of an ended member are known here."""
         remote = self._remote(member)
         if remote is not None:
@@ -346,7 +346,7 @@ class MultiHost(SharedMemory):
         # A member whose rank has been given to another host may still be alive.
         return self.is_local(member) and (self.status_of(member).gone or self.dead(member))
 
-    def same_host(self, one: Member, other: Member) -> bool:
+    def same_host(self, one: WorkerId, other: WorkerId) -> bool:
         """Return whether both members are on this host."""
         return self._remote(one) is None and self._remote(other) is None
 
@@ -356,7 +356,7 @@ class MultiHost(SharedMemory):
             return True
         return all(one.complete or not self.is_present(one.member) for one in self.remotes() if one.serial)
 
-    def words_known(self, member: Member) -> bool:
+    def words_known(self, member: WorkerId) -> bool:
         """Return whether all control words of a member are known here. Those of other hosts send them at the end."""
         remote = self._remote(member)
         return member in self._words if remote is None else remote.complete
@@ -370,7 +370,7 @@ class MultiHost(SharedMemory):
         """Return the bytes per second at which recent messages from other hosts have arrived, or None without any."""
         return self._fetcher.throughput
 
-    def discard(self, member: Member) -> None:
+    def discard(self, member: WorkerId) -> None:
         """Free the memory of a member's messages."""
         remote = self._remote(member)
         if remote is None:
@@ -379,7 +379,7 @@ class MultiHost(SharedMemory):
             remote.discarded = True
         self._forget_before(member)
 
-    def _forget_before(self, member: Member) -> None:
+    def _forget_before(self, member: WorkerId) -> None:
         """Drop the members that had a rank before an ended one, and the files that they have left on this host."""
         for remote in self.remotes():
             if remote.member.rank == member.rank and remote.member < member:
@@ -395,7 +395,7 @@ class MultiHost(SharedMemory):
                 for kind in ("words", "lock"):
                     self.file(old, kind).unlink(missing_ok=True)
 
-    def publication(self, member: Member, create: bool = False) -> Tensor:
+    def publication(self, member: WorkerId, create: bool = False) -> Tensor:
         """Return the memory for the blocks that a member has published last. For another host it is a local copy.
 
         Raises:

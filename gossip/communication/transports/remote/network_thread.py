@@ -20,9 +20,9 @@ from operator import itemgetter
 import numpy as np
 
 from gosgd.gossip.communication.membership import control_block
-from gosgd.gossip.communication.membership.control_block import Lanes, Words
-from gosgd.gossip.communication.membership.member import FinalModel, Member, State
-from gosgd.gossip.communication.membership.status import MemberStatus
+from gosgd.gossip.communication.membership.control_block import ControlBlock, MailboxLayout
+from gosgd.gossip.communication.membership.member import FinalModel, State, WorkerId
+from gosgd.gossip.communication.membership.status import WorkerStatus
 from gosgd.gossip.communication.transports.remote.connection import Connection
 from gosgd.gossip.communication.transports.remote.local_host import LocalHost
 from gosgd.gossip.communication.transports.remote.nixl import LinkError
@@ -86,12 +86,12 @@ def pause_between_rounds(quiet_s: float, throughput: float | None) -> float:
 
 
 @cache
-def _read_important(rank: int, lanes: Lanes) -> Callable[[Words], tuple[int, ...]]:
+def _read_important(rank: int, mailboxes: MailboxLayout) -> Callable[[ControlBlock], tuple[int, ...]]:
     """Reads the words whose changes are sent to a rank at once. Cached: every round does this for each member."""
-    own = [lanes.of(rank, block) for block in range(lanes.blocks)]
+    own = [mailboxes.of(rank, block) for block in range(mailboxes.blocks)]
     indices = [*_IMPORTANT, *map(control_block.announcement, own)]
-    indices += [control_block.acknowledgement(lanes.total, lane) for lane in own]
-    read: Callable[[Words], tuple[int, ...]] = itemgetter(*indices)
+    indices += [control_block.acknowledgement(mailboxes.total, mailbox) for mailbox in own]
+    read: Callable[[ControlBlock], tuple[int, ...]] = itemgetter(*indices)
     return read
 
 
@@ -126,20 +126,20 @@ class NetworkThread(threading.Thread):
         self._host = host
         self._after_messages = after_messages
         self._history = host.history
-        self._me = fetcher.me
+        self._worker_id = fetcher.me
         self._agent = fetcher.agent
         self._words = fetcher.words
-        self._lanes = fetcher.lanes
-        self.members: dict[Member, RemoteMember] = {}
-        self.generations = [0] * self._lanes.capacity
-        self.note = NoteUpdate(self._me, 0, "")
+        self._mailboxes = fetcher.mailboxes
+        self.members: dict[WorkerId, RemoteMember] = {}
+        self.generations = [0] * self._mailboxes.capacity
+        self.note = NoteUpdate(self._worker_id, 0, "")
         self._new_addresses: list[MemberAddress] = []
         self._stopping = threading.Event()
         self._warned = False
         self._address: MemberAddress | None = None
         self._serial = 0
-        self._reported: dict[Member, Words] = {}
-        self._replaced: dict[Member, tuple[Connection, float]] = {}
+        self._reported: dict[WorkerId, ControlBlock] = {}
+        self._replaced: dict[WorkerId, tuple[Connection, float]] = {}
         self._active_at = 0.0
         self._checked_at = 0.0
         self._shared_at = 0.0
@@ -168,7 +168,7 @@ class NetworkThread(threading.Thread):
                 pause = _ERROR_S
                 if repr(error) != reported:
                     reported = repr(error)
-                    _log.exception("worker %d: exchange with other hosts failed; retrying", self._me.rank)
+                    _log.exception("worker %d: exchange with other hosts failed; retrying", self._worker_id.rank)
             else:
                 quiet = 0.0 if busy else time.monotonic() - self._active_at
                 pause = pause_between_rounds(quiet, self._fetcher.throughput)
@@ -176,7 +176,7 @@ class NetworkThread(threading.Thread):
             self._send_final_state()
             self._host.save_history()
         except Exception:
-            _log.exception("worker %d: its last state did not reach the other hosts", self._me.rank)
+            _log.exception("worker %d: its last state did not reach the other hosts", self._worker_id.rank)
         for remote in self.members.values():
             remote.connection.close()  # NIXL may crash if the handle of a read is left to the garbage collector
         self._agent.close()
@@ -206,7 +206,7 @@ class NetworkThread(threading.Thread):
                 if self._connected(remote, now):
                     self._update(remote, now)
                 if remote.reachable:
-                    remote.unread = remote.unread and remote.may_read(self._me, self._words, self._lanes)
+                    remote.unread = remote.unread and remote.may_read(self._worker_id, self._words, self._mailboxes)
                     busy |= self._fetcher.fetch(remote) or remote.unread
                     busy |= bool(address.final) and remote.status.final_model == FinalModel.WANTED
             except LinkError as error:
@@ -234,14 +234,14 @@ class NetworkThread(threading.Thread):
 
     def _mark_unreachable(self, remote: RemoteMember, reason: str) -> None:
         if remote.reachable:
-            _log.warning("worker %d: worker %d is unreachable: %s", self._me.rank, remote.member.rank, reason)
+            _log.warning("worker %d: worker %d is unreachable: %s", self._worker_id.rank, remote.member.rank, reason)
         elif not (remote.serial or self._warned) and self._ignores_this_member(remote):
             self._warned = True
             _log.warning(
                 "worker %d: worker %d has started on another host, but does not answer: %s; set UCX_NET_DEVICES to a"
                 " network interface that connects both hosts, and open the ports of UCX_TCP_PORT_RANGE in the"
                 " firewall",
-                self._me.rank,
+                self._worker_id.rank,
                 remote.member.rank,
                 reason,
             )
@@ -290,7 +290,7 @@ class NetworkThread(threading.Thread):
     # ---- the history of the job
 
     def _history_message(self) -> bytes:
-        return self._codec.encode_history(HistoryUpdate(self._me, self._history.to_record()))
+        return self._codec.encode_history(HistoryUpdate(self._worker_id, self._history.to_record()))
 
     def _share_history(self) -> None:
         """Save the history, and send it to one member. Every member also gets it when a connection is made."""
@@ -306,7 +306,7 @@ class NetworkThread(threading.Thread):
             try:
                 content = self._codec.decode(message)
             except ValueError as error:
-                _log.debug("worker %d: a message is ignored: %s", self._me.rank, error)
+                _log.debug("worker %d: a message is ignored: %s", self._worker_id.rank, error)
                 continue
             remote = None
             if isinstance(content, StateUpdate):
@@ -327,7 +327,7 @@ class NetworkThread(threading.Thread):
                 remote.connection.retry_soon()
 
     def _add_or_update(self, address: MemberAddress) -> RemoteMember | None:
-        if address.member.rank == self._me.rank or self._history.has_ended(address.member):
+        if address.member.rank == self._worker_id.rank or self._history.has_ended(address.member):
             return None
         remote = self.members.get(address.member)
         if remote is None:
@@ -345,11 +345,11 @@ class NetworkThread(threading.Thread):
 
     def _apply(self, update: StateUpdate, now: float) -> RemoteMember | None:
         remote = self.members.get(update.member)
-        if update.member == self._me or not (update.ended or (remote is not None and not remote.ended)):
+        if update.member == self._worker_id or not (update.ended or (remote is not None and not remote.ended)):
             return None
         if remote is None:
             remote = RemoteMember(update.member, Connection(self._agent), ended=True)
-        if not remote.apply(update, self._me, self._lanes):
+        if not remote.apply(update, self._worker_id, self._mailboxes):
             return None
         self.members[update.member] = remote
         self._history.record(update.member, remote.status, update.ended)
@@ -361,7 +361,7 @@ class NetworkThread(threading.Thread):
             remote.connection.fail(now)
         elif remote.connection.usable and not remote.reachable:
             remote.reachable = remote.answer = True
-            _log.info("worker %d: worker %d is reachable", self._me.rank, rank)
+            _log.info("worker %d: worker %d is reachable", self._worker_id.rank, rank)
         return remote
 
     # ---- messages to others
@@ -374,10 +374,10 @@ class NetworkThread(threading.Thread):
         """
         assert self._address is not None
         words = self._words
-        current = (*_read_important(remote.member.rank, self._lanes)(words), self._address.edition)
+        current = (*_read_important(remote.member.rank, self._mailboxes)(words), self._address.edition)
         remote.unread |= current != remote.last_sent
         pause = max(_UPDATE_S, _UPDATE_COST_S * len(self.members))
-        if remote.reachable and MemberStatus(words).state in (State.JOINING, State.ACTIVE, State.LEAVING):
+        if remote.reachable and WorkerStatus(words).state in (State.JOINING, State.ACTIVE, State.LEAVING):
             pause = max(_TRAINING_UPDATE_S, pause / 4)
         note = self.note
         has_news = remote.answer or note.edition != remote.note_sent
@@ -395,16 +395,16 @@ class NetworkThread(threading.Thread):
 
     def _state_for(self, remote: RemoteMember) -> StateUpdate:
         self._serial += 1
-        words = words_for(remote.member.rank, self._words, self._lanes)
+        words = words_for(remote.member.rank, self._words, self._mailboxes)
         # A member that has left the queue stays for the final model, whose summary needs its part of the ledger.
         gone = words[control_block.STATE] == State.GONE
         holds = words[control_block.FINAL_MODEL] == FinalModel.HELD
         complete = holds or (gone and remote in self._auditors())
         if complete:
             words = self._all_words(self._words) | words
-        return StateUpdate(self._me, self._serial, remote.serial, False, complete, words)
+        return StateUpdate(self._worker_id, self._serial, remote.serial, False, complete, words)
 
-    def _all_words(self, words: Words) -> dict[int, int]:
+    def _all_words(self, words: ControlBlock) -> dict[int, int]:
         """Return the words that are not 0. Most lanes of a job with many free ranks have never been used."""
         assert isinstance(words, memoryview)
         return {int(index): words[index] for index in np.flatnonzero(np.frombuffer(words, dtype=np.uint64))}
@@ -412,8 +412,8 @@ class NetworkThread(threading.Thread):
     def _auditors(self) -> list[RemoteMember]:
         return sorted(self._reached(), key=lambda one: one.member)[:_AUDITORS]
 
-    def _last_state(self, remote: RemoteMember, member: Member, words: Words, complete: bool) -> StateUpdate:
-        chosen = words_for(remote.member.rank, words, self._lanes)
+    def _last_state(self, remote: RemoteMember, member: WorkerId, words: ControlBlock, complete: bool) -> StateUpdate:
+        chosen = words_for(remote.member.rank, words, self._mailboxes)
         if complete:
             chosen = self._all_words(words) | chosen
         return StateUpdate(member, _LAST, 0, True, complete, chosen)
@@ -432,7 +432,7 @@ class NetworkThread(threading.Thread):
         """Members that can receive a message; those that have ended stay `reachable`."""
         return [remote for remote in [*self.members.values()] if remote.reachable and not remote.ended]
 
-    def _report(self, member: Member, words: Words) -> None:
+    def _report(self, member: WorkerId, words: ControlBlock) -> None:
         """Send the last state of a member of this host to all others; some of them receive all of its words."""
         auditors = self._auditors()
         for remote in self._reached():
@@ -455,7 +455,7 @@ class NetworkThread(threading.Thread):
             update = self._state_for(remote)
             self._try_to_send(remote, self._codec.encode_update(update))
             expected[remote] = update.serial
-        self._report(self._me, self._words)
+        self._report(self._worker_id, self._words)
         deadline = time.monotonic() + _FINAL_S
         while time.monotonic() < deadline and any(
             remote.reachable and remote.confirmed < serial for remote, serial in expected.items()

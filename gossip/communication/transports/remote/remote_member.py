@@ -8,10 +8,10 @@ from dataclasses import dataclass, field
 from torch import Tensor
 
 from gosgd.gossip.communication.membership import control_block
-from gosgd.gossip.communication.membership.control_block import Lanes, Words
-from gosgd.gossip.communication.membership.mailboxes import Announcement, LaneReader
-from gosgd.gossip.communication.membership.member import Member, State
-from gosgd.gossip.communication.membership.status import MemberStatus
+from gosgd.gossip.communication.membership.control_block import ControlBlock, MailboxLayout
+from gosgd.gossip.communication.membership.mailboxes import Announcement, MailboxReader
+from gosgd.gossip.communication.membership.member import State, WorkerId
+from gosgd.gossip.communication.membership.status import WorkerStatus
 from gosgd.gossip.communication.transports.remote.connection import Connection
 from gosgd.gossip.communication.transports.remote.state_updates import MemberAddress, StateUpdate
 
@@ -62,7 +62,7 @@ class RemoteMember:
         note_sent: edition of the last note that was sent to it.
     """
 
-    member: Member
+    member: WorkerId
     connection: Connection
     address: MemberAddress | None = None
     words: RemoteWords = field(default_factory=RemoteWords)
@@ -89,11 +89,11 @@ class RemoteMember:
     note_sent: int = 0
 
     @property
-    def status(self) -> MemberStatus:
+    def status(self) -> WorkerStatus:
         """The status of the member, as of its last update."""
-        return MemberStatus(self.words)
+        return WorkerStatus(self.words)
 
-    def apply(self, update: StateUpdate, me: Member, lanes: Lanes) -> bool:
+    def apply(self, update: StateUpdate, me: WorkerId, mailboxes: MailboxLayout) -> bool:
         """Apply the control words of an update.
 
         The training thread may read them at any moment. Therefore words are stored in descending order: what a word
@@ -107,14 +107,14 @@ class RemoteMember:
             return False
         self.serial = update.serial
         self.confirmed = max(self.confirmed, update.confirmed)
-        first = control_block.announcement(lanes.of(me.rank, 0))
-        own = range(first, first + lanes.blocks * control_block.ANNOUNCEMENT_SIZE)
+        first = control_block.announcement(mailboxes.of(me.rank, 0))
+        own = range(first, first + mailboxes.blocks * control_block.ANNOUNCEMENT_SIZE)
         for index in sorted(update.words, reverse=True):
             if index == control_block.STATE:
                 self.acknowledgements_known |= update.ended or update.words[index] == State.GONE
             if index not in own and index not in _SNAPSHOT_WORDS:
                 self.words[index] = update.words[index]
-        for block in range(lanes.blocks):
+        for block in range(mailboxes.blocks):
             words = own[block * control_block.ANNOUNCEMENT_SIZE :][: control_block.ANNOUNCEMENT_SIZE]
             word = update.words.get(words[0], 0)  # absent if its weights are in fewer blocks; then its model is refused
             announcement = Announcement.decode(word)
@@ -132,11 +132,11 @@ class RemoteMember:
         self.ended = self.ended or update.ended
         return True
 
-    def may_read(self, me: Member, words: Words, lanes: Lanes) -> bool:
+    def may_read(self, me: WorkerId, words: ControlBlock, mailboxes: MailboxLayout) -> bool:
         """Return whether it may be reading a message of this member. The read needs frequent calls of the agent."""
-        own = LaneReader(words, lanes)
-        theirs = LaneReader(self.words, lanes)
-        for block in range(lanes.blocks):
+        own = MailboxReader(words, mailboxes)
+        theirs = MailboxReader(self.words, mailboxes)
+        for block in range(mailboxes.blocks):
             announcement = own.announcement(self.member.rank, block)
             if announcement.outstanding and not theirs.has_acknowledged(me, block, announcement.sequence):
                 return True

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 
-from gosgd.gossip.communication.membership.member import Member, State
-from gosgd.gossip.communication.membership.status import MemberStatus, OwnStatus
+from gosgd.gossip.communication.membership.member import State, WorkerId
+from gosgd.gossip.communication.membership.status import OwnStatus, WorkerStatus
 from gosgd.gossip.communication.transports.remote.remote_member import RemoteMember
 
 _PATIENCE_S = 30.0
@@ -28,9 +28,9 @@ class SponsorChoice:
     """
 
     def __init__(
-        self, me: Member, status: OwnStatus, neighbors: Callable[[], Mapping[Member, MemberStatus]], nbytes: int
+        self, me: WorkerId, status: OwnStatus, neighbors: Callable[[], Mapping[WorkerId, WorkerStatus]], nbytes: int
     ) -> None:
-        self._me = me
+        self._worker_id = me
         self._status = status
         self._neighbors = neighbors
         self._copy_s = nbytes / _SLOW_LINK
@@ -47,28 +47,28 @@ class SponsorChoice:
         if self._joining_since is None:
             self._joining_since = now
         able = [one for one in remotes if one.reachable and not one.ended and one.status.state == State.ACTIVE]
-        sponsor = self._sponsor
-        if sponsor is not None and sponsor.announcements:
+        bootstrap_peer = self._sponsor
+        if bootstrap_peer is not None and bootstrap_peer.announcements:
             self._progress_at = now
         if not able or self._has_source_here(now - self._joining_since):
             self._name(None, now)
-        elif sponsor not in able or now - self._progress_at > _PATIENCE_S:
-            later = [one for one in able if sponsor is not None and one.member > sponsor.member]
+        elif bootstrap_peer not in able or now - self._progress_at > _PATIENCE_S:
+            later = [one for one in able if bootstrap_peer is not None and one.member > bootstrap_peer.member]
             self._name(min(later or able, key=lambda one: one.member), now)
 
     def _has_source_here(self, waited_s: float) -> bool:
         """Return whether a member of this host has weights, or is the one that gets them from another host."""
         if waited_s > _PATIENCE_S + self._copy_s:  # that member may be stopped
             return False
-        own = self._sponsor is None, self._me
+        own = self._sponsor is None, self._worker_id
         for member, status in self._neighbors().items():
             if status.state == State.ACTIVE and self._sponsor is None:
                 return True
-            if status.state == State.JOINING and (status.sponsor is None, member) < own:
+            if status.state == State.JOINING and (status.bootstrap_peer is None, member) < own:
                 return True
         return False
 
-    def _name(self, sponsor: RemoteMember | None, now: float) -> None:
-        self._sponsor = sponsor
+    def _name(self, bootstrap_peer: RemoteMember | None, now: float) -> None:
+        self._sponsor = bootstrap_peer
         self._progress_at = now
-        self._status.set_sponsor(None if sponsor is None else sponsor.member.rank)
+        self._status.set_sponsor(None if bootstrap_peer is None else bootstrap_peer.member.rank)

@@ -14,7 +14,7 @@ from dataclasses import asdict, dataclass, field
 from typing import Any, NamedTuple
 
 from gosgd.gossip.communication.membership import control_block
-from gosgd.gossip.communication.membership.control_block import Lanes, Member, Words
+from gosgd.gossip.communication.membership.control_block import ControlBlock, MailboxLayout, WorkerId
 from gosgd.gossip.communication.store.signed_records import sign, verify
 from gosgd.gossip.communication.transports.remote.nixl import IN_HOST
 
@@ -39,7 +39,7 @@ class MemberAddress:
         final: address of the final model of the job; 0 if it offers none.
     """
 
-    member: Member
+    member: WorkerId
     metadata: bytes
     words: int
     slots: Mapping[int, int] = field(default_factory=dict)
@@ -62,7 +62,7 @@ class MemberAddress:
             ValueError: the record has other fields; it was written by another version.
         """
         try:
-            member, metadata = Member(*record["member"]), base64.b64decode(record["metadata"])
+            member, metadata = WorkerId(*record["member"]), base64.b64decode(record["metadata"])
             return cls(**{**record, "member": member, "metadata": metadata, "slots": dict(record["slots"])})
         except (LookupError, TypeError, ValueError) as error:
             raise ValueError(
@@ -82,7 +82,7 @@ class StateUpdate(NamedTuple):
         words: values by index.
     """
 
-    member: Member
+    member: WorkerId
     serial: int
     confirmed: int
     ended: bool
@@ -93,29 +93,29 @@ class StateUpdate(NamedTuple):
 class HistoryUpdate(NamedTuple):
     """What a member knows of all members so far, as `JobHistory.to_record` gives it."""
 
-    sender: Member
+    sender: WorkerId
     record: Mapping[str, Any]
 
 
 class NoteUpdate(NamedTuple):
     """The note of a member; see `Transport.post_note`. Of several, the one with the highest edition is valid."""
 
-    member: Member
+    member: WorkerId
     edition: int
     text: str
 
 
-def words_for(rank: int, words: Words, lanes: Lanes) -> dict[int, int]:
+def words_for(rank: int, words: ControlBlock, mailboxes: MailboxLayout) -> dict[int, int]:
     """The control words that concern the member on `rank`: header, announcements to it and acknowledgements.
 
     They are read in ascending order: a word that selects others comes before them, and what it selects does not change
     until the other member has answered.
     """
-    first = lanes.of(rank, 0)
+    first = mailboxes.of(rank, 0)
     parts = (
         (0, control_block.HEADER),
-        (control_block.announcement(first), lanes.blocks * control_block.ANNOUNCEMENT_SIZE),
-        (control_block.acknowledgement(lanes.total, first), lanes.blocks * control_block.ACKNOWLEDGEMENT_SIZE),
+        (control_block.announcement(first), mailboxes.blocks * control_block.ANNOUNCEMENT_SIZE),
+        (control_block.acknowledgement(mailboxes.total, first), mailboxes.blocks * control_block.ACKNOWLEDGEMENT_SIZE),
     )
     return {index: words[index] for start, length in parts for index in range(start, start + length)}
 
@@ -160,10 +160,10 @@ class Codec:
             return MemberAddress.from_record(verify(self._key, "address", content))
         if tag == self.tag and kind == _HISTORY:
             sender, record = verify(self._key, "history", content)
-            return HistoryUpdate(Member(*sender), record)
+            return HistoryUpdate(WorkerId(*sender), record)
         if tag == self.tag and kind == _NOTE:
             member, edition, text = verify(self._key, "note", content)
-            return NoteUpdate(Member(*member), edition, text)
+            return NoteUpdate(WorkerId(*member), edition, text)
         if tag != self.tag or kind != _UPDATE:
             raise ValueError("got a message of another job")
         try:
@@ -173,4 +173,4 @@ class Codec:
         except (struct.error, zlib.error) as error:
             raise ValueError(f"cannot decode a status message from a worker on another host: {error}") from None
         words = dict(zip(numbers[:count], numbers[count:], strict=True))
-        return StateUpdate(Member(rank, generation), serial, confirmed, ended, complete, words)
+        return StateUpdate(WorkerId(rank, generation), serial, confirmed, ended, complete, words)

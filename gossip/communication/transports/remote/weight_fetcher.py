@@ -11,9 +11,9 @@ import torch
 from torch import Tensor
 
 from gosgd.gossip.communication.membership import control_block
-from gosgd.gossip.communication.membership.control_block import ON_GPU, SLOT_INDEX, Lanes, Words
-from gosgd.gossip.communication.membership.mailboxes import LaneReader
-from gosgd.gossip.communication.membership.member import Member
+from gosgd.gossip.communication.membership.control_block import ON_GPU, SLOT_INDEX, ControlBlock, MailboxLayout
+from gosgd.gossip.communication.membership.mailboxes import MailboxReader
+from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.communication.membership.published_weights import newest
 from gosgd.gossip.communication.transports.remote.nixl import IN_HOST, Agent, whole_pages
 from gosgd.gossip.communication.transports.remote.remote_member import RemoteMember
@@ -40,12 +40,18 @@ class WeightFetcher:
     """
 
     def __init__(
-        self, me: Member, agent: Agent, words: Words, lanes: Lanes, spec: VectorSpec, buffers: Sequence[Tensor]
+        self,
+        me: WorkerId,
+        agent: Agent,
+        words: ControlBlock,
+        mailboxes: MailboxLayout,
+        spec: VectorSpec,
+        buffers: Sequence[Tensor],
     ) -> None:
         self.me = me
         self.agent = agent
         self.words = words
-        self.lanes = lanes
+        self.mailboxes = mailboxes
         self._spec = spec
         self._buffers = buffers
         self._users: list[tuple[RemoteMember, int] | None] = [None] * len(buffers)
@@ -82,20 +88,20 @@ class WeightFetcher:
 
     def _fetch_message(self, remote: RemoteMember, block: int, slots: Mapping[int, int], device: int) -> bool:
         """Begin to read a message; returns False if its slot has no address, or while no buffer is free."""
-        words, lane = remote.announcements[block], self.lanes.of(self.me.rank, block)
-        sequence = control_block.sequence_of(words[control_block.announcement(lane)])
-        where = control_block.details(lane, sequence) + control_block.SLOT
+        words, mailbox = remote.announcements[block], self.mailboxes.of(self.me.rank, block)
+        sequence = control_block.sequence_of(words[control_block.announcement(mailbox)])
+        where = control_block.details(mailbox, sequence) + control_block.SLOT
         slot = words[where]
         address = slots.get(slot & (SLOT_INDEX | ON_GPU), 0)  # the address of a new slot follows
         buffer = self._buffer_for((remote, block)) if address else None
         if buffer is None:
             return False
 
-        began = time.monotonic()
+        start_time = time.monotonic()
 
         def show() -> None:
-            seconds = time.monotonic() - began
-            words[control_block.announcement(lane) + control_block.TRANSFER_NS] = round(seconds * 1e9)
+            seconds = time.monotonic() - start_time
+            words[control_block.announcement(mailbox) + control_block.TRANSFER_NS] = round(seconds * 1e9)
             self._throughputs.append(vector.nbytes / seconds)
             self.throughput = median(self._throughputs)
             words[where] = buffer | slot & ~SLOT_INDEX
@@ -120,8 +126,10 @@ class WeightFetcher:
         """Return whether the message in a buffer has been merged, or cannot arrive after a failed connection."""
         if block in user.announcements:
             return not user.connection.name
-        sequence = LaneReader(user.words, self.lanes).announcement(self.me.rank, block).sequence
-        return user.discarded or LaneReader(self.words, self.lanes).has_acknowledged(user.member, block, sequence)
+        sequence = MailboxReader(user.words, self.mailboxes).announcement(self.me.rank, block).sequence
+        return user.discarded or MailboxReader(self.words, self.mailboxes).has_acknowledged(
+            user.member, block, sequence
+        )
 
     def has_registered(self, vector: Tensor) -> bool:
         """Return whether whole weights have been read into this memory."""

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from gosgd.trainers.data.text.corpus.document_types import Account, Document, Text
+from gosgd.trainers.data.text.corpus.document_types import Document, ReadStats, Text
 
 _MOST_CHARACTERS = 2_000_000
 _MOST_CONVERSATIONS = 5000
 """A chat template needs its time also for a short conversation."""
 
 
-def beginning_of(documents: Iterable[Document], account: Account) -> Iterator[Document]:
+def beginning_of(documents: Iterable[Document], account: ReadStats) -> Iterator[Document]:
     """Return the first documents, of which the last may be cut. The account notes whether anything is left."""
     characters = 0
 

@@ -21,7 +21,7 @@ from typing import IO, Any
 import numpy.typing as npt
 from tqdm import tqdm
 
-from gosgd.trainers.data.text.corpus.document_types import Account
+from gosgd.trainers.data.text.corpus.document_types import ReadStats
 from gosgd.trainers.data.text.token_sequences import map_file
 from gosgd.utils.atomic_files import private_folder, write_atomically
 from gosgd.utils.errors import UserError
@@ -35,7 +35,7 @@ _ABOUT = "about.json"
 
 Arrays = dict[str, npt.NDArray[Any]]
 """One-dimensional arrays by name."""
-Tokenize = Callable[[Account], Iterable[Arrays]]
+Tokenize = Callable[[ReadStats], Iterable[Arrays]]
 """Reads a corpus, and returns the parts that are appended to its arrays."""
 
 
@@ -47,7 +47,7 @@ def cache_folder() -> Path:
     return Path(os.environ.get("XDG_CACHE_HOME") or home / ".cache") / "gosgd" / "corpora"
 
 
-def cached(identity: Any, version: Any, tokenize: Tokenize) -> tuple[Arrays, Account]:
+def cached(identity: Any, version: Any, tokenize: Tokenize) -> tuple[Arrays, ReadStats]:
     """Map the arrays of a corpus, which is tokenized first unless the cache has this version of it.
 
     Args:
@@ -66,12 +66,12 @@ def cached(identity: Any, version: Any, tokenize: Tokenize) -> tuple[Arrays, Acc
         return _open(entry, stamp) or _write(entry, stamp, tokenize)
 
 
-def look_up(identity: Any, version: Any) -> tuple[Arrays, Account] | None:
+def look_up(identity: Any, version: Any) -> tuple[Arrays, ReadStats] | None:
     """Map the arrays of a corpus if the cache has this version of it. It does not wait for a process that writes."""
     return _open(_entry(identity), _digest(version))
 
 
-def temporary(tokenize: Tokenize) -> tuple[Arrays, Account]:
+def temporary(tokenize: Tokenize) -> tuple[Arrays, ReadStats]:
     """Tokenize into temporary files, which stay mapped after their removal."""
     with tempfile.TemporaryDirectory(prefix="gosgd-corpus-") as folder:
         return _write(Path(folder), "", tokenize)
@@ -97,7 +97,7 @@ def _locked(entry: Path) -> Iterator[None]:
         yield
 
 
-def _without_cache(tokenize: Tokenize, error: OSError) -> tuple[Arrays, Account]:
+def _without_cache(tokenize: Tokenize, error: OSError) -> tuple[Arrays, ReadStats]:
     arrays, account = temporary(tokenize)
     account.warn(
         "cache",
@@ -107,7 +107,7 @@ def _without_cache(tokenize: Tokenize, error: OSError) -> tuple[Arrays, Account]
     return arrays, account
 
 
-def _open(entry: Path, stamp: str) -> tuple[Arrays, Account] | None:
+def _open(entry: Path, stamp: str) -> tuple[Arrays, ReadStats] | None:
     """Map an entry. Return None if it is missing, outdated or damaged."""
     try:
         about = json.loads((entry / _ABOUT).read_text())
@@ -118,11 +118,11 @@ def _open(entry: Path, stamp: str) -> tuple[Arrays, Account] | None:
         return None
     if any(len(arrays[name]) != length for name, (_, length) in about["arrays"].items()):
         return None
-    return arrays, Account(**about["account"])
+    return arrays, ReadStats(**about["account"])
 
 
-def _write(entry: Path, stamp: str, tokenize: Tokenize) -> tuple[Arrays, Account]:
-    account = Account()
+def _write(entry: Path, stamp: str, tokenize: Tokenize) -> tuple[Arrays, ReadStats]:
+    account = ReadStats()
     _clear(entry)
     try:
         shapes = _append_all(entry, tokenize(account))

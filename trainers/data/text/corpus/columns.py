@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
-from gosgd.trainers.data.files.column_names import folded
+from gosgd.trainers.data.files.column_names import normalize_name
 from gosgd.trainers.data.text.corpus.document_types import ReadOptions, has_text
 from gosgd.utils.errors import UserError, clip, suggestion
 
@@ -73,7 +73,7 @@ class Columns(NamedTuple):
     @property
     def pair(self) -> tuple[str, ...]:
         """The names in the spelling of this module."""
-        return tuple(map(folded, self.names))
+        return tuple(map(normalize_name, self.names))
 
     @property
     def is_known_pair(self) -> bool:
@@ -98,22 +98,24 @@ class MissingColumnError(UserError):
         if {"role", "content"} <= set(names) or {"from", "value"} <= set(names):
             fix = 'these are single messages: save each conversation as {"messages": [...]}'
         missing = next((name for name in wanted if not named(names, [name])), "text")
-        candidates = [name for name in names if wanted or folded(name) not in COMPANIONS]  # `context` is no `text`
+        candidates = [
+            name for name in names if wanted or normalize_name(name) not in COMPANIONS
+        ]  # `context` is no `text`
         super().__init__(f"{where}: got {got}, expected {expected}; {fix}{suggestion(missing, candidates)}")
 
 
 def is_significant_field(name: str, value: Any) -> bool:
     """Return whether a field of a message could change the training. A warning names it if it is not used."""
-    return folded(name) not in _ABOUT_MESSAGE and (has_text(value) or _has_significant_word(name))
+    return normalize_name(name) not in _ABOUT_MESSAGE and (has_text(value) or _has_significant_word(name))
 
 
 def is_significant_column(name: str) -> bool:
     """Return whether a column beside a conversation could change the training even if it has no text."""
-    return folded(name) in _SIGNIFICANT_COLUMNS or _has_significant_word(name)
+    return normalize_name(name) in _SIGNIFICANT_COLUMNS or _has_significant_word(name)
 
 
 def _has_significant_word(name: str) -> bool:
-    return folded(name) not in _HARMLESS and _SIGNIFICANT_WORD.search(folded(name)) is not None
+    return normalize_name(name) not in _HARMLESS and _SIGNIFICANT_WORD.search(normalize_name(name)) is not None
 
 
 def named(names: Iterable[str], wanted: Iterable[str]) -> list[str]:
@@ -122,7 +124,7 @@ def named(names: Iterable[str], wanted: Iterable[str]) -> list[str]:
     found = []
     for one in wanted:
         exact = [name for name in names if name == one]
-        found += exact or [name for name in names if folded(name) == folded(one)]
+        found += exact or [name for name in names if normalize_name(name) == normalize_name(one)]
     return found
 
 

@@ -11,7 +11,7 @@ from gosgd.trainers.data.files.data_file import DataFile
 from gosgd.trainers.data.files.formats import Format, format_of
 from gosgd.trainers.data.files.text_file import TextFile, wide_encoding
 from gosgd.trainers.data.text.corpus.columns import matching_columns
-from gosgd.trainers.data.text.corpus.document_types import Account, ReadOptions
+from gosgd.trainers.data.text.corpus.document_types import ReadOptions, ReadStats
 from gosgd.utils.errors import UserError
 
 _BINARY_WITHIN = 8000
@@ -21,7 +21,7 @@ _BINARY_WITHIN = 8000
 class CorpusFile(DataFile):
     """A file with the options of its corpus, and the account that receives its warnings."""
 
-    def __init__(self, path: Path, options: ReadOptions, account: Account) -> None:
+    def __init__(self, path: Path, options: ReadOptions, account: ReadStats) -> None:
         super().__init__(path)
         self._options = options
         self._account = account

@@ -82,7 +82,7 @@ class ReadOptions:
 
 
 @dataclass
-class Account:
+class ReadStats:
     """What was read and skipped. The cache stores it with the tokens.
 
     Attributes:
@@ -156,7 +156,7 @@ class Account:
         return f"; skipped {', '.join(parts)}" if parts else ""
 
 
-def describe_unused(*accounts: Account) -> list[str]:
+def describe_unused(*accounts: ReadStats) -> list[str]:
     """Return the warnings about unused columns. Columns with the same advice share one."""
     unused: dict[str, tuple[str, str]] = {}
     for account in accounts:

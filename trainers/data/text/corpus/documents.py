@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from gosgd.trainers.data.files.column_names import folded
+from gosgd.trainers.data.files.column_names import normalize_name
 from gosgd.trainers.data.text.corpus.chats.chat_rows import conversation_in
 from gosgd.trainers.data.text.corpus.chats.messages import message_list
 from gosgd.trainers.data.text.corpus.columns import (
@@ -18,10 +18,10 @@ from gosgd.trainers.data.text.corpus.columns import (
     matching_columns,
 )
 from gosgd.trainers.data.text.corpus.document_types import (
-    Account,
     Conversation,
     Document,
     ReadOptions,
+    ReadStats,
     Row,
     Text,
     has_text,
@@ -33,7 +33,7 @@ from gosgd.utils.errors import UserError, describe
 _MOST_ROWS_BEFORE_COLUMN = 100
 
 
-def documents_in(rows: Iterable[Row], where: object, options: ReadOptions, account: Account) -> Iterator[Document]:
+def documents_in(rows: Iterable[Row], where: object, options: ReadOptions, account: ReadStats) -> Iterator[Document]:
     """Return the document of each row of a file or split. The first row that has fitting columns determines them.
 
     Raises:
@@ -67,7 +67,7 @@ def documents_in(rows: Iterable[Row], where: object, options: ReadOptions, accou
 class _RowReader:
     """Reads the rows of one file, and notes in the account each column with text that it does not use."""
 
-    def __init__(self, names: list[str], options: ReadOptions, account: Account) -> None:
+    def __init__(self, names: list[str], options: ReadOptions, account: ReadStats) -> None:
         self._columns = matching_columns(names, options)[0]
         self._advice = _advice_on_other_columns(names, options)
         self._options = options
@@ -81,7 +81,7 @@ class _RowReader:
         others = {name: one for name, one in values.items() if name not in self._columns.names and not is_empty(one)}
         document = self._document(values, others, place)
         for name, value in others.items():
-            if name in self._account.unused or (document is None and folded(name) in COMPANIONS):
+            if name in self._account.unused or (document is None and normalize_name(name) in COMPANIONS):
                 continue
             if has_text(value) or (isinstance(document, Conversation) and is_significant_column(name)):
                 self._account.leave_unused(name, place, self._advice.get(name))
@@ -130,7 +130,7 @@ def _decoded(value: Any, column: str, place: str) -> Any:
 
 def _has_chats(value: Any, columns: Columns, place: str, options: ReadOptions) -> bool:
     """Decide by a file's first value, because a corpus of source code may have a conversation among its documents."""
-    name = folded(columns.main)
+    name = normalize_name(columns.main)
     if columns.prompt is not None or name in CHAT_COLUMNS or (options.column is None and name != "text"):
         return True
     return isinstance(value, list) or message_list(value, place) is not None

@@ -8,7 +8,7 @@ from typing import Any
 
 from gosgd.trainers.data.text.corpus.cache import progress_bar
 from gosgd.trainers.data.text.corpus.columns import needed_columns
-from gosgd.trainers.data.text.corpus.document_types import Account, Document, ReadOptions, Row
+from gosgd.trainers.data.text.corpus.document_types import Document, ReadOptions, ReadStats, Row
 from gosgd.trainers.data.text.corpus.documents import documents_in
 from gosgd.trainers.data.text.corpus.records import arrow_row, unread_values
 from gosgd.trainers.hub import hub_loading as hub
@@ -41,7 +41,7 @@ class HubSplit:
         """Return a constant: a data set is read once, so that workers and resumed runs need no network."""
         return None
 
-    def documents(self, options: ReadOptions, account: Account) -> Iterator[Document]:
+    def documents(self, options: ReadOptions, account: ReadStats) -> Iterator[Document]:
         """Download the data set, and read the documents of the split with a progress bar.
 
         Raises:

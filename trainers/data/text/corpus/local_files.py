@@ -18,7 +18,7 @@ from gosgd.trainers.data.files.split_names import TEST, TRAINING, VALIDATION, wo
 from gosgd.trainers.data.text.corpus.cache import CACHE_TAG, progress_bar
 from gosgd.trainers.data.text.corpus.columns import MissingColumnError
 from gosgd.trainers.data.text.corpus.corpus_file import CorpusFile
-from gosgd.trainers.data.text.corpus.document_types import Account, Document, ReadOptions, Text
+from gosgd.trainers.data.text.corpus.document_types import Document, ReadOptions, ReadStats, Text
 from gosgd.trainers.data.text.corpus.documents import documents_in
 from gosgd.trainers.data.text.corpus.records import rows
 from gosgd.utils.errors import UserError
@@ -61,7 +61,7 @@ class LocalFiles:
         changes = [(state.st_size, state.st_mtime_ns, state.st_ctime_ns) for state in states]
         return [list(map(str, self.paths)), changes, list(map(str, self.skipped))]
 
-    def documents(self, options: ReadOptions, account: Account) -> Iterator[Document]:
+    def documents(self, options: ReadOptions, account: ReadStats) -> Iterator[Document]:
         """Read the documents of all files, with a progress bar.
 
         Raises:
@@ -88,7 +88,7 @@ class LocalFiles:
                         _advance(bar, done + file.position)
                 done += size
 
-    def _documents_of(self, file: CorpusFile, options: ReadOptions, account: Account) -> Iterator[Document]:
+    def _documents_of(self, file: CorpusFile, options: ReadOptions, account: ReadStats) -> Iterator[Document]:
         if not file.head:
             account.skip("file without content", str(file.path))
             return
@@ -111,7 +111,7 @@ class LocalFiles:
         account.files += 1
         yield Text(file.blocks())
 
-    def _tolerates(self, file: CorpusFile, error: UserError, account: Account) -> bool:
+    def _tolerates(self, file: CorpusFile, error: UserError, account: ReadStats) -> bool:
         """Whether a file that cannot be read as rows is something else, such as the settings of a program."""
         if self.kind == "texts":
             # A .json file may have comments, and a .csv file may have no header.

@@ -16,7 +16,7 @@ from gosgd.trainers.data.files.record_limits import is_too_deep, too_deep
 from gosgd.trainers.data.text.corpus.chats.messages import role_of
 from gosgd.trainers.data.text.corpus.columns import MissingColumnError, matching_columns, needed_columns
 from gosgd.trainers.data.text.corpus.corpus_file import CorpusFile
-from gosgd.trainers.data.text.corpus.document_types import Account, ReadOptions, Row, Unread, has_text
+from gosgd.trainers.data.text.corpus.document_types import ReadOptions, ReadStats, Row, Unread, has_text
 from gosgd.utils.errors import UserError
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 _ROWS_AT_ONCE = 256
 
 
-def rows(file: CorpusFile, options: ReadOptions, account: Account) -> Iterator[Row]:
+def rows(file: CorpusFile, options: ReadOptions, account: ReadStats) -> Iterator[Row]:
     """Read the rows of a file.
 
     Raises:
@@ -41,7 +41,7 @@ def rows(file: CorpusFile, options: ReadOptions, account: Account) -> Iterator[R
     return _columnar_rows(file, options)
 
 
-def _json_rows(file: CorpusFile, options: ReadOptions, account: Account) -> Iterator[Row]:
+def _json_rows(file: CorpusFile, options: ReadOptions, account: ReadStats) -> Iterator[Row]:
     records = json_records(file.text())
     first = list(islice(records, 1))
     if first and options.is_data_set and _lists_of_objects(first[0][1], options):
@@ -60,7 +60,7 @@ def _lists_of_objects(value: Any, options: ReadOptions) -> list[str]:
     return [key for key, entry in first_entries.items() if isinstance(entry, dict) and role_of(entry) is None]
 
 
-def _unwrapped(place: str, document: dict[str, Any], options: ReadOptions, account: Account) -> tuple[str, Any]:
+def _unwrapped(place: str, document: dict[str, Any], options: ReadOptions, account: ReadStats) -> tuple[str, Any]:
     """Return the place and the list of the rows in the only object of a file, or else the object itself."""
     lists = _lists_of_objects(document, options)
     fitting = [
@@ -88,7 +88,7 @@ def _rows_in(value: Any, place: str, options: ReadOptions) -> Iterator[Row]:
         yield place, {options.column or "text": value}
 
 
-def _csv_rows(file: CorpusFile, options: ReadOptions, account: Account) -> Iterator[Row]:
+def _csv_rows(file: CorpusFile, options: ReadOptions, account: ReadStats) -> Iterator[Row]:
     text = file.text()
     layout = layout_by_names(text, lambda names: bool(matching_columns(names, options)))
     header = [] if layout.header is None else layout.header.cells
@@ -120,7 +120,7 @@ def _csv_rows(file: CorpusFile, options: ReadOptions, account: Account) -> Itera
     _warn_of(quotes, file, account)
 
 
-def _warn_of(quotes: StrayQuotes, file: CorpusFile, account: Account) -> None:
+def _warn_of(quotes: StrayQuotes, file: CorpusFile, account: ReadStats) -> None:
     if (warning := quotes.warning()) is not None:
         account.warn(f"quotes in {file.path}", warning)
 

@@ -12,7 +12,7 @@ import numpy as np
 from gosgd.trainers.data.text.corpus.batching import batches_of
 from gosgd.trainers.data.text.corpus.cache import Arrays
 from gosgd.trainers.data.text.corpus.chats.chat_tokens import conversation_arrays
-from gosgd.trainers.data.text.corpus.document_types import Account, Conversation, Document, Text
+from gosgd.trainers.data.text.corpus.document_types import Conversation, Document, ReadStats, Text
 from gosgd.trainers.hub.tokenizer import Tokenizer, added_tokens, end_texts, plain_backend, start_ids, token_dtype
 from gosgd.utils.errors import UserError
 
@@ -31,7 +31,7 @@ def arrays_of(
     tokenizer: Tokenizer | None,
     separator: str | None,
     has_given_template: bool,
-    account: Account,
+    account: ReadStats,
 ) -> Iterator[Arrays]:
     """Tokenize a corpus. The array `tokens` has the ids; conversations have further arrays.
 
@@ -55,7 +55,7 @@ def arrays_of(
         yield from _tokens(alike, tokenizer, separator)
 
 
-def _alike(documents: Iterable[Document], kind: type, account: Account) -> Iterator[Any]:
+def _alike(documents: Iterable[Document], kind: type, account: ReadStats) -> Iterator[Any]:
     for document in documents:
         if not isinstance(document, kind):
             raise UserError(

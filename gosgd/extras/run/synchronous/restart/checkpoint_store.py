@@ -157,7 +157,7 @@ class ScriptCheckpointStore:
         state["weights"] = {name: one for name, one in weights.items() if name not in trained}
         state["trained"] = {name: one.shape for name, one in trained.items()}
         vector = _joined(list(trained.values()))
-        about = file_format.About(
+        about = file_format.CheckpointMetadata(
             step=saved.at.updates,
             worker=self._ranks.rank,
             workers=self._ranks.size,

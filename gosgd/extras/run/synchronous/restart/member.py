@@ -24,7 +24,7 @@ from gosgd.extras.run.synchronous.restart.recovery_server import RecoveryServer
 from gosgd.extras.run.synchronous.restart.state_machine import Applicant, Ending, Load, RecoveryAction, Role
 from gosgd.extras.run.synchronous.step.models import DDPModel
 from gosgd.extras.run.synchronous.step.reports import StepReport
-from gosgd.gossip.communication.membership.member import Finish
+from gosgd.gossip.communication.membership.member import StopReason
 
 _POLL_S = 0.02
 _POLL_IN_STEPS_S = 0.2
@@ -279,7 +279,7 @@ class ScriptMember:
             self.checkpoints.note_own_stop()
             self._run.complete([], interrupted=True)
         elif ending is Ending.PLAIN:
-            self._run.leave(Finish.ALL_STEPS_DONE)
+            self._run.leave(StopReason.ALL_STEPS_DONE)
 
     def _complete_training(self) -> None:
         self._logs.note_end(self._ranks.own.position.step)

@@ -6,7 +6,7 @@ import json
 from collections.abc import Sequence
 from typing import Any
 
-from gosgd.trainers.data.files.column_names import folded
+from gosgd.trainers.data.files.column_names import normalize_name
 from gosgd.trainers.data.text.corpus import columns as known
 from gosgd.trainers.data.text.corpus.chats.messages import (
     ROLE_VARIANTS,
@@ -20,7 +20,7 @@ from gosgd.trainers.data.text.corpus.chats.messages import (
     tools_of,
 )
 from gosgd.trainers.data.text.corpus.columns import Columns
-from gosgd.trainers.data.text.corpus.document_types import Account, Conversation, Form, Message, is_empty
+from gosgd.trainers.data.text.corpus.document_types import Conversation, Form, Message, ReadStats, is_empty
 from gosgd.utils.errors import UserError, describe
 
 MOST_MESSAGES = 10_000
@@ -29,7 +29,7 @@ _TRUTH_VALUES = {"true": True, "false": False}
 
 
 def conversation_in(
-    main: Any, prompt: Any, others: dict[str, Any], columns: Columns, place: str, account: Account
+    main: Any, prompt: Any, others: dict[str, Any], columns: Columns, place: str, account: ReadStats
 ) -> Conversation | None:
     """Return the conversation of a row, or None if the row is skipped.
 
@@ -84,7 +84,7 @@ def _weight(value: Any) -> float | None:
 class _Row:
     """Builds a conversation, and removes the columns that it uses from `unused`."""
 
-    def __init__(self, unused: dict[str, Any], place: str, account: Account) -> None:
+    def __init__(self, unused: dict[str, Any], place: str, account: ReadStats) -> None:
         self._unused = unused
         self._place = place
         self._account = account
@@ -105,7 +105,7 @@ class _Row:
         rejected = False
         for name in known.named(self._unused, known.RATING):
             value = self._unused[name]
-            rating = _weight(value) if folded(name) == "weight" else _truth(value)
+            rating = _weight(value) if normalize_name(name) == "weight" else _truth(value)
             if rating in (0, 1):
                 self._take([name])
                 rejected = rejected or not rating

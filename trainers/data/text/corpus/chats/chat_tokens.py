@@ -14,7 +14,7 @@ from gosgd.trainers.data.text.corpus.batching import batches_of
 from gosgd.trainers.data.text.corpus.cache import Arrays
 from gosgd.trainers.data.text.corpus.chats.answer_spans import Formatted, format_conversation
 from gosgd.trainers.data.text.corpus.chats.chat_template import ChatTemplate, Span
-from gosgd.trainers.data.text.corpus.document_types import Account, Conversation, without_surrogates
+from gosgd.trainers.data.text.corpus.document_types import Conversation, ReadStats, without_surrogates
 from gosgd.trainers.hub import tokenizer as tokenizers
 from gosgd.trainers.hub.tokenizer import Tokenizer
 from gosgd.utils.errors import UserError
@@ -28,7 +28,7 @@ _TEMPLATES_KEPT = 16
 
 
 def conversation_arrays(
-    conversations: Iterable[Conversation], tokenizer: Tokenizer | None, has_given_template: bool, account: Account
+    conversations: Iterable[Conversation], tokenizer: Tokenizer | None, has_given_template: bool, account: ReadStats
 ) -> Iterator[Arrays]:
     """Tokenize conversations.
 
@@ -84,7 +84,7 @@ class _Sample(NamedTuple):
 class _Formatter:
     """Chooses the template for each conversation, and notes it in the account."""
 
-    def __init__(self, tokenizer: Tokenizer, has_given_template: bool, account: Account) -> None:
+    def __init__(self, tokenizer: Tokenizer, has_given_template: bool, account: ReadStats) -> None:
         self._tokenizer = tokenizer
         self._has_given_template = has_given_template
         self._account = account

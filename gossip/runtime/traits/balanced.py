@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from gosgd.gossip.communication.membership.job_view import JobView
-from gosgd.gossip.runtime.kinds.base import Checkpoint, CheckpointStore
-from gosgd.gossip.runtime.kinds.peers import Surviving
+from gosgd.gossip.runtime.traits.base import Checkpoint, CheckpointStore
+from gosgd.gossip.runtime.traits.peers import FaultTolerantTraits
 from gosgd.utils.errors import UserError
 
 
-class Balanced(Surviving):
+class BalancedTraits(FaultTolerantTraits):
     """Workers with one common state, which any of them can give to another."""
 
     steps_together = True

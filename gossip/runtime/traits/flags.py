@@ -5,20 +5,25 @@ from __future__ import annotations
 import copy
 from collections.abc import Mapping
 
-from gosgd.gossip.runtime.kinds.base import Kind, Rejoining
-from gosgd.gossip.runtime.kinds.lockstep import Lockstep
-from gosgd.gossip.runtime.kinds.peers import Pushing
-from gosgd.gossip.runtime.kinds.with_server import WithServer
+from gosgd.gossip.runtime.traits.base import MethodTraits, RejoiningTraits
+from gosgd.gossip.runtime.traits.lockstep import LockstepTraits
+from gosgd.gossip.runtime.traits.peers import GossipTraits
+from gosgd.gossip.runtime.traits.with_server import ParameterServerTraits
 
-_KINDS = {"collective": Lockstep, "has_server": WithServer, "gossips": Pushing, "rejoins": Rejoining}
+_KINDS = {
+    "collective": LockstepTraits,
+    "has_server": ParameterServerTraits,
+    "gossips": GossipTraits,
+    "rejoins": RejoiningTraits,
+}
 """The first flag that is set decides."""
 _TRAITS = ("has_mass", "shards", "averages_published")
 
 
-def flags_of(kind: Kind) -> dict[str, bool]:
+def flags_of(kind: MethodTraits) -> dict[str, bool]:
     """Return the flags that describe a kind."""
     return {
-        "collective": isinstance(kind, Lockstep),
+        "collective": isinstance(kind, LockstepTraits),
         "has_server": kind.servers > 0,
         "gossips": kind.pushes,
         "rejoins": kind.rejoins,
@@ -26,11 +31,11 @@ def flags_of(kind: Kind) -> dict[str, bool]:
     }
 
 
-def with_flags(kind: Kind, flags: Mapping[str, bool]) -> Kind:
+def with_flags(kind: MethodTraits, flags: Mapping[str, bool]) -> MethodTraits:
     """Return the kind of a class that inherits `kind`, and has changed some of its flags."""
     inherited = flags_of(kind)
     if any(flags[name] != inherited[name] for name in _KINDS):
-        kind = next((found for name, found in _KINDS.items() if flags[name]), Kind)()
+        kind = next((found for name, found in _KINDS.items() if flags[name]), MethodTraits)()
     kind = copy.copy(kind)
     for name in _TRAITS:
         setattr(kind, name, flags[name])

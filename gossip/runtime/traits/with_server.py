@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import threading
 
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory, root
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory, root
 from gosgd.gossip.communication.parameter_server.server import Server
 from gosgd.gossip.communication.parameter_server.server_protocol import check_socket_path
-from gosgd.gossip.runtime.kinds.base import Failure, JobCannotContinueError, Reaction, Rejoining
+from gosgd.gossip.runtime.traits.base import Failure, JobCannotContinueError, Reaction, RejoiningTraits
 
 
-class WithServer(Rejoining):
+class ParameterServerTraits(RejoiningTraits):
     """Workers that exchange with a server, each at its own pace."""
 
     servers = 1
@@ -30,7 +30,7 @@ class WithServer(Rejoining):
         """Return `workers`: the server represents those of other hosts, and has a buffer for each."""
         return workers
 
-    def serve_in_this_process(self, directory: JobDirectory) -> None:
+    def serve_in_this_process(self, directory: ShmDirectory) -> None:
         """Run the server in a thread, which ends when all workers have left."""
         threading.Thread(target=Server(directory).run, name="gosgd-server", daemon=True).start()
 

@@ -8,11 +8,11 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.runtime.job import Job
-from gosgd.gossip.runtime.kinds.base import Checkpoint, CheckpointStore, Failure, Kind, Participant, Reaction
 from gosgd.gossip.runtime.lifecycle.stop_barrier import StopBarrier
 from gosgd.gossip.runtime.lifecycle.stopping import Stopping, StoppingTogether
+from gosgd.gossip.runtime.traits.base import Checkpoint, CheckpointStore, Failure, MethodTraits, Participant, Reaction
 from gosgd.utils.errors import UserError
 
 
@@ -24,7 +24,7 @@ class CollectiveParticipant(Participant, Protocol):
     def sum(self, numbers: Sequence[int]) -> list[int]: ...
 
 
-class Lockstep(Kind):
+class LockstepTraits(MethodTraits):
     """Workers that make every step together. They resume, evaluate and stop at the same step, and restart together.
 
     Args:
@@ -73,7 +73,7 @@ class Lockstep(Kind):
         """Restart all workers, unless the training is over."""
         return Reaction.FINISH if failure.has_final_model else Reaction.RESTART_ALL
 
-    def continue_without_founder(self, directory: JobDirectory, rank: int) -> bool:
+    def continue_without_founder(self, directory: ShmDirectory, rank: int) -> bool:
         """Return False: the others would wait for it forever."""
         return False
 

@@ -7,13 +7,13 @@ import time
 from torch import Tensor
 
 from gosgd.gossip.communication.transports.remote.nixl import check_installed
-from gosgd.gossip.runtime.kinds.base import Failure, Reaction, Rejoining
+from gosgd.gossip.runtime.traits.base import Failure, Reaction, RejoiningTraits
 
 _PAUSE = 10
 """Time between two answers to messages during an evaluation, as a multiple of the duration of an answer."""
 
 
-class Surviving(Rejoining):
+class FaultTolerantTraits(RejoiningTraits):
     """Workers none of which the job depends on."""
 
     network = "nixl"
@@ -35,7 +35,7 @@ class Surviving(Rejoining):
             self._exchange.release(last=True)
 
 
-class Pushing(Surviving):
+class GossipTraits(FaultTolerantTraits):
     """Workers that send each other messages. No other process has weights, so they keep a copy for restarts."""
 
     pushes = True
@@ -70,7 +70,7 @@ class Pushing(Surviving):
         if exchange.job.clock.simulated:  # the evaluation takes no time, so no message arrives during it
             return
         if self._shard.any(time.monotonic() >= self._answer_at):
-            began = time.monotonic()
+            start_time = time.monotonic()
             with exchange.flat.replaced(own_weights):
                 exchange.answer()
-            self._answer_at = time.monotonic() + _PAUSE * (time.monotonic() - began)
+            self._answer_at = time.monotonic() + _PAUSE * (time.monotonic() - start_time)

@@ -12,8 +12,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, ClassVar, TypeVar
 
-from gosgd.configs import Config, Loaded
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.configs import Config, LoadedConfig
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.runtime.job import Job
 from gosgd.launch.jobs.join_handshake import JobDescription, Proposal
 from gosgd.launch.jobs.local_files import LocalFiles
@@ -29,16 +29,16 @@ _CUDA_ERROR = re.compile(r"CUDA (driver |runtime )?error|CUDA out of memory|\bCU
 
 
 @dataclass(frozen=True, kw_only=True)
-class ProgramPlan(JobSpec):
+class JobPlan(JobSpec):
     """The job of a program, which has passed all checks.
 
     Attributes:
         loaded: the configuration with its text.
-        description: what `Program.plan_to_join` needs on another host.
+        description: what `JobDefinition.plan_to_join` needs on another host.
         encoding: of the data as JSON, which all hosts must use; None for a script.
     """
 
-    loaded: Loaded[Any]
+    loaded: LoadedConfig[Any]
     description: str
     encoding: str | None = None
 
@@ -61,7 +61,7 @@ class ProgramPlan(JobSpec):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Program(ABC):
+class JobDefinition(ABC):
     """The command line of `gosgd train` or `gosgd run`. Its methods raise a `UserError` if the job cannot start.
 
     Attributes:
@@ -75,15 +75,15 @@ class Program(ABC):
     resume: str
 
     @abstractmethod
-    def plan_new(self, job: Job | None = None) -> ProgramPlan:
+    def plan_new(self, job: Job | None = None) -> JobPlan:
         """Check the job of the command line. Under torchrun, `job` is that of rank 0."""
 
     @abstractmethod
-    def plan_to_add(self, directory: RunDirectory, job: JobDirectory, workers: int) -> ProgramPlan:
+    def plan_to_add(self, directory: RunDirectory, job: ShmDirectory, workers: int) -> JobPlan:
         """Check that a number of workers can be added to a job that is running on this host."""
 
     @abstractmethod
-    def plan_to_join(self, job: JobDescription) -> tuple[ProgramPlan, int]:
+    def plan_to_join(self, job: JobDescription) -> tuple[JobPlan, int]:
         """Return a job of other hosts with the settings of this one, and the number of workers to start here.
 
         The `workers` of the plan are those of `job`.
@@ -97,7 +97,7 @@ class Program(ABC):
         """
 
     @abstractmethod
-    def plan_prepared(self, directory: RunDirectory, resume: bool, job: Job) -> ProgramPlan:
+    def plan_prepared(self, directory: RunDirectory, resume: bool, job: Job) -> JobPlan:
         """Check on this host the job that torchrun's first processes have prepared."""
 
     def train_unsupervised(

@@ -16,9 +16,9 @@ from torch import Tensor
 from typing_extensions import Self
 
 from gosgd.gossip.communication.membership.job_view import JobView
-from gosgd.gossip.communication.membership.member import Member
+from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.communication.membership.published_weights import Published
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.membership.status import OwnStatus
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.runtime.lifecycle.stopping import Stopping
@@ -94,7 +94,7 @@ class Participant(Protocol):
     view: JobView
 
     @property
-    def me(self) -> Member: ...
+    def me(self) -> WorkerId: ...
 
     def allocate_publication(self) -> None: ...
 
@@ -107,7 +107,7 @@ class Participant(Protocol):
     def release(self, last: bool) -> None: ...
 
 
-class Kind:
+class MethodTraits:
     """Workers that train independent models. Each resumes from its own checkpoints, and stops and restarts alone.
 
     A method names its kind as `Exchange.kind`. A launcher gets it from `Exchange.supervision`. A trainer gets it as
@@ -208,7 +208,7 @@ class Kind:
         """
         return here
 
-    def serve_in_this_process(self, directory: JobDirectory) -> None:
+    def serve_in_this_process(self, directory: ShmDirectory) -> None:
         """Run the servers of a job in threads, for a short job without restarts."""
 
     def join_group_of_shards(self, job: Job, device: torch.device) -> None:
@@ -235,7 +235,7 @@ class Kind:
         """
         return Reaction.RESTART
 
-    def continue_without_founder(self, directory: JobDirectory, rank: int) -> bool:
+    def continue_without_founder(self, directory: ShmDirectory, rank: int) -> bool:
         """Tell the workers not to wait for a founder that ended before it joined. Return whether they can go on."""
         directory.give_up(rank)
         return True
@@ -338,7 +338,7 @@ class Kind:
         """React to an error in the evaluation of the final model, which has been written. The process ends next."""
 
 
-class Rejoining(Kind):
+class RejoiningTraits(MethodTraits):
     """Workers that get the weights of the job when they are restarted or added."""
 
     rejoins = True

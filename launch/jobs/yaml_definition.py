@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
-from gosgd.configs import Loaded, load
-from gosgd.gossip.communication.membership.shm_directory import JobDirectory
+from gosgd.configs import LoadedConfig, load
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.methods import METHODS
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.runtime.lifecycle.shared_memory_space import make_room
 from gosgd.launch.argument_parser import NOT_RESUMED
 from gosgd.launch.jobs.config_on_join import plan_with_host_settings
 from gosgd.launch.jobs.config_on_resume import assignment
+from gosgd.launch.jobs.job_definition import JobDefinition, with_directory
 from gosgd.launch.jobs.join_handshake import JobDescription, Proposal
 from gosgd.launch.jobs.load_config import method_kind_of, read, run_folder
-from gosgd.launch.jobs.program import Program, with_directory
 from gosgd.launch.jobs.yaml_plan import YamlPlan, files_of, make_plan
 from gosgd.launch.process_setup import add_working_directory_to_path, is_child_of_torchrun
 from gosgd.launch.supervisor.fork_server import ForkServer
@@ -24,14 +24,14 @@ from gosgd.launch.supervisor.job_spec import JobSpec
 from gosgd.launch.supervisor.log_echo import LogEcho, PrintedText
 from gosgd.launch.supervisor.supervisor import Supervisor, SupervisorCallback
 from gosgd.launch.workers.yaml_worker import train_under_torchrun
-from gosgd.trainers.config import Run
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_data import store_encoding, stored_encoding
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.utils.errors import UserError
 
 
 @dataclass(frozen=True, kw_only=True)
-class YamlProgram(Program):
+class YamlJobDefinition(JobDefinition):
     """The command line of `gosgd train`.
 
     Attributes:
@@ -46,7 +46,7 @@ class YamlProgram(Program):
     callback: SupervisorCallback | None = None
     _printed: PrintedText = field(default_factory=PrintedText, compare=False, repr=False)
 
-    def read(self) -> Loaded[Run]:
+    def read(self) -> LoadedConfig[RunConfig]:
         """Load the configuration of the command line."""
         assert self.config is not None
         with self._printed.recording():
@@ -61,16 +61,16 @@ class YamlProgram(Program):
         make_room(plan.shared_memory, job.directory)  # the job may have no supervisor that does
         return plan
 
-    def plan_to_add(self, directory: RunDirectory, job: JobDirectory, workers: int) -> YamlPlan:
+    def plan_to_add(self, directory: RunDirectory, job: ShmDirectory, workers: int) -> YamlPlan:
         loaded = read(str(directory.resolved), [assignment("run.dir", str(directory.path))])
         here = len(job.ranks_in_use()) + workers
         plan = make_plan(
             loaded, str(directory.path), workers=workers, here=here, job=job, encoding=stored_encoding(directory)
         )
-        if reason := plan.method_kind.why_none_can_join():
+        if reason := plan.method_traits.why_none_can_join():
             expected = METHODS.listed(lambda kind: not kind.why_none_can_join())
             raise UserError(
-                f"--join: got a job with exchange.method {plan.method_kind.method}, which cannot be joined because"
+                f"--join: got a job with exchange.method {plan.method_traits.method}, which cannot be joined because"
                 f" {reason}; expected {expected}"
             )
         return replace(plan, resume=False)
@@ -131,6 +131,6 @@ class YamlProgram(Program):
             return Supervisor(plan, fork_server, callback, membership).run()
 
 
-def _stored(directory: RunDirectory) -> Loaded[Run]:
+def _stored(directory: RunDirectory) -> LoadedConfig[RunConfig]:
     add_working_directory_to_path()
-    return load(directory.resolved, [assignment("run.dir", str(directory.path))], Run)
+    return load(directory.resolved, [assignment("run.dir", str(directory.path))], RunConfig)
